@@ -25,7 +25,7 @@ use super::reserve::{LOW_BYTES, Reserve};
 use super::unsynced::Unsynced;
 use super::wal::chores::{ChoreDone, ChoreJob};
 use super::wal::directory::WalDirectory;
-use super::wal::writer::{Handover, WalWriter, write_batches};
+use super::wal::writer::{Handover, WalWriter, WriteJob, write_batches};
 use super::work::Syncs;
 use std::collections::VecDeque;
 use std::io;
@@ -71,9 +71,9 @@ pub enum Done {
 pub(super) enum Task {
     Orders(Job),
     Chore(ChoreJob),
-    /// Start the thread that writes the batches of this shard's WAL. A thread that the shard starts
-    /// would be pinned to its core.
-    StartWriter(ShardId, Arc<Handover>),
+    /// A batch of a shard whose WAL has no thread yet. The worker starts that: a thread that the
+    /// shard starts would be pinned to its core.
+    Write(ShardId, WriteJob, Arc<Handover>),
 }
 
 /// Work that waits.
@@ -94,7 +94,7 @@ impl Jobs {
             // Hundreds of these come at once.
             Task::Chore(job) if job.is_for_segment() => self.of_wals.push_back(task),
             // All streams of a shard may wait for these, and a WAL has only a few out.
-            Task::Chore(_) | Task::StartWriter(..) => self.of_wals.push_front(task),
+            Task::Chore(_) | Task::Write(..) => self.of_wals.push_front(task),
         }
     }
 
@@ -140,7 +140,7 @@ impl Drop for StopOnDrop {
         if let Some(flusher) = self.flusher.take() {
             let _ = flusher.join();
         }
-        let Ok(left) = WalDirectory::list(disk.store.path()) else {
+        let Ok(mut left) = WalDirectory::list(disk.store.path()) else {
             return;
         };
         if left.files.is_empty() {
@@ -277,18 +277,16 @@ impl Shared {
                     }
                 }
                 Task::Chore(job) => done(job.shard, Done::Chore(job.perform(&self.disk))),
-                Task::StartWriter(shard, handover) => {
-                    let done = done.clone();
-                    let write = move |shared: &Arc<Shared>| {
-                        write_batches(&shared.disk, &handover, |result| done(shard, result));
-                    };
-                    // Without a further thread, this one takes its place.
-                    if self
-                        .spawn(&format!("store-wal-{shard}"), write.clone())
-                        .is_err()
-                    {
-                        write(self);
+                Task::Write(shard, job, handover) => {
+                    // After its first batch, a shard may write on its ring.
+                    if !job.is_first {
+                        let (done, own) = (done.clone(), Arc::clone(&handover));
+                        let thread = self.spawn(&format!("store-wal-{shard}"), move |shared| {
+                            write_batches(&shared.disk, &own, |result| done(shard, result));
+                        });
+                        handover.lock().work.is_running = thread.is_ok();
                     }
+                    done(shard, job.perform(&self.disk));
                 }
             }
         }

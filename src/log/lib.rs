@@ -76,6 +76,7 @@ pub mod testing;
 pub use entry_parts::EntryParts;
 pub use files::cache::LogCache;
 pub use files::checkpointing::{Checkpointer, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
+pub use files::end::ends_at_mark;
 pub use files::indexing::Pinned;
 pub use files::space::DiskSpace;
 pub use files::status::FileStatus;

@@ -15,7 +15,7 @@ use trunkline_os::clock::unix_seconds;
 #[derive(Debug)]
 pub(super) struct OwnStore {
     directory: StoreDirectory,
-    replay: Replay,
+    replay: Box<Replay>,
 }
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ impl OwnStore {
                 directory.path().display()
             ));
         }
-        let replay = Replay::read(&directory)?;
+        let replay = Box::new(Replay::read(&directory)?);
         Ok(OwnStore { directory, replay })
     }
 

@@ -22,6 +22,9 @@ use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket, Work
 /// A stream is settled when so many bytes wait, and defers no more than the next.
 const SETTLE_BYTES: usize = 256 << 10;
 const WAITING_BYTES_MAX: usize = 1 << 20;
+/// So many messages of one stream can be in the WAL only. Each has a record of at least 35 bytes,
+/// which leaves room for the commit batch that crosses the limit.
+pub const DEFERRED_MESSAGES_MAX: u64 = WAITING_BYTES_MAX as u64 / 32;
 const SETTLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The state of the WAL, as far as streams depend on it.

@@ -40,6 +40,7 @@ pub mod testing;
 mod tests;
 mod wal;
 
+pub use deferred::DEFERRED_MESSAGES_MAX;
 pub use member::{Change, Entry, Member, Receipt, State, Update};
 pub use names::{DIRECTORY, FileName};
 pub use orders::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};

@@ -76,7 +76,7 @@ fn detach_all(
         is_whole &= is_good;
         say(&format!("{name}: {outcome}"));
     }
-    let removed = WalDirectory::list(root).and_then(|directory| directory.remove());
+    let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
     removed.map_err(failure(root))?;
     for path in paths {
         store.remove(&path).map_err(failure(&path))?;

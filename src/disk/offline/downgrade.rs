@@ -109,7 +109,7 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
         }
     }
     sync(root)?;
-    let removed = WalDirectory::list(root).and_then(|directory| directory.remove());
+    let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
     removed.map(|()| is_whole).map_err(failure(root))
 }
 

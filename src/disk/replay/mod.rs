@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `wal` | reads the WALs, and the Raft logs of earlier formats |
 //! | `journal`, `journal_format` | read the journal of earlier formats |
+//! | `losses` | the streams that may have lost messages with a WAL |
 //! | `extents` | what these have of each segment, and how it gets there |
 //!
 //! Invariant: the bytes of a commit batch are written again only until the marker of the WALs has
@@ -13,13 +14,16 @@
 mod extents;
 pub(crate) mod journal;
 mod journal_format;
+mod losses;
 mod wal;
 
 use crate::directory::StoreDirectory;
 use crate::layers::{LogFile, Stored};
 use crate::wal::directory::WalDirectory;
+use crate::wal::witness::{self, WalId};
 use crate::{removal, reserve};
 use extents::{Extent, Extents, sync_removal};
+use losses::Loss;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -48,6 +52,9 @@ pub struct Replay {
     has_unused_extents: bool,
     journal_faults: Vec<String>,
     wal_faults: Vec<String>,
+    witnesses: Vec<WalId>,
+    losses: Vec<Loss>,
+    loss_reports: Vec<String>,
 }
 
 /// Writes to the segments what they may lack, and returns the members. After an error no stream may
@@ -92,15 +99,20 @@ impl Replay {
             extents: journal::read(root, &mut journal_faults).map_err(explain)?,
             directory: directory.map_err(|error| explain((root.join(DIRECTORY), error)))?,
             journal_faults,
+            witnesses: witness::list(root).map_err(|error| explain((root.to_owned(), error)))?,
             ..Replay::default()
         };
         replay.read_wal(store).map_err(explain)?;
+        replay.find_losses(store).map_err(explain)?;
         Ok(replay)
     }
 
     /// Why not all of it can be used.
     pub fn faults(&self) -> impl Iterator<Item = &String> {
-        self.journal_faults.iter().chain(&self.wal_faults)
+        self.journal_faults
+            .iter()
+            .chain(&self.wal_faults)
+            .chain(&self.loss_reports)
     }
 
     /// Writes to the segments what they may lack.
@@ -125,6 +137,7 @@ impl Replay {
         for path in &self.removed {
             sync_removal(path).map_err(|error| (path.clone(), error))?;
         }
+        self.losses.iter().try_for_each(Loss::make_durable)?;
         let retired = self.retire_journal(logger);
         retired.map_err(|error| (root.join(journal::NAME), error))?;
         let retired = self.retire_extents(store, logger);
@@ -149,8 +162,13 @@ impl Replay {
             true => self.has_unused_extents,
             false => !self.wal_faults.is_empty(),
         };
-        let kept = is_wanted.then(|| self.directory.keep_aside().ok());
+        let is_kept = is_wanted && !self.directory.files.is_empty();
+        let kept = is_kept.then(|| self.directory.keep_aside().ok());
         tell(&self.wal_faults, kept.flatten().as_deref(), logger);
+        tell(&self.loss_reports, None, logger);
+        if !self.witnesses.is_empty() {
+            witness::remove(&self.store, &self.witnesses)?;
+        }
         match store.is_replicated() {
             true => self.directory.mark(self.wal.run),
             false => self.directory.remove(),

@@ -20,6 +20,9 @@ impl Replay {
             let added = reader.add_file(*name, &bytes);
             added.map_err(|_| failed(io::Error::other("it is encrypted with another key")))?;
         }
+        for (run, wal) in &self.witnesses {
+            reader.expect(*run, *wal);
+        }
         for (stream, member) in raft_logs::read_all(store, self)? {
             reader.add_old(stream, member);
         }

@@ -1,7 +1,7 @@
 //! The work that a WAL gives to the workers. *On threads that may wait.*
 
-use super::WalFile;
 use super::directory::{WalDirectory, path_of};
+use super::{WalFile, witness};
 use crate::job::Disk;
 use crate::layers::LogFile;
 use crate::raft_logs;
@@ -25,6 +25,8 @@ pub(crate) struct ChoreJob {
     pub(super) chore: Chore,
     /// The file that it zeroes or removes. A shard does not close one, because that may wait.
     pub(super) file: Option<Arc<WalFile>>,
+    /// The WAL has no other file.
+    pub(super) is_last: bool,
 }
 
 /// The result of a chore, for [`super::WalWriter::chore_done`].
@@ -68,6 +70,9 @@ impl ChoreJob {
                 let path = path_of(root, *name);
                 drop(self.file);
                 disk.attempt(&path, || {
+                    if self.is_last {
+                        witness::remove(root, &[(name.run, name.wal)])?;
+                    }
                     remove_file(&path)?;
                     sync_if_there(&root.join(DIRECTORY))
                 })

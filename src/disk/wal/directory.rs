@@ -1,15 +1,15 @@
 //! The directory `%wal`. *At the start, and on threads that may wait.*
 //!
 //! Beside the files of the WALs it has the *marker*, an empty file `run-RUN-IDENTITY`. Segments
-//! have all commit batches of the runs before `RUN`. `IDENTITY` is that of the directory in which
-//! the marker got its name, so it tells a store from its copies. The marker changes by a rename,
-//! which needs no space.
+//! have all commit batches of the runs before `RUN`. `IDENTITY` is that of the marker itself, so it
+//! tells a store from its copies. The marker changes by a rename, which needs no space.
 
+use super::witness;
 use crate::removal::{self, DELETED};
 use crate::work::{self, identity};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use trunkline_os::progress;
 use trunkline_wal::{BLOCK, DIRECTORY, FileName};
@@ -28,8 +28,9 @@ pub(crate) struct WalDirectory {
     pub(crate) files: Vec<FileName>,
     /// The run and the identity in the name of the marker.
     marker: Option<(u64, u32)>,
-    /// `None` if there is no directory.
-    identity: Option<u32>,
+    exists: bool,
+    /// The marker or a file of a WAL is a copy of the one that the server has made.
+    has_copies: bool,
     unfinished: Vec<PathBuf>,
 }
 
@@ -47,9 +48,15 @@ pub(crate) fn path_of(store: &Path, file: FileName) -> PathBuf {
     store.join(DIRECTORY).join(file.to_string())
 }
 
-/// Whether an entry of the store is the directory, or what a removal has left of it.
+/// Whether an entry of the store is the directory, what a removal has left of it, or a witness.
 pub(crate) fn is_entry(name: &str) -> bool {
-    name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY
+    name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY || witness::parse(name).is_some()
+}
+
+/// `tar` and `rsync` give a new file the modification time of its original.
+fn is_older_than_its_birth(metadata: &fs::Metadata) -> bool {
+    let times = metadata.modified().ok().zip(metadata.created().ok());
+    times.is_some_and(|(modified, birth)| modified < birth)
 }
 
 impl WalDirectory {
@@ -64,12 +71,16 @@ impl WalDirectory {
             }
             entries => entries?,
         };
-        own.identity = Some(identity(&fs::metadata(&own.path)?));
+        own.exists = true;
         for entry in entries {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             own.files.extend(FileName::parse(&name));
             own.marker = own.marker.max(parse_marker(&name));
+            own.has_copies |= fs::metadata(&path).is_ok_and(|it| {
+                let is_other = |(_, marked)| marked != identity(&it);
+                is_older_than_its_birth(&it) || parse_marker(&name).is_some_and(is_other)
+            });
             if name.ends_with(UNFINISHED) {
                 own.unfinished.push(path);
             }
@@ -95,24 +106,21 @@ impl WalDirectory {
 
     /// Whether the store is the one that has written the files, and no copy of it.
     pub(crate) fn is_original(&self) -> bool {
-        let marked = self.marker.map(|(_, identity)| identity);
-        marked.is_some() && marked == self.identity
+        self.marker.is_some() && !self.has_copies
     }
 
     /// Lets the marker name this run, durably.
     pub(crate) fn mark(&mut self, run: u64) -> io::Result<()> {
-        let Some(identity) = self.identity else {
+        if !self.exists {
             return Ok(());
-        };
-        let new = self.path.join(marker_name((run, identity)));
-        if let Some(old) = self.marker {
-            fs::rename(self.path.join(marker_name(old)), new)?;
-        } else {
-            let mut options = OpenOptions::new();
-            options.write(true).create(true).truncate(false);
-            options.mode(0o600).open(new)?;
         }
-        self.marker = Some((run, identity));
+        let old = self.path.join(marker_name(self.marker.unwrap_or_default()));
+        let mut options = OpenOptions::new();
+        // To cut it renews the modification time of a copy.
+        options.write(true).create(true).truncate(true).mode(0o600);
+        let marker = (run, identity(&options.open(&old)?.metadata()?));
+        fs::rename(old, self.path.join(marker_name(marker)))?;
+        self.marker = Some(marker);
         self.sync()
     }
 
@@ -172,23 +180,35 @@ impl WalDirectory {
         let kept = removal::name_aside(&self.path)?;
         DirBuilder::new().mode(0o700).create(&kept)?;
         for name in self.files.iter().map(FileName::to_string) {
-            fs::hard_link(self.path.join(&name), kept.join(&name))?;
+            let (from, to) = (self.path.join(&name), kept.join(&name));
+            // The directory may be on another volume.
+            fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop))?;
         }
         Ok(kept)
     }
 
     /// Removes all files in one step: a part of them would look damaged.
-    pub(crate) fn remove(&self) -> io::Result<()> {
-        match self.identity {
-            Some(_) => removal::remove(&self.path),
-            None => Ok(()),
+    pub(crate) fn remove(&mut self) -> io::Result<()> {
+        if !self.exists {
+            return Ok(());
         }
+        let store = self.path.parent().expect("it is in the store");
+        if !self.path.is_symlink() && self.path.metadata()?.dev() == store.metadata()?.dev() {
+            return removal::remove(&self.path);
+        }
+        // An operator's link or mount point stays. There, the one step is that of the marker.
+        let next_runs = self.files.iter().map(|name| name.run.saturating_add(1));
+        self.mark(next_runs.fold(self.run(), u64::max))?;
+        for name in &self.files {
+            removal::remove_file(&self.path.join(name.to_string()))?;
+        }
+        self.sync()
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
-        match self.identity {
-            Some(_) => File::open(&self.path)?.sync_all(),
-            None => Ok(()),
+        match self.exists {
+            true => File::open(&self.path)?.sync_all(),
+            false => Ok(()),
         }
     }
 }

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `directory` | lists, reads and removes the files, and keeps the marker of the run |
 //! | `file` | makes a file, and writes to it durably |
+//! | `witness` | the file by which a start knows that a WAL is missing |
 //! | `chores` | does the work that a WAL gives to the workers |
 //! | `writer` | has the open files of one shard's WAL, and the thread that may write its batches |
 
 pub(crate) mod chores;
 pub(crate) mod directory;
 mod file;
+pub(crate) mod witness;
 pub(crate) mod writer;
 
 pub use chores::ChoreDone;

@@ -2,11 +2,12 @@
 //!
 //! In a cluster, a shard writes on its ring if it can. Otherwise a thread does, which a shard gets
 //! when it first needs one. That thread also repeats a write that has failed on the ring, so it
-//! alone deals with errors and with the reserve.
+//! alone deals with errors and with the reserve. The workers write the first batch, and all others
+//! for as long as no thread can be started.
 
-use super::WalFile;
 use super::chores::{ChoreDone, ChoreJob};
 use super::directory::path_of;
+use super::{WalFile, witness};
 use crate::figures::Kind;
 use crate::job::Disk;
 use crate::work::meaning;
@@ -20,8 +21,23 @@ use trunkline_log::{FileError, StreamDirectory};
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::{Chore, ChoreId, FileName, Write};
 
-/// The batch that waits for the thread of a shard.
-pub(crate) type Handover = WorkQueue<Option<(Arc<WalFile>, Write)>>;
+/// The way to the thread of a shard.
+pub(crate) type Handover = WorkQueue<WriterThread>;
+
+#[derive(Debug, Default)]
+pub(crate) struct WriterThread {
+    pub(crate) is_running: bool,
+    waiting: Option<WriteJob>,
+}
+
+/// A batch on its way to a thread.
+#[derive(Debug)]
+pub(crate) struct WriteJob {
+    file: Arc<WalFile>,
+    write: Write,
+    /// No batch of its WAL is durable yet.
+    pub(crate) is_first: bool,
+}
 
 /// The files of one WAL, and the accounts of its writes.
 #[derive(Debug)]
@@ -29,8 +45,8 @@ pub struct WalWriter {
     shard: ShardId,
     shared: Arc<Shared>,
     files: BTreeMap<FileName, Arc<WalFile>>,
-    /// `None` until the thread is needed.
-    thread: Option<Arc<Handover>>,
+    thread: Arc<Handover>,
+    has_written: bool,
     /// When the write that is out has begun.
     begun: Now,
     /// The monitor shows these.
@@ -44,7 +60,8 @@ impl WalWriter {
             shard,
             shared,
             files: BTreeMap::new(),
-            thread: None,
+            thread: Arc::default(),
+            has_written: false,
             begun: Now::ZERO,
             figures: trunkline_wal::Figures::default(),
             fault: None,
@@ -59,7 +76,8 @@ impl WalWriter {
         self.begun = now;
     }
 
-    pub fn end(&mut self, write: &Write, now: Now) {
+    pub fn end(&mut self, write: &Write, is_durable: bool, now: Now) {
+        self.has_written |= is_durable;
         let (disk, bytes) = (&self.shared.disk, write.bytes().len() as u64);
         let took = now.since(self.begun);
         disk.figures.count_done(Kind::CommitBatch, bytes, took);
@@ -77,21 +95,28 @@ impl WalWriter {
     /// gives waiting clients the higher rate.
     pub fn for_ring(&self, write: &Write) -> Option<BorrowedFd<'_>> {
         let is_replicated = self.shared.disk.store.is_replicated();
-        self.file_of(write).direct().filter(|_| is_replicated)
+        self.file_of(write)
+            .direct()
+            .filter(|_| is_replicated && self.has_written)
     }
 
     /// Has the thread write a batch. The result is a [`Done::Written`].
     pub fn write_on_thread(&mut self, write: Write) {
-        let file = Arc::clone(self.file_of(&write));
-        let thread = self.thread.get_or_insert_with(|| {
-            let handover = Arc::<Handover>::default();
-            let task = Task::StartWriter(self.shard, Arc::clone(&handover));
-            self.shared.give_to_worker(task);
-            handover
-        });
-        let earlier = thread.lock().work.replace((file, write));
+        let job = WriteJob {
+            file: Arc::clone(self.file_of(&write)),
+            write,
+            is_first: !self.has_written,
+        };
+        let mut thread = self.thread.lock();
+        if !thread.work.is_running {
+            drop(thread);
+            let task = Task::Write(self.shard, job, Arc::clone(&self.thread));
+            return self.shared.give_to_worker(task);
+        }
+        let earlier = thread.work.waiting.replace(job);
         assert!(earlier.is_none(), "one batch is out at a time");
-        thread.wake_one();
+        drop(thread);
+        self.thread.wake_one();
     }
 
     /// Has a worker do a chore. The result is a [`Done::Chore`].
@@ -108,6 +133,7 @@ impl WalWriter {
             id,
             chore,
             file,
+            is_last: self.files.is_empty(),
         }));
     }
 
@@ -152,15 +178,24 @@ impl WalWriter {
 
 impl Drop for WalWriter {
     fn drop(&mut self) {
-        if let Some(thread) = &self.thread {
-            thread.close();
-        }
+        self.thread.close();
     }
 }
 
 /// The life of the thread that writes the batches of a shard.
 pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done)) {
-    while let Some((file, write)) = handover.next(Option::take) {
+    while let Some(job) = handover.next(|thread| thread.waiting.take()) {
+        done(job.perform(disk));
+    }
+}
+
+impl WriteJob {
+    pub(crate) fn perform(self, disk: &Disk) -> Done {
+        let WriteJob {
+            file,
+            write,
+            is_first,
+        } = self;
         let attempt = || file.write(write.bytes(), write.offset);
         let result = attempt().or_else(|_| {
             let result = disk.attempt(&path_of(disk.store.path(), write.file), attempt);
@@ -169,6 +204,12 @@ pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done
         });
         // The worker that removes the file must be the one that closes it.
         drop(file);
-        done(Done::Written(write, result.map_err(|it| meaning(&it))));
+        if is_first && result.is_ok() {
+            // A failure is logged. It must not keep a member on a full disk from voting.
+            let (store, id) = (disk.store.path(), (write.file.run, write.file.wal));
+            let _ = disk.attempt(store, || witness::create(store, id));
+            disk.reserve.note_change();
+        }
+        Done::Written(write, result.map_err(|it| meaning(&it)))
     }
 }

@@ -29,6 +29,34 @@ pub(crate) struct EndMark {
 /// The server is about to end, so a write that fails is repeated at once, and not for long.
 const ATTEMPTS: u32 = 3;
 
+/// Whether the segments among `files` end just where the end mark with these bytes says. Then the
+/// log has not been written since a clean stop.
+pub fn ends_at_mark(mark: &[u8], files: &[(FileNumber, u64)]) -> bool {
+    let newest = files.iter().filter(|(file, _)| file.is_segment()).max();
+    let marked = Head::from_bytes(mark).and_then(|mark| mark.previous);
+    marked.is_some_and(|it| newest == Some(&(it.number, it.length.into())))
+}
+
+/// The mark for these segments, with the next sequence and the time of the last message. `None` if
+/// none of them is written.
+pub(crate) fn mark_of(
+    stream: u64,
+    segments: &Segments,
+    (base, last_time): (u64, u64),
+) -> Option<Head> {
+    let is_written = |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
+    let newest = segments.iter().rposition(is_written)?;
+    Some(Head {
+        stream,
+        number: FileNumber::END_MARK,
+        salt: Salt(0),
+        base,
+        last_time,
+        previous: segments.previous_of(newest + 1),
+        is_copy: false,
+    })
+}
+
 impl EndMark {
     pub(crate) fn found(written: Option<Head>) -> EndMark {
         EndMark {
@@ -57,20 +85,8 @@ impl EndMark {
         if orders.purposes().any(is_writing) || self.failures >= ATTEMPTS {
             return;
         }
-        let is_written =
-            |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
-        let Some(newest) = segments.iter().rposition(is_written) else {
+        let Some(mark) = mark_of(orders.directory.number, segments, writer.durable_end()) else {
             return;
-        };
-        let (base, last_time) = writer.durable_end();
-        let mark = Head {
-            stream: orders.directory.number,
-            number: FileNumber::END_MARK,
-            salt: Salt(0),
-            base,
-            last_time,
-            previous: segments.previous_of(newest + 1),
-            is_copy: false,
         };
         let before = self.written.replace(mark);
         if before == Some(mark) {

@@ -3,6 +3,7 @@
 
 use super::Log;
 use crate::files::checkpointing::CheckpointSource;
+use crate::files::end::mark_of;
 use crate::files::space::DiskSpace;
 use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
 use crate::format::head::HEAD_BYTES;
@@ -201,6 +202,13 @@ impl Log {
     /// The damage that was found when the log was opened or read, if any.
     pub fn damage(&self) -> Option<&Report> {
         self.files.as_ref()?.report.as_deref()
+    }
+
+    /// The bytes of an end mark which says that the log has had `count` further messages.
+    pub fn end_mark_beyond(&self, count: u64) -> Option<Vec<u8>> {
+        let (stream, messages) = (self.files.as_ref()?.orders.directory.number, &self.messages);
+        let end = (messages.next + count, messages.last_time);
+        Some(mark_of(stream, &messages.segments, end)?.to_bytes())
     }
 
     /// Deletes the stream with all its files. The log can only be dropped after this, when

@@ -39,12 +39,13 @@ pub(crate) fn of_stream(
     // The figures of a stream that does not run say nothing.
     let offline = unhealthy.clone().filter(|one| one.level == Level::Critical);
     if let Some(trouble) = leaderless(info).or(offline) {
-        return vec![trouble];
+        return [trouble].into_iter().chain(lost(info)).collect();
     }
     let durable = consumers.iter().filter(|one| one.config.is_durable());
     let by_age = durable.filter_map(|one| overtaking_by_age(info, one));
     let found = [
         unhealthy,
+        lost(info),
         full(info).or_else(|| overtaking_by_size(info, consumers)),
         degraded(info),
         cut_off(info),
@@ -63,6 +64,12 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
         cause: offline.map(|peer| peer.name.clone()).unwrap_or_default(),
         ..Trouble::critical("no_leader", "has no leader, and takes no messages")
     })
+}
+
+fn lost(info: &StreamInfo) -> Option<Trouble> {
+    let first = info.state.lost.as_ref()?.msgs.first()?;
+    let text = format!("reports lost messages, the first at {first}: its files were damaged");
+    Some(Trouble::critical("messages_lost", text))
 }
 
 fn cut_off(info: &StreamInfo) -> Option<Trouble> {

@@ -81,7 +81,9 @@ impl Pump {
     }
 
     fn end_write(&mut self, write: Write, result: Result<(), FileError>) {
-        existing(&mut self.store).wal.end(&write, self.io.now);
+        existing(&mut self.store)
+            .wal
+            .end(&write, result.is_ok(), self.io.now);
         self.io.shard.wal_written(write, result);
         self.show_wal();
     }

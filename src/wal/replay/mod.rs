@@ -35,6 +35,8 @@ pub struct Reader {
 struct Read {
     files: Vec<File>,
     batches: BTreeMap<u64, Found>,
+    /// It is known to have had a durable batch.
+    is_expected: bool,
 }
 
 #[derive(Debug)]
@@ -99,6 +101,8 @@ pub struct Damage {
     pub wal: u64,
     /// The streams that had records there. `None` if that is not known.
     pub streams: Option<Vec<u64>>,
+    /// The streams with commit batches or a `Forget` from after the damage.
+    continued: BTreeSet<u64>,
 }
 
 /// The members with which the WAL of shard 0 begins, and the duty to remove earlier files.
@@ -145,6 +149,11 @@ impl Reader {
             newest,
         });
         Ok(())
+    }
+
+    /// Says that this WAL has had a durable batch. If its files have none, they are damaged.
+    pub fn expect(&mut self, run: u64, wal: u64) {
+        self.wals.entry((run, wal)).or_default().is_expected = true;
     }
 
     /// Takes a Raft log of an earlier format, or `None` for a damaged one. It counts unless a WAL
@@ -207,11 +216,7 @@ impl Read {
         histories: &mut Histories<'a>,
         segments: &mut Segments<'a>,
     ) -> Vec<Damage> {
-        let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
-            return Vec::new();
-        };
-        let mut damage = Vec::new();
-        let mut hit = |histories: &mut Histories<'a>, before, stamp, keys: Option<&[Key]>| {
+        let hit = |histories: &mut Histories<'a>, before, stamp, keys: Option<&[Key]>| {
             let run_and_stamp = (run, stamp);
             histories.hit(
                 Hit {
@@ -222,9 +227,22 @@ impl Read {
                 keys,
             );
             let streams = keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
-            if streams.as_ref().is_none_or(|streams| !streams.is_empty()) {
-                damage.push(Damage { run, wal, streams });
+            let has_streams = streams.as_ref().is_none_or(|streams| !streams.is_empty());
+            let continued = BTreeSet::new();
+            has_streams.then_some(Damage {
+                run,
+                wal,
+                streams,
+                continued,
+            })
+        };
+        let mut damage = Vec::new();
+        let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
+            // A file gets its name when it is whole.
+            if self.is_expected || self.files.iter().any(|file| !file.is_whole) {
+                damage.extend(hit(histories, u64::MAX, u64::MAX, None));
             }
+            return damage;
         };
         let mut expected = newest.oldest;
         for (&number, found) in self.batches.range(newest.oldest..) {
@@ -233,18 +251,23 @@ impl Read {
             };
             if number > expected {
                 let keys = (number == expected + 1).then_some(&content.previous[..]);
-                hit(histories, number, found.head.stamp, keys);
+                damage.extend(hit(histories, number, found.head.stamp, keys));
             }
             expected = number + 1;
             for (stream, record) in content.records {
                 match record {
-                    Record::Commits { .. } | Record::Forget => segments.add(stream, record),
+                    Record::Commits { .. } | Record::Forget => {
+                        for earlier in &mut damage {
+                            earlier.continued.insert(stream);
+                        }
+                        segments.add(stream, record);
+                    }
                     _ => histories.add(stream, (run, wal, number), record),
                 }
             }
         }
         if expected <= newest.number || !self.has_all_ends(newest.number, newest.spares) {
-            hit(histories, u64::MAX, u64::MAX, None);
+            damage.extend(hit(histories, u64::MAX, u64::MAX, None));
         }
         damage
     }
@@ -276,6 +299,15 @@ impl Anchor {
     /// Whether these are the bytes that stood before the extent.
     pub fn follows(self, before: &[u8]) -> bool {
         before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
+    }
+}
+
+impl Damage {
+    /// Whether the last commit batches of a stream may be lost. Its log cannot see that itself, as
+    /// it sees a gap before later ones.
+    pub fn may_cut(&self, stream: u64) -> bool {
+        let is_hit = self.streams.as_ref().is_none_or(|it| it.contains(&stream));
+        is_hit && !self.continued.contains(&stream)
     }
 }
 

@@ -1,0 +1,116 @@
+//! The streams whose last messages may have gone with a damaged or missing WAL. *At the start, and
+//! in the store's commands.*
+//!
+//! Nothing says how many messages such a stream has acknowledged, but there is a bound. The stream
+//! gets an end mark that lies so far behind its last message. Its log then reports the sequences in
+//! between as lost, and gives none of them again.
+
+use super::{Failure, Replay};
+use crate::directory::{CHECKPOINT, Found, StoreDirectory};
+use crate::removal::remove_file;
+use bytes::Bytes;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use trunkline_jetstream::catalog::Entry;
+use trunkline_log::{Applied, FileNumber, Opened, Opening, Step, Work, ends_at_mark};
+use trunkline_os::progress;
+use trunkline_wal::DEFERRED_MESSAGES_MAX;
+
+/// The directory of such a stream, and its new end mark.
+#[derive(Debug)]
+pub(super) struct Loss {
+    stream: PathBuf,
+    end_mark: Vec<u8>,
+}
+
+impl Loss {
+    pub(super) fn make_durable(&self) -> Result<(), Failure> {
+        let path = self.stream.join(FileNumber::END_MARK.name());
+        let write = || {
+            // With a checkpoint, the stream would tell nothing before its first use.
+            remove_file(&self.stream.join(CHECKPOINT))?;
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(false).mode(0o600);
+            let file = options.open(&path)?;
+            file.write_all_at(&self.end_mark, 0)?;
+            file.sync_all()?;
+            File::open(&self.stream)?.sync_all()
+        };
+        write().map_err(|error| (path, error))
+    }
+}
+
+impl Replay {
+    pub(super) fn find_losses(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
+        if self.wal.damage.is_empty() {
+            return Ok(());
+        }
+        let listed = store.list().map_err(|error| (self.store.clone(), error))?;
+        for mut found in listed.streams {
+            let (number, path) = (found.directory.number, store.of(&found.directory));
+            let is_hit = self.wal.damage.iter().any(|it| it.may_cut(number));
+            self.lengthen(store, &path, &mut found.files);
+            let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
+            if !is_hit || store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
+                continue;
+            }
+            let opened = self.look_into(store, &path, &found)?;
+            // A replica gets its messages again from its group, and a mirror from its origin.
+            let gives_sequences = Applied::among(&opened.states).is_none()
+                && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
+            let end_mark = opened.log.end_mark_beyond(DEFERRED_MESSAGES_MAX);
+            if let Some(end_mark) = end_mark.filter(|_| gives_sequences) {
+                let (name, account) = (&found.directory.stream, &found.directory.account);
+                let next = opened.log.next_sequence();
+                self.loss_reports.push(format!(
+                    "stream {name:?} of account {account:?} may have lost messages from {next} on \
+                     with the write-ahead log. Its next sequence is {}",
+                    next + DEFERRED_MESSAGES_MAX
+                ));
+                self.losses.push(Loss {
+                    stream: path,
+                    end_mark,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a log as it is after the replay, and changes none of its files.
+    fn look_into(
+        &self,
+        store: &StoreDirectory,
+        stream: &Path,
+        found: &Found,
+    ) -> Result<Box<Opened>, Failure> {
+        let directory = Arc::new(found.directory.clone());
+        let mut opening = Opening::new(directory, found.files.clone(), 1, 0);
+        loop {
+            let mut orders = Vec::new();
+            opening.take_orders(&mut orders);
+            for order in orders {
+                let path = stream.join(order.file.name());
+                let result = match order.work {
+                    Work::Read { offset, bytes } => {
+                        let file = self.open(store, &path);
+                        file.and_then(|file| file.read(offset, bytes))
+                    }
+                    Work::List => Ok(FileNumber::listing(&found.files)),
+                    _ => Ok(Bytes::new()),
+                };
+                opening.completed(order.ticket, Ok(result.map_err(|error| (path, error))?));
+                progress::advance();
+            }
+            match opening.step() {
+                Step::More | Step::Waiting => {}
+                Step::Done(opened) => return Ok(opened),
+                Step::Failed(_) => {
+                    return Err((stream.to_owned(), io::Error::other("it cannot be opened")));
+                }
+            }
+        }
+    }
+}

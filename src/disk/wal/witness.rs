@@ -1,0 +1,51 @@
+//! The *witness* of a WAL: an empty file `%needs-wal-RUN-ID` in the store. *On threads that may
+//! wait.*
+//!
+//! A WAL whose files are gone or zeroed looks like one that has never been written. The witness
+//! tells them apart, and stands outside `%wal` so that it outlasts the loss of that directory.
+//!
+//! Invariant: a WAL with a witness has a durable batch. It gets the witness before its first batch
+//! is reported, and loses it before its last file goes.
+
+use crate::removal::remove_file;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// The run and the id of a WAL.
+pub(crate) type WalId = (u64, u64);
+
+const PREFIX: &str = "%needs-wal-";
+
+fn name((run, wal): WalId) -> String {
+    format!("{PREFIX}{run}-{wal:016x}")
+}
+
+pub(super) fn parse(text: &str) -> Option<WalId> {
+    let (run, wal) = text.strip_prefix(PREFIX)?.split_once('-')?;
+    let id = (run.parse().ok()?, u64::from_str_radix(wal, 16).ok()?);
+    (name(id) == text).then_some(id)
+}
+
+pub(crate) fn list(store: &Path) -> io::Result<Vec<WalId>> {
+    let mut all = Vec::new();
+    for entry in fs::read_dir(store)? {
+        all.extend(entry?.file_name().to_str().and_then(parse));
+    }
+    Ok(all)
+}
+
+pub(super) fn create(store: &Path, id: WalId) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).mode(0o600);
+    options.open(store.join(name(id)))?;
+    File::open(store)?.sync_all()
+}
+
+pub(crate) fn remove(store: &Path, ids: &[WalId]) -> io::Result<()> {
+    for id in ids {
+        remove_file(&store.join(name(*id)))?;
+    }
+    File::open(store)?.sync_all()
+}
