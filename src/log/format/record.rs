@@ -222,6 +222,11 @@ pub(crate) fn is_without_state(record: &[u8]) -> bool {
     matches!(record.get(8), Some(&(MESSAGE | REMOVED | COMMIT | ERASED)))
 }
 
+/// Whether a record, which may be damaged, is a message or has taken the place of one.
+pub(crate) fn is_message_or_erased(record: &[u8]) -> bool {
+    matches!(record.get(8), Some(&(MESSAGE | ERASED)))
+}
+
 fn checksum(record: &[u8], salt: Salt, offset: u32) -> u32 {
     let start = salt.0 ^ place(record, offset);
     super::checksum::append(start, record.get(8..).unwrap_or_default())

@@ -9,8 +9,10 @@
 //! | `opening/indexing.rs` | reads and writes index files meanwhile |
 //! | `opening/finishing.rs` | reports what is lost |
 //! | `doubts.rs` | finds the states that damage may have cost a record |
+//! | `torn_erasures.rs` | tells an erasure that a power cut has torn from damage |
 //! | `salvage.rs` | finds the intact records of files that an opening has given up |
 
 mod doubts;
 pub(crate) mod opening;
 pub(crate) mod salvage;
+mod torn_erasures;

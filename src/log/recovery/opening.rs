@@ -25,6 +25,7 @@ mod replaying;
 mod resuming;
 
 use super::doubts::Doubts;
+use super::torn_erasures::TornErasures;
 use crate::Sequence;
 use crate::files::Files;
 use crate::format::body::BodyReader;
@@ -86,6 +87,7 @@ pub struct Opening {
     /// The next sequence at the last damage, until the next record says how many are lost.
     damage: Option<Sequence>,
     doubts: Doubts,
+    torn_erasures: TornErasures,
     /// The last manifest, and where it stands.
     manifest: Option<(Manifest, FileOffset)>,
     /// The last file with a valid batch.
@@ -216,6 +218,7 @@ impl Opening {
             report: Report::default(),
             damage: None,
             doubts: Doubts::default(),
+            torn_erasures: TornErasures::default(),
             manifest: None,
             last_written: FileNumber(0),
             starts: Vec::new(),

@@ -5,6 +5,8 @@
 //! later.
 
 use super::super::*;
+use crate::format::head::HEAD_BYTES;
+use crate::format::record;
 use crate::testing::model::Message;
 use crate::testing::run::{Run, seeds};
 use trunkline_base::rng::Rng;
@@ -246,7 +248,20 @@ fn a_segment_that_was_never_written_stays_open() {
     run.recover_and_compare();
 }
 
-/// Whatever happens to the newest file after a clean stop is reported.
+/// Whether this byte of a segment belongs to the record of an erased message.
+fn is_erased_at(segment: &[u8], at: usize) -> bool {
+    let mut start = HEAD_BYTES as usize;
+    while let Some(found) = record::first(&segment[start..]).filter(|_| start <= at) {
+        start += found.len();
+        if at < start {
+            return matches!(record::parse(found), Some(record::Record::Erased));
+        }
+    }
+    false
+}
+
+/// Whatever happens to the newest file after a clean stop is reported. Only an erased message is
+/// just erased again.
 #[test]
 fn no_sequence_is_given_again_after_a_clean_stop() {
     for seed in seeds(200) {
@@ -264,14 +279,19 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         run.disk.kill();
         let newest = run.log.segments.back().expect("a segment");
         let (file, length, last) = (newest.number(), newest.content.end(), run.model.last);
-        match run.rng.below(2) {
-            0 => run.disk.cut(file, run.rng.below(length) as usize),
-            _ => run.disk.flip_at(file, run.rng.below(length) as usize),
+        let (is_cut, at) = (run.rng.below(2) == 0, run.rng.below(length) as usize);
+        let is_harmless = !is_cut && is_erased_at(run.disk.content(file).expect("a file"), at);
+        match is_cut {
+            true => run.disk.cut(file, at),
+            false => run.disk.flip_at(file, at),
         }
         for round in 0..3 {
             let missing = run.recover_what_is_there();
             let report = &run.report;
-            assert!(round > 0 || !report.damaged.is_empty(), "{report:?}");
+            assert!(
+                round > 0 || is_harmless || !report.damaged.is_empty(),
+                "{report:?}"
+            );
             for sequence in missing {
                 let is_told = report.lost.iter().any(|range| range.contains(&sequence));
                 assert!(is_told, "{sequence}: {report:?}");

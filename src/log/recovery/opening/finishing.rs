@@ -36,6 +36,9 @@ impl Opening {
             log.messages.segments.durable_place(),
         );
         let files = log.files.as_mut().expect("the log is in files");
+        for place in std::mem::take(&mut self.torn_erasures).finish(&mut self.report) {
+            files.eraser.add_recorded(place, 0);
+        }
         let is_there = |file| log.messages.segments.with_file(file).is_some();
         let has_states = files.states.files_with_values().all(is_there);
         let is_sound = self.report == Report::default() && has_states && end >= self.resumed_end;

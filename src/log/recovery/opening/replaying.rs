@@ -169,7 +169,10 @@ impl Opening {
                 records.done = range.start;
                 if let Some(record) = record.and_then(parse) {
                     if let Record::ToErase(all) = record {
-                        records.to_erase.extend(ranges::read(all));
+                        for range in ranges::read(all) {
+                            self.torn_erasures.note_order(&range);
+                            records.to_erase.push_back(range);
+                        }
                     }
                     self.take_in_record(&record, offset, bytes, &mut records.removed);
                 }
@@ -265,6 +268,7 @@ impl Opening {
             Record::Message(message) => {
                 if let Some(from) = self.damage.take() {
                     self.report.add_lost(from, message.sequence);
+                    self.torn_erasures.end_damage(message.sequence);
                 }
                 self.report.misplaced += u64::from(message.sequence < log.messages.next);
                 log.messages.restore(message, length(offset), bytes);
@@ -298,6 +302,7 @@ impl Opening {
             Record::Commit(commit) => {
                 if let Some(from) = self.damage.take() {
                     self.report.add_lost(from, commit.next);
+                    self.torn_erasures.end_damage(commit.next);
                 }
                 log.messages.next = log.messages.next.max(commit.next);
                 log.messages.last_time = commit.last_time;
@@ -341,11 +346,13 @@ impl Opening {
     }
 
     fn note_damage(&mut self, scan: &Scan, bytes: Range<usize>) {
-        let place = self.place(bytes.start);
-        self.doubts
-            .note_damage(scan.bytes(bytes), scan.salt(), place);
+        let (place, bytes) = (self.place(bytes.start), scan.bytes(bytes));
+        self.doubts.note_damage(bytes, scan.salt(), place);
         let next = self.log.as_ref().map(|log| log.messages.next);
         self.damage = self.damage.or(next);
+        if let Some(next) = self.damage {
+            self.torn_erasures.note_damage(bytes, place, next);
+        }
     }
 
     fn end_segment(&mut self, scan: &Scan) {

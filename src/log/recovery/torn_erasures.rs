@@ -1,0 +1,91 @@
+//! Tells an erasure that a power cut has torn from damage. *Control path.*
+//!
+//! An erasure overwrites a record with one of the same length. If only some sectors get there, the
+//! record has a wrong checksum, and still has a part of the message.
+//!
+//! Invariant: bytes count as a torn erasure only if they are whole records of messages, a later
+//! batch orders one of these erased, and all of them are removed.
+
+use crate::Sequence;
+use crate::format::file_op::FileNumber;
+use crate::format::record::{self, length};
+use crate::report::{FileOffset, Report};
+use std::ops::{Range, RangeInclusive};
+
+/// The damaged records of messages that an opening has passed, in the order of their sequences.
+#[derive(Debug, Default)]
+pub(crate) struct TornErasures(Vec<Candidate>);
+
+#[derive(Debug)]
+struct Candidate {
+    file: FileNumber,
+    bytes: Range<u32>,
+    /// They lie between those of the good records around it. The end is [`OPEN`] at first.
+    sequences: Range<Sequence>,
+    is_ordered: bool,
+}
+
+const OPEN: Sequence = Sequence::MAX;
+
+impl Candidate {
+    fn overlaps(&self, range: &RangeInclusive<Sequence>) -> bool {
+        *range.start() < self.sequences.end && self.sequences.start <= *range.end()
+    }
+}
+
+impl TornErasures {
+    /// Notes damaged bytes that begin where a record should. `next` is the log's next sequence.
+    pub(crate) fn note_damage(&mut self, bytes: &[u8], (file, offset): FileOffset, next: Sequence) {
+        let mut rest = bytes;
+        while let Some(found) = record::first(rest).filter(|it| record::is_message_or_erased(it)) {
+            rest = &rest[found.len()..];
+        }
+        if rest.is_empty() && !bytes.is_empty() {
+            self.0.push(Candidate {
+                file: FileNumber(file),
+                bytes: offset..offset + length(bytes.len()),
+                sequences: next..OPEN,
+                is_ordered: false,
+            });
+        }
+    }
+
+    /// The first good record after damage has this sequence.
+    pub(crate) fn end_damage(&mut self, next: Sequence) {
+        let open = self.0.iter_mut().rev();
+        for one in open.take_while(|it| it.sequences.end == OPEN) {
+            one.sequences.end = next;
+        }
+    }
+
+    /// A batch says that these messages are to be overwritten.
+    pub(crate) fn note_order(&mut self, range: &RangeInclusive<Sequence>) {
+        let first = self
+            .0
+            .partition_point(|it| it.sequences.end <= *range.start());
+        for one in self.0[first..]
+            .iter_mut()
+            .take_while(|it| it.overlaps(range))
+        {
+            one.is_ordered = true;
+        }
+    }
+
+    /// Takes the torn erasures out of the report, and returns their places.
+    pub(crate) fn finish(self, report: &mut Report) -> Vec<(FileNumber, Range<u32>)> {
+        let mut places = Vec::new();
+        for one in self.0.into_iter().filter(|it| it.is_ordered) {
+            let damaged = report.damaged.iter().position(|it| it.0 == one.file);
+            if let Some(index) = damaged.filter(|_| !report.lost.iter().any(|it| one.overlaps(it)))
+            {
+                let count = &mut report.damaged[index].1;
+                *count = count.saturating_sub(one.bytes.len() as u64);
+                if *count == 0 {
+                    report.damaged.remove(index);
+                }
+                places.push((one.file, one.bytes));
+            }
+        }
+        places
+    }
+}
