@@ -51,7 +51,12 @@ pub enum CopyStep {
     /// The leader of this term has a copy for the member.
     Offer { term: u64 },
     /// The member wants the messages from this one on. It has the entries up to `applied`.
-    Accept { next: u64, applied: u64 },
+    Accept {
+        next: u64,
+        applied: u64,
+        /// Releases before 0.5 end a copy at a check, and do not send this.
+        takes_checks: bool,
+    },
     /// A piece of a slice. Pieces are numbered from 1, and 0 calls the copy off.
     Piece {
         number: u64,
@@ -133,8 +138,16 @@ impl Frame {
             }
             Body::Join | Body::Invite => {}
             Body::Copy(copy, CopyStep::Offer { term }) => out.numbers(&[copy, term]),
-            Body::Copy(copy, CopyStep::Accept { next, applied }) => {
+            Body::Copy(
+                copy,
+                CopyStep::Accept {
+                    next,
+                    applied,
+                    takes_checks,
+                },
+            ) => {
                 out.numbers(&[copy, next, applied]);
+                out.extend(takes_checks.then_some(1));
             }
             Body::Copy(
                 copy,
@@ -189,7 +202,15 @@ impl Frame {
             }
             ACCEPT => {
                 let [copy, next, applied] = rest.numbers()?;
-                Body::Copy(copy, CopyStep::Accept { next, applied })
+                let takes_checks = rest.number() == Some(1);
+                Body::Copy(
+                    copy,
+                    CopyStep::Accept {
+                        next,
+                        applied,
+                        takes_checks,
+                    },
+                )
             }
             PIECE => {
                 let [copy, number, is_last] = rest.numbers()?;

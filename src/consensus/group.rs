@@ -8,6 +8,7 @@
 
 use super::budget::Share;
 use super::commit_notice::CommitNotice;
+use super::forks::Rejected;
 use super::proposal::entries_of;
 use super::read_index::Rounds;
 use super::timing::Timing;
@@ -57,6 +58,9 @@ pub struct Group {
     pub(super) share: Share,
     /// It has lost entries that it had acknowledged, or has got some that make no sense.
     is_broken: bool,
+    /// It is broken because it has committed entries that its leader does not have.
+    has_forked: bool,
+    pub(super) rejected: Vec<Rejected>,
     /// The highest commit index that a leader has named since the start.
     leaders_commit: Option<u64>,
     /// Frames to send, each with the server of its receiver.
@@ -152,6 +156,8 @@ impl Group {
             timing: Timing::new(seed),
             share: Share::default(),
             is_broken: false,
+            has_forked: false,
+            rejected: Vec::new(),
             leaders_commit: None,
             outbox: Vec::new(),
             commit_notice: CommitNotice::default(),
@@ -254,6 +260,15 @@ impl Group {
         self.is_broken = true;
     }
 
+    /// Whether its log may be the only one with some acknowledged changes.
+    pub fn has_forked(&self) -> bool {
+        self.has_forked
+    }
+
+    pub(super) fn set_forked(&mut self) {
+        (self.is_broken, self.has_forked) = (true, true);
+    }
+
     pub fn progress(&self, id: u64, now: Now) -> Progress {
         let own = self.node.raft.prs().get(id).filter(|_| self.is_leader());
         let heard = self.heard.iter().find(|(member, ..)| *member == id);
@@ -304,7 +319,8 @@ impl Group {
     }
 
     fn send_all(&mut self, messages: Vec<Message>) {
-        for message in messages {
+        for mut message in messages {
+            self.add_digest(&mut message);
             let to = message.to;
             match self.timing.is_resting && message.msg_type == MessageType::MsgHeartbeat {
                 true => self.send(to, Body::Rest(message)),
@@ -318,7 +334,11 @@ impl Group {
         let own = self.identity;
         let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join | Body::Invite);
         let is_meant = frame.group == own.group && (frame.to == own.member || is_for_any);
-        if !is_meant || frame.from == own.member || self.is_broken {
+        if !is_meant
+            || frame.from == own.member
+            || self.is_broken
+            || self.is_across_fork(&frame, now)
+        {
             return None;
         }
         self.note_heard(frame.from, frame.peer, now);

@@ -5,7 +5,7 @@
 //! from the member's window at the end of a turn.
 //!
 //! ```text
-//! head: cluster, group, the members at the base
+//! head: cluster, group, the members and the digest at the base
 //! ```
 //!
 //! Invariants
@@ -13,7 +13,7 @@
 //! - The first update for the WAL of another shard has everything. So a log that is idle can go to
 //!   any shard.
 
-use super::window::{LAST_PART, NUMBER_MAX, PART, Window, members_in};
+use super::window::{Digest, LAST_PART, NUMBER_MAX, PART, Window, members_in};
 use super::{Identity, Members, Next};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -68,6 +68,10 @@ impl Saved {
         let [cluster, group] = rest.numbers()?;
         let (base, mut window) = (state.base, Window::default());
         window.reset(base, Members::read(&mut rest)?);
+        // Without one, as from releases before 0.5, the digest begins at the base.
+        if let Some([since @ ..NUMBER_MAX, sum]) = rest.numbers() {
+            window.set_digest(base.0, Digest { since, sum });
+        }
         if state.member == 0 || base.0.max(state.term) > NUMBER_MAX {
             return None;
         }
@@ -194,10 +198,19 @@ impl RaftLog {
         }
     }
 
+    /// The window has another digest.
+    pub(super) fn renew_head(&mut self, identity: Identity, window: &Window) {
+        self.set_base(identity, window, self.base.0);
+    }
+
     fn set_base(&mut self, identity: Identity, window: &Window, index: u64) {
         let ((term, members), mut head) = (window.at(index), Vec::new());
         head.numbers(&[identity.cluster, identity.group]);
         members.write(&mut head);
+        let digest = window.digest_at(index).expect("the base is in the window");
+        if (digest.since, digest.sum) != (index, 0) {
+            head.numbers(&[digest.since, digest.sum]);
+        }
         if self.head != head {
             self.head = head.into_boxed_slice().into();
         }

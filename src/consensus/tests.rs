@@ -152,7 +152,14 @@ fn a_frame_is_read_as_it_was_written() {
         Body::Join,
         Body::Invite,
         Body::Copy(u64::MAX, CopyStep::Offer { term: 4 }),
-        Body::Copy(1, CopyStep::Accept { next, applied }),
+        Body::Copy(
+            1,
+            CopyStep::Accept {
+                takes_checks: true,
+                next,
+                applied,
+            },
+        ),
         Body::Copy(1, piece(false)),
         Body::Copy(1, piece(true)),
         Body::Copy(1, CopyStep::Taken(200)),

@@ -199,7 +199,12 @@ impl Group {
         if at > now {
             return;
         }
-        let wait = attempt_wait(count);
+        // A leader that it rejects must not rest, or the member would not learn that it goes on.
+        let wait = attempt_wait(if self.rejects_leader() {
+            count.min(2)
+        } else {
+            count
+        });
         let wait = wait + wait / 200 * self.timing.rng.below(100);
         self.timing.attempt = Some((now.after(wait), count.saturating_add(1)));
         // One that is not fit lets the others try first. But it may be the only one that can win.

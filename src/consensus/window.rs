@@ -19,8 +19,18 @@ pub(super) const MEMBERS: u8 = 3;
 /// No group lives long enough to count so far.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 
+/// So many elections may pass while a member is away, and its last term can still be checked.
+const TERM_STARTS_MAX: usize = 8;
 /// The memory of an entry beside its bytes.
 const ENTRY_BYTES: usize = size_of::<Entry>();
+
+/// Stands for the entries up to some index: the sum of the checksums of those behind `since`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Digest {
+    pub(super) since: u64,
+    /// It wraps around at [`NUMBER_MAX`].
+    pub(super) sum: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
@@ -32,8 +42,19 @@ pub(super) struct Window {
     bytes: usize,
     /// For each entry, the bytes of all that have come before it. The sum wraps around.
     starts: VecDeque<usize>,
+    /// That at the base, and its sum at each entry.
+    digest: Digest,
+    sums: VecDeque<u64>,
+    /// The index and the term of the first entry of the last terms that it has dropped.
+    term_starts: Vec<(u64, u64)>,
     /// The members that need entries from before the base.
     pub(super) behind: RefCell<BTreeSet<u64>>,
+}
+
+/// The index is part of it, so that the order of entries counts.
+fn checksum(entry: &Entry) -> u64 {
+    let content = entry.term << 32 | u64::from(crc32c::crc32c(&entry.data));
+    content.wrapping_mul(entry.index << 1 | 1)
 }
 
 /// The members that an entry sets.
@@ -149,6 +170,29 @@ impl Window {
         (term, members.unwrap_or_else(|| self.members.clone()))
     }
 
+    /// `None` if the index is before the base, or behind the last entry.
+    pub(super) fn digest_at(&self, index: u64) -> Option<Digest> {
+        let sum = match usize::try_from(index.checked_sub(self.base.0)?).ok()? {
+            0 => self.digest.sum,
+            count => *self.sums.get(count - 1)?,
+        };
+        Some(Digest { sum, ..self.digest })
+    }
+
+    /// The last of the dropped entries up to `index` that is known to begin a term.
+    pub(super) fn term_start(&self, index: u64) -> Option<(u64, u64)> {
+        self.term_starts.iter().copied().rfind(|it| it.0 <= index)
+    }
+
+    /// Makes this the digest at an index that has one. All others change alike.
+    pub(super) fn set_digest(&mut self, index: u64, new: Digest) {
+        let old = self.digest_at(index).expect("the index is in the window");
+        for sum in self.sums.iter_mut().chain([&mut self.digest.sum]) {
+            *sum = sum.wrapping_sub(old.sum).wrapping_add(new.sum) % NUMBER_MAX;
+        }
+        self.digest.since = new.since;
+    }
+
     /// Adds entries, in the place of those with the same or later indexes.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
@@ -157,11 +201,15 @@ impl Window {
                 let gone = self.entries.pop_back().expect("it is behind the base");
                 self.bytes -= ENTRY_BYTES + gone.data.len();
                 self.starts.pop_back();
+                self.sums.pop_back();
             }
             assert_eq!(entry.index, self.last().0 + 1, "entries leave no gap");
             let first = self.starts.front().copied().unwrap_or(0);
             self.starts.push_back(first.wrapping_add(self.bytes));
             self.bytes += ENTRY_BYTES + entry.data.len();
+            let before = self.sums.back().unwrap_or(&self.digest.sum);
+            self.sums
+                .push_back(before.wrapping_add(checksum(&entry)) % NUMBER_MAX);
             self.entries.push_back(entry);
         }
     }
@@ -174,15 +222,22 @@ impl Window {
             && let Some(entry) = self.entries.pop_front()
         {
             is_amid = entry.data.first() == Some(&PART);
+            if entry.term > self.base.1 {
+                if self.term_starts.len() == TERM_STARTS_MAX {
+                    self.term_starts.remove(0);
+                }
+                self.term_starts.push((entry.index, entry.term));
+            }
             self.base = (entry.index, entry.term);
             self.starts.pop_front();
+            self.digest.sum = self.sums.pop_front().expect("each entry has a sum");
             self.bytes -= ENTRY_BYTES + entry.data.len();
             if let Some(members) = members_in(&entry) {
                 self.members = members;
             }
         }
         if self.entries.is_empty() {
-            (self.entries, self.starts) = Default::default();
+            (self.entries, self.starts, self.sums) = Default::default();
         }
     }
 
@@ -190,12 +245,17 @@ impl Window {
     pub(super) fn shrink(&mut self) {
         self.entries.shrink_to_fit();
         self.starts.shrink_to_fit();
+        self.sums.shrink_to_fit();
     }
 
     /// Begins anew behind an entry.
     pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
         (self.base, self.members) = (base, members);
-        (self.entries, self.starts, self.bytes) = Default::default();
+        (self.entries, self.starts, self.sums, self.bytes) = Default::default();
+        self.digest = Digest {
+            since: base.0,
+            sum: 0,
+        };
     }
 }
 

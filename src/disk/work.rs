@@ -76,7 +76,9 @@ pub(super) fn perform_with_reserve(
             failed = Some(what);
             if let Some(report) = report.take().filter(|_| what != FileError::Closed) {
                 match order.work {
-                    Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
+                    Work::SyncDirectory | Work::RemoveStream | Work::SetAside => {
+                        report(&chain.stream, error)
+                    }
                     Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
                         report(&chain.index_path(order.file), error);
                     }
@@ -224,6 +226,8 @@ impl Chain<'_> {
                 return index_files::read(store, &self.index_path(number), offset, bytes);
             }
             Work::RemoveStream => self.store.remove(&self.stream)?,
+            Work::SetAside if self.stream.try_exists()? => drop(removal::set_aside(&self.stream)?),
+            Work::SetAside => {}
         }
         Ok(Bytes::new())
     }

@@ -3,11 +3,12 @@
 //! - A follower applies entries when they are committed, and decides nothing.
 //! - A leader's log changes at once. Its changes become entries, and what rests on them leaves
 //!   when they are committed.
-//! - A member that is too far behind for entries gets a copy: `sending`, `receiving`.
+//! - A member that is too far behind for entries gets a copy: `sending`, `receiving`, `checks`.
 //!
 //! A leader of the group leads its log only when it has applied all entries. Until then, and after
 //! a rollback, its log is a follower's.
 
+mod checks;
 mod receiving;
 mod sending;
 

@@ -6,7 +6,8 @@
 //! - The states and the point go into one commit batch. The group hears of the copy when that is
 //!   durable.
 
-use super::sending::{CHANGES, END, ERASURES, SILENCE_MAX};
+use super::checks::Check;
+use super::sending::{CHANGES, CHECK, END, ERASURES, SILENCE_MAX};
 use super::{Machine, Replica, apply_some};
 use crate::{Body, CopyStep, Members};
 use bytes::{Buf, Bytes};
@@ -72,7 +73,14 @@ impl Replica {
         let (next, applied) = (log.next_sequence(), log.applied().index);
         self.group.send(
             leader.0,
-            Body::Copy(number, CopyStep::Accept { next, applied }),
+            Body::Copy(
+                number,
+                CopyStep::Accept {
+                    next,
+                    applied,
+                    takes_checks: true,
+                },
+            ),
         );
     }
 
@@ -122,6 +130,14 @@ impl Replica {
             match kind {
                 CHANGES => rest = apply_some(&mut bytes, &mut 0, machine, |_| {})?,
                 ERASURES => rest = erase_some(&mut bytes, machine)?,
+                CHECK => match Check::read(&bytes)?.shows_fork(machine.log(), &self.group) {
+                    None => rest = Rest::Reading,
+                    Some(false) => {}
+                    Some(true) => {
+                        self.group.reject(own.leader, now);
+                        return Some(Rest::More);
+                    }
+                },
                 END => own.point = Some(apply_end(&bytes, machine)?),
                 _ => return None,
             }

@@ -6,6 +6,8 @@
 //!    states. It sends the rest of the messages before the point, and the holes among them.
 //! 3. The last slice has the states. The member then takes the entries behind the point.
 //!
+//! Before the first step and before the last one, the member checks that its log fits the leader's.
+//!
 //! The owner of the log may know more than the log has. That knowledge goes along: most of it
 //! before the point is chosen, and the rest after the holes.
 //!
@@ -14,6 +16,7 @@
 //! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
 //! message whose removal is taken back.
 
+use super::checks::Check;
 use super::{Machine, Replica, TURN_WAIT_MAX};
 use crate::{Body, CopyStep, Group, Peers};
 use bytes::Bytes;
@@ -30,6 +33,8 @@ pub(super) const CHANGES: u8 = 1;
 pub(super) const ERASURES: u8 = 2;
 /// The index and the term of the point, its last erasure and its members stand before the changes.
 pub(super) const END: u8 = 3;
+/// A [`Check`] in place of changes.
+pub(super) const CHECK: u8 = 4;
 
 #[derive(Debug)]
 pub(super) struct Sending {
@@ -42,6 +47,7 @@ pub(super) struct Sending {
     told: Sequence,
     /// The entries that the member had.
     applied: u64,
+    takes_checks: bool,
     /// Each with the position and the index that must be committed first.
     slices: VecDeque<(Position, u64, Bytes)>,
     /// Pieces that have left, and that the member has applied.
@@ -68,6 +74,7 @@ enum Need {
 #[derive(Debug)]
 enum Phase {
     Offered,
+    Check,
     FirstHoles,
     Messages(Option<Point>),
     Holes(Point),
@@ -99,8 +106,20 @@ const STALL_MAX: Duration = Duration::from_secs(1);
 impl Sending {
     pub(super) fn hear(&mut self, step: &CopyStep, now: Now) {
         match (step, &self.phase) {
-            (&CopyStep::Accept { next, applied }, Phase::Offered) => {
-                (self.from, self.applied, self.phase) = (next, applied, Phase::FirstHoles);
+            (
+                &CopyStep::Accept {
+                    next,
+                    applied,
+                    takes_checks,
+                },
+                Phase::Offered,
+            ) => {
+                (self.from, self.applied, self.takes_checks) = (next, applied, takes_checks);
+                self.phase = if takes_checks {
+                    Phase::Check
+                } else {
+                    Phase::FirstHoles
+                };
             }
             (&CopyStep::Taken(pieces), _) => {
                 self.taken = pieces.clamp(self.taken, self.sent);
@@ -116,6 +135,13 @@ impl Sending {
     pub(super) fn bytes(&self) -> u64 {
         let waiting = self.slices.iter().map(|(.., slice)| slice.len() as u64);
         self.in_flight + waiting.sum::<u64>()
+    }
+
+    /// It leaves when all that it rests on is committed, as the other slices do.
+    fn add_check(&mut self, check: Check, log: &Log) {
+        let mut slice = vec![CHECK];
+        check.write(&mut slice);
+        self.slices.push_back((log.end(), 0, slice.into()));
     }
 
     /// Makes one slice, if that is possible.
@@ -135,6 +161,16 @@ impl Sending {
         let (mut rest, mut index) = (Rest::More, 0);
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
             phase if knows_more => phase,
+            Phase::Check => match Check::before_copy(log, group, self.from, self.applied) {
+                Some(check) => {
+                    self.add_check(check, log);
+                    Phase::FirstHoles
+                }
+                None => {
+                    rest = Rest::Reading;
+                    Phase::Check
+                }
+            },
             // An open change may be an erasure.
             Phase::FirstHoles if log.replication().is_some_and(|own| own.has_open_changes()) => {
                 rest = Rest::Reading;
@@ -187,6 +223,9 @@ impl Sending {
             Phase::Holes(point) if self.told > 0 => Phase::Knowledge(point),
             Phase::Knowledge(point) => Phase::States(point),
             Phase::Holes(point) | Phase::States(point) => {
+                if self.takes_checks {
+                    self.add_check(Check::after_copy(log, group, point.next), log);
+                }
                 (slice, index) = (point.end, point.index);
                 Phase::Finished(index)
             }
@@ -323,6 +362,7 @@ impl Replica {
                     from: 0,
                     told: 0,
                     applied: 0,
+                    takes_checks: false,
                     slices: VecDeque::new(),
                     sent: 0,
                     taken: 0,

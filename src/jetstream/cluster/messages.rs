@@ -201,6 +201,8 @@ pub(crate) enum HostEvent {
     Removed(u64),
     /// The host has begun to lead the replicated stream of this account and name.
     Leads(String, String),
+    /// The history of the replica with this account and name has forked.
+    Forked(String, String),
 }
 
 /// A message from the coordinator for a host.

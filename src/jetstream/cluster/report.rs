@@ -33,6 +33,8 @@ pub struct CatalogReport {
     /// It only waits for those, and has no streams. A rollout may go on to the next server.
     pub is_standing_by: bool,
     pub left_out: Vec<LeftOutReport>,
+    /// The streams, as account and name, whose replica here has lately been found to have forked.
+    pub forked: Vec<(String, String)>,
     /// How long the disk has had work and finished none, once that is too long for a pause.
     pub disk_stuck_for: Option<std::time::Duration>,
     /// How its clock differs from those of the others, as the rest of a sentence about the server.

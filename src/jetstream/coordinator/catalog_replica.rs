@@ -80,6 +80,9 @@ impl CatalogReplica {
     }
 
     pub(super) fn remove_files(mut self, removals: &mut Removals) {
+        if self.group().has_forked() {
+            self.catalog.log.keep_files();
+        }
         if let Some(raft_log) = self.replica.group.raft_log.take() {
             removals.remove_raft_log(CATALOG, raft_log);
         }

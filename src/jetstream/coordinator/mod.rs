@@ -97,6 +97,7 @@ use operator_request::OperatorRequest;
 use outbox::HostId;
 use removals::Removals;
 use requests::{Forwarder, WaitingRequests};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use stream_moves::StreamMoves;
 use trunkline_base::clock::Now;
@@ -121,6 +122,8 @@ pub struct Coordinator {
     usage: Usage,
     balancer: LeadBalancer,
     requests: WaitingRequests,
+    /// When replicas here were found to have forked, by account and name.
+    forks: BTreeMap<(String, String), Now>,
     /// While it leads the catalog.
     leader: Option<Box<Leader>>,
     is_stopping: bool,
@@ -181,6 +184,7 @@ impl Coordinator {
             usage: Usage::default(),
             balancer: LeadBalancer::default(),
             requests: WaitingRequests::default(),
+            forks: BTreeMap::new(),
             leader: None,
             is_stopping: false,
         }
@@ -374,6 +378,9 @@ impl Coordinator {
             }
             HostEvent::Stayed(number) => self.finish_move(number, host),
             HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
+            HostEvent::Forked(account, stream) => {
+                self.forks.insert((account, stream), time.now);
+            }
             HostEvent::Leads(account, stream) => context.outbox.log(
                 Level::Info,
                 format!("JetStream cluster new stream leader for '{account} > {stream}'"),

@@ -7,7 +7,11 @@ use super::definitions;
 use super::leader::Leader;
 use crate::cluster::report::{CatalogReport, LetterSubjects};
 use crate::cluster::{messages, subjects};
+use std::time::Duration;
 use trunkline_base::clock::Now;
+
+/// A fork is repaired within moments, and an operator must still learn of it.
+const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Coordinator {
     pub(super) fn send_beat(&mut self) {
@@ -80,7 +84,12 @@ impl Coordinator {
     pub fn report(&self, now: Now) -> CatalogReport {
         let (known_peers, leader) = (&*self.context.known_peers, self.leader.as_deref());
         let (catalog, found) = (self.membership.catalog(), &self.assignments.found);
+        let forks = self
+            .forks
+            .iter()
+            .filter(|(_, at)| now.since(**at) < FORK_SHOWN_FOR);
         let mut report = CatalogReport {
+            forked: forks.map(|(names, _)| names.clone()).collect(),
             is_rescuing: self.membership.is_rescuing(now),
             pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),
             unplaced: self.assignments.unplaced(catalog, known_peers.me),

@@ -87,7 +87,7 @@ impl Disk {
                 let copy = self.files.remove(by).unwrap_or_default();
                 self.files.insert(order.file, copy);
             }
-            Work::RemoveStream => {
+            Work::RemoveStream | Work::SetAside => {
                 self.files.clear();
                 self.directory = None;
             }

@@ -95,6 +95,8 @@ pub(crate) struct Files {
     pub(crate) viewed: Viewed,
     /// The stream is deleted, and its directory goes.
     pub(crate) is_deleted: bool,
+    /// The deletion leaves the files for an operator.
+    pub(crate) is_set_aside: bool,
 }
 
 impl Files {
@@ -119,6 +121,7 @@ impl Files {
             eraser: Eraser::default(),
             viewed: Viewed::default(),
             is_deleted: false,
+            is_set_aside: false,
         }
     }
 
@@ -220,7 +223,9 @@ impl Files {
     /// create it again.
     pub(crate) fn remove_stream(&mut self) {
         if self.orders.is_idle() && self.writer.fault().is_none() {
-            let works = vec![(FileNumber(0), Work::RemoveStream)];
+            let first = self.is_set_aside.then_some(Work::SetAside);
+            let works = first.into_iter().chain([Work::RemoveStream]);
+            let works = works.map(|work| (FileNumber(0), work)).collect();
             self.orders.add(Purpose::RemoveStream, works);
         }
     }

@@ -78,6 +78,9 @@ pub enum Work {
     /// Remove the directory with all files. It is done when no crash can bring the stream back. The
     /// file does not matter.
     RemoveStream,
+    /// Give the directory a name that no start takes for a stream's, if it is there. It is linked
+    /// to a [`Work::RemoveStream`], which makes that durable.
+    SetAside,
 }
 
 /// What has become of an order: the bytes that were read, or nothing.

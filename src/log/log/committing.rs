@@ -222,6 +222,13 @@ impl Log {
         }
     }
 
+    /// Lets [`Log::delete`] set the files aside, and not remove them.
+    pub fn keep_files(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.is_set_aside = true;
+        }
+    }
+
     /// Begins a batch, if one is wanted and none is in flight.
     pub(crate) fn submit(&mut self) {
         if self

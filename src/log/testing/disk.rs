@@ -164,7 +164,7 @@ impl Disk {
             self.files.retain(|_, file| file.is_there);
             return Ok(Default::default());
         }
-        if matches!(order.work, Work::RemoveStream) {
+        if matches!(order.work, Work::RemoveStream | Work::SetAside) {
             self.files.clear();
             self.indexes.clear();
             return Ok(Default::default());
@@ -212,7 +212,11 @@ impl Disk {
                 file.is_there = false;
                 self.quarantine.push(order.file);
             }
-            Work::SyncDirectory | Work::RemoveStream | Work::Replace { .. } | Work::List => {}
+            Work::SyncDirectory
+            | Work::RemoveStream
+            | Work::SetAside
+            | Work::Replace { .. }
+            | Work::List => {}
             Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
         }
         Ok(Default::default())

@@ -189,6 +189,13 @@ fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
         };
         all.push(trouble.of(&left.account, &left.stream, ""));
     }
+    for (account, stream) in &catalog.forked {
+        let text = format!(
+            "has lost changes that only its replica on {own} had. That replica is replaced, and \
+             its files are set aside"
+        );
+        all.push(Trouble::critical("replica_forked", text).of(account, stream, ""));
+    }
     if let Some(time) = catalog.disk_stuck_for {
         let text = format!(
             "stores nothing: its disk has finished no write for {}s",

@@ -311,7 +311,20 @@ impl StreamReplica {
             view.context.scheduler.busy.add(view.key);
         }
         // The group has admitted it, so a majority has all that is committed.
-        (is_offer && is_stale).then_some(member)
+        (is_offer && is_stale && self.prepare_replacement(view.slot)).then_some(member)
+    }
+
+    /// Returns whether the files of a stale replica can go. Those of a fork are set aside when they
+    /// have all its entries, and the leader repeats its offer until then.
+    fn prepare_replacement(&self, slot: &mut StreamSlot) -> bool {
+        if !matches!(&self.stage, Stage::Stale(_, Some(old)) if old.group.has_forked()) {
+            return true;
+        }
+        let Some(log) = slot.recovered_stream().map(Stream::log_mut) else {
+            return slot.failure().is_some();
+        };
+        log.keep_files();
+        log.stored().index >= log.applied().index || log.fault().is_some()
     }
 
     /// Takes what the write-ahead log says about its member.

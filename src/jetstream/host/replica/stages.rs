@@ -7,7 +7,8 @@
 //!
 //! Invariants
 //! - A member goes on under its id only if its Raft log and its stream are whole and fit together.
-//! - The files of a stale replica go only when a leader has admitted its new id.
+//! - The files of a stale replica go only when a leader has admitted its new id. Those of a fork
+//!   are set aside, with all its entries: no other server may have them.
 //! - A group's Raft log is written when the stream has stored the group's first mark.
 
 use super::assigning::new_raft_log;
@@ -19,7 +20,7 @@ use crate::consumer::Interest;
 use crate::host::context::HostContext;
 use crate::host::slot::State;
 use crate::host::view::StreamView;
-use crate::stream::{Rest, Role};
+use crate::stream::{Rest, Role, Stream};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -80,6 +81,16 @@ impl StreamReplica {
             }
             Stage::Stale(..) if own_group != Some(stream.group) => {
                 self.member = Some(joiner(view.context, stream.group))
+            }
+            Stage::Stale(_, Some(old)) if old.group.has_forked() && self.rollback.is_none() => {
+                return slot.recovered_stream().map_or(Rest::Idle, |own| {
+                    let rest = apply_all(old, own);
+                    let log = own.log_mut();
+                    if rest == Rest::Idle && log.stored().index < log.applied().index {
+                        log.store_applied();
+                    }
+                    rest
+                });
             }
             Stage::Member if own_group != Some(stream.group) => self.go_stale(view, None),
             Stage::Member => match self.fault_of_member(view) {
@@ -142,6 +153,12 @@ impl StreamReplica {
         // A Raft log that is cut or old may know no other voters, and would elect its member alone.
         let is_behind = group.identity().group == self.assignment.group
             && group.last().0 < self.assignment.committed;
+        if group.has_forked() {
+            return Some(
+                "its history has forked from theirs, as when a server returns from an older copy \
+                 of its store. Its files are set aside",
+            );
+        }
         if group.is_broken() || is_behind && !has_others() {
             return Some("it has lost entries that it had acknowledged");
         }
@@ -178,6 +195,11 @@ impl StreamReplica {
             self.spare_log = Some(Box::new(raft_log));
         }
         let known = old.as_ref().map(|old| &old.group);
+        if known.is_some_and(Group::has_forked) {
+            let (account, name) = (&self.assignment.account, self.assignment.name());
+            let event = HostEvent::Forked(account.clone(), name.to_owned());
+            view.context.cluster_mut().news.push_back(event);
+        }
         let mut standing = known.map(standing_of).unwrap_or_default();
         standing.log = standing
             .log
@@ -201,11 +223,9 @@ impl StreamReplica {
         if stream.log().is_replicated() {
             // Any entry of the earlier group may have been acknowledged.
             if let Stage::Stale(_, Some(old)) = &mut self.stage {
-                let Applied { group, index, .. } = stream.log().applied();
-                let fits = group == old.group.identity().group && index >= old.group.window().0;
-                match fits.then(|| old.apply_up_to(old.group.last().0, stream)) {
-                    None | Some(Rest::Idle) => {}
-                    Some(rest) => return rest,
+                match apply_all(old, stream) {
+                    Rest::Idle => {}
+                    rest => return rest,
                 }
             }
             if stream.log().applied().index == 0 {
@@ -395,6 +415,15 @@ fn joiner(context: &mut HostContext, group: u64) -> Replica {
         ),
         context.rng.next_u64(),
     )
+}
+
+/// Does one slice of giving a stream all entries of its earlier member, committed or not.
+fn apply_all(old: &mut Replica, stream: &mut Stream) -> Rest {
+    let Applied { group, index, .. } = stream.log().applied();
+    match group == old.group.identity().group && index >= old.group.window().0 {
+        true => old.apply_up_to(old.group.last().0, stream),
+        false => Rest::Idle,
+    }
 }
 
 fn standing_of(group: &Group) -> ReplicaStatus {

@@ -1,0 +1,181 @@
+//! Notices that a member's committed entries are not those of its leader. *Hot path.*
+//!
+//! Raft rules that out only while no member forgets anything. A server that returns from an older
+//! copy of its store does, and can elect a leader that lacks committed entries:
+//!
+//! ```text
+//! n1      1 2 3 4 5        has committed 4 and 5 with n2
+//! n2, n3  1 2 3 4' 5' 6'   n2 has forgotten them
+//! ```
+//!
+//! The library never looks at committed entries again, so three checks stand beside it:
+//! - A member compares its entries with all that its leader names or sends.
+//! - Appends and heartbeats have a running [`Digest`], as both sides may have had the same term.
+//! - A copy is checked against the member's log, in `replica/checks`.
+//!
+//! Either side may lead. So a member first only *rejects* a leader with another history: it ignores
+//! its frames, and gives it no vote. If a majority does so, it elects one of its own. The member
+//! gives up when the leader goes on without it.
+//!
+//! All this travels in fields that the library leaves at zero, and that earlier releases ignore:
+//!
+//! | field | in an append | in a heartbeat |
+//! |---|---|---|
+//! | `commit_term`, `reject_hint` | the digest before its entries | that at its commit index |
+//! | `log_term` | the library's | the term at its commit index |
+//! | `index` | the library's | 1 if the leader has committed an entry of its term |
+
+use super::window::Digest;
+use super::{Body, CopyStep, Frame, Group};
+use raft::Storage;
+use raft::eraftpb::MessageType::{
+    MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote,
+};
+use raft::eraftpb::{Entry, Message};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+/// A leader with another history, and its term.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rejected {
+    leader: (u64, u64),
+    since: Now,
+}
+
+/// A leader that was paused believes in its majority until the others have elected a new one.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
+
+/// The index of the entry whose term and digest a leader's message has.
+fn named_index(message: &Message) -> Option<u64> {
+    match message.msg_type {
+        MsgAppend => Some(message.index),
+        MsgHeartbeat => Some(message.commit),
+        _ => None,
+    }
+}
+
+impl Group {
+    /// Fills in the fields above.
+    pub(super) fn add_digest(&self, message: &mut Message) {
+        if message.msg_type == MsgHeartbeat {
+            message.log_term = self.node.store().term(message.commit).unwrap_or(0);
+            message.index = self.node.raft.commit_to_current_term().into();
+        }
+        if let Some(digest) = self.digest_for(message) {
+            (message.commit_term, message.reject_hint) = (digest.since, digest.sum);
+        }
+    }
+
+    /// The member's digest at the entry that a message names, if it has that entry.
+    fn digest_for(&self, message: &Message) -> Option<Digest> {
+        let (window, index) = (self.node.store(), named_index(message)?);
+        let has_it = message.log_term > 0 && window.term(index).ok()? == message.log_term;
+        window.digest_at(index).filter(|_| has_it)
+    }
+
+    /// Whether a frame comes from the other side of a fork. It must be dropped then.
+    pub(super) fn is_across_fork(&mut self, frame: &Frame, now: Now) -> bool {
+        let rejected = self
+            .rejected
+            .iter()
+            .find(|it| it.leader.0 == frame.from)
+            .copied();
+        let message = match &frame.body {
+            Body::Raft(message) | Body::Rest(message) if message.term >= self.term() => message,
+            Body::Copy(_, CopyStep::Offer { term }) => {
+                return rejected.is_some_and(|it| it.leader.1 == *term);
+            }
+            _ => return false,
+        };
+        if self.has_second_leader(message) {
+            self.node
+                .raft
+                .become_follower(message.term + 1, raft::INVALID_ID);
+            self.wake(now);
+            return true;
+        }
+        match (message.msg_type, rejected) {
+            (MsgRequestPreVote | MsgRequestVote, Some(_)) => {}
+            (kind @ (MsgAppend | MsgHeartbeat), Some(it)) if it.leader.1 == message.term => {
+                if kind == MsgHeartbeat
+                    && message.index == 1
+                    && now.since(it.since) >= GIVE_UP_AFTER
+                {
+                    self.set_forked();
+                }
+            }
+            _ if self.shows_fork(message) => self.reject((message.from, message.term), now),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Whether the leader of its term has another history.
+    pub(super) fn rejects_leader(&self) -> bool {
+        self.rejected.iter().any(|it| it.leader.1 == self.term())
+    }
+
+    /// Whether the present term has had another leader. Only a new term tells the two apart.
+    fn has_second_leader(&self, message: &Message) -> bool {
+        let known = self.node.raft.leader_id;
+        message.term == self.term()
+            && match message.msg_type {
+                MsgAppend | MsgHeartbeat => ![raft::INVALID_ID, message.from].contains(&known),
+                MsgAppendResponse => {
+                    self.is_leader() && !message.reject && message.index > self.last().0
+                }
+                _ => false,
+            }
+    }
+
+    /// The leader with this id and term has another history.
+    pub(super) fn reject(&mut self, leader: (u64, u64), now: Now) {
+        let members = self.members().clone();
+        self.rejected
+            .retain(|it| it.leader.0 != leader.0 && members.get(it.leader.0).is_some());
+        self.rejected.push(Rejected { leader, since: now });
+        self.node
+            .raft
+            .become_follower(leader.1.max(self.term()), raft::INVALID_ID);
+        self.wake(now);
+    }
+
+    fn shows_fork(&mut self, message: &Message) -> bool {
+        let Some(index) = named_index(message).filter(|_| message.log_term > 0) else {
+            return false;
+        };
+        let differs = |entry: &Entry| {
+            let own = self.node.store().get(entry.index);
+            self.contradicts((entry.index, entry.term))
+                || own.is_some_and(|own| own.term == entry.term && own.data != entry.data)
+        };
+        if self.contradicts((index, message.log_term)) || message.entries.iter().any(differs) {
+            return true;
+        }
+        let (since, sum) = (message.commit_term, message.reject_hint);
+        match self.digest_for(message).filter(|_| since > 0) {
+            Some(own) if own.since == since => return own.sum != sum,
+            // After a copy or an upgrade, the member goes on from its leader's digest.
+            Some(_) => {
+                let (identity, window) = (self.identity(), self.node.mut_store());
+                window.set_digest(index, Digest { since, sum });
+                if let Some(log) = &mut self.raft_log {
+                    log.renew_head(identity, window);
+                }
+            }
+            None => {}
+        }
+        false
+    }
+
+    /// Whether no log can have both this entry and the member's committed ones. Terms ascend.
+    pub(super) fn contradicts(&self, (index, term): (u64, u64)) -> bool {
+        let (log, base) = (&self.node.raft.raft_log, self.node.store().base);
+        // The library gives 0 for an entry that it does not have.
+        match log.term(index.min(log.committed)).unwrap_or(0) {
+            0 => index < base.0 && term > base.1,
+            own if index <= log.committed => term != own,
+            own => term < own,
+        }
+    }
+}

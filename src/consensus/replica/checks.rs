@@ -1,0 +1,120 @@
+//! What must be true of a log that a copy continues. *Control path.*
+//!
+//! A copy sends only what the member lacks, so it would leave the messages of a fork in place. The
+//! leader no longer has the entries to compare, and compares the logs instead. A fork's messages
+//! have other times, and come last. So the newest message that both should have is enough. A fork
+//! that has only removed messages shows in their count. If the leader has removed all messages with
+//! the fork's sequences, only a term shows it. Without that sign, the copy removes those of the
+//! member too, so the logs are equal all the same.
+
+use crate::Group;
+use trunkline_base::codec::{Put, Take};
+use trunkline_log::{Log, Sequence};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Check {
+    /// A message of the leader, and its time. Zeros if there is none.
+    message: (Sequence, u64),
+    /// The index and the term of the leader's last entry.
+    last: (u64, u64),
+    /// The same of an entry that the member should have applied, or `last` again.
+    earlier: (u64, u64),
+    /// The leader's log has all that is committed. Only then does it say what a member must have,
+    /// and what it cannot have.
+    is_complete: bool,
+    next: Sequence,
+    messages_min: u64,
+}
+
+impl Check {
+    /// For a member whose next sequence is `next`, and that has the entries up to `applied`. `None`
+    /// while an index is on its way.
+    pub(super) fn before_copy(
+        log: &Log,
+        group: &Group,
+        next: Sequence,
+        applied: u64,
+    ) -> Option<Check> {
+        let message = match last_before(log, next) {
+            Some(sequence) if !log.is_indexed(sequence) => return None,
+            found => found.and_then(|sequence| Some((sequence, log.time_of(sequence)?))),
+        };
+        Some(Check {
+            message: message.unwrap_or_default(),
+            earlier: group
+                .node
+                .store()
+                .term_start(applied)
+                .unwrap_or_else(|| group.last()),
+            ..Check::after_copy(log, group, 0)
+        })
+    }
+
+    /// For a member that has got all messages before `next`. Some may be removed since.
+    pub(super) fn after_copy(log: &Log, group: &Group, next: Sequence) -> Check {
+        // The last entry of a new leader only begins its term.
+        let is_new = !group.node.raft.commit_to_current_term();
+        let has_all = log.is_leading() || is_new && log.applied().index + 1 >= group.last().0;
+        // A sole voter leaves damaged messages out of a copy.
+        let is_sound = log.damage().is_none() && group.members().voters().count() > 1;
+        Check {
+            message: (0, 0),
+            last: group.last(),
+            earlier: group.last(),
+            is_complete: has_all && is_sound,
+            next: log.next_sequence(),
+            messages_min: (log.state().messages).saturating_sub(log.next_sequence() - next),
+        }
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.numbers(&[self.message.0, self.message.1, self.last.0, self.last.1]);
+        out.numbers(&[self.is_complete.into(), self.next, self.messages_min]);
+        out.numbers(&[self.earlier.0, self.earlier.1]);
+    }
+
+    pub(super) fn read(mut rest: &[u8]) -> Option<Check> {
+        let [sequence, time, index, term, is_complete, next, messages_min] = rest.numbers()?;
+        Some(Check {
+            message: (sequence, time),
+            last: (index, term),
+            earlier: rest.numbers::<2>()?.into(),
+            is_complete: is_complete != 0,
+            next,
+            messages_min,
+        })
+    }
+
+    /// Whether the member's history is not the leader's. `None` while an index is on its way.
+    pub(super) fn shows_fork(&self, log: &Log, group: &Group) -> Option<bool> {
+        let ((sequence, time), applied) = (self.message, log.applied().index);
+        if !log.is_indexed(sequence) {
+            return None;
+        }
+        let has_it = log.contains(sequence);
+        let differs = has_it && log.time_of(sequence).is_some_and(|own| own != time);
+        let has_more = applied > self.last.0 || log.next_sequence() > self.next;
+        let has_less = sequence > 0 && !has_it || log.state().messages < self.messages_min;
+        // A member without entries has nothing but what copies have brought.
+        let is_unequal = self.is_complete && applied > 0 && (has_more || has_less);
+        Some(
+            differs
+                || is_unequal
+                || group.contradicts(self.last)
+                || group.contradicts(self.earlier),
+        )
+    }
+}
+
+/// The newest message before `end`, by a binary search that needs no index.
+fn last_before(log: &Log, mut end: Sequence) -> Option<Sequence> {
+    let mut last = log.first_in(1, end.checked_sub(1)?)?;
+    while last + 1 < end {
+        let middle = last.midpoint(end);
+        match log.first_in(middle, end - 1) {
+            Some(found) => last = found,
+            None => end = middle,
+        }
+    }
+    Some(last)
+}
