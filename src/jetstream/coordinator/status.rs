@@ -36,6 +36,7 @@ impl Coordinator {
             is_stalled: context.disk.is_stalled(now),
             hears: self.detector.heard_boots(),
             cluster: context.known_peers.cluster,
+            log: self.membership.stale_position().unwrap_or_default(),
             offer: self.founding.offer(),
             is_rescuing: self.membership.is_rescuing(now),
             leads: self.usage.replicated_leads(),

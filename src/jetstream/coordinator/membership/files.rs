@@ -1,7 +1,7 @@
 //! Opens the catalog and its member at a start, and says when its log writes. *Control path.*
 //!
 //! Invariant: a replica is opened only if its log is sound and fits its Raft log. Otherwise both
-//! are removed, and the server fetches the catalog again.
+//! stay untouched until the server can fetch the catalog again.
 
 use crate::coordinator::catalog_replica::{CATALOG, CatalogReplica};
 use crate::coordinator::context::Context;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Group, Identity, RaftLog};
+use trunkline_consensus::{Group, Identity, Members, RaftLog};
 use trunkline_log::{Applied, Log, Shortage, StreamDirectory};
 use trunkline_wal::Member;
 
@@ -25,6 +25,48 @@ pub(super) struct OpenedCatalog {
     pub(super) former_cluster: u64,
     /// A rescue has stored the number of this group, and has not begun it.
     pub(super) rescued_group: Option<u64>,
+    pub(super) stale: Option<StaleCatalog>,
+}
+
+/// Files of the catalog that make no replica. They may be the best copy that is left.
+#[derive(Debug)]
+pub(super) struct StaleCatalog {
+    log: Log,
+    member: Option<Member>,
+    /// Its last entry, if the log is sound and only its Raft log is missing.
+    mark: Option<Applied>,
+}
+
+impl StaleCatalog {
+    /// As [`CatalogReplica::position`], without a term. `None` unless a rescue can go on from it.
+    pub(super) fn position(&self) -> Option<(u64, u64, u64)> {
+        self.mark.map(|mark| (mark.group, 0, mark.index))
+    }
+
+    /// `is_replaced`: a leader has all that is committed. Otherwise the files are set aside.
+    pub(super) fn give_up(mut self, is_replaced: bool, removals: &mut Removals) {
+        if let Some(member) = &self.member {
+            removals.remove_member(CATALOG, member);
+        }
+        if !is_replaced {
+            self.log.keep_files();
+        }
+        removals.remove_log(self.log, LogId::Stream(StreamId::CATALOG), 0);
+    }
+
+    /// A replica for a rescue. The id of its cluster was in the Raft log, so it gets a new one.
+    pub(super) fn revive(mut self, context: &mut Context) -> CatalogReplica {
+        let (mark, rng) = (self.mark.expect("it has a position"), &mut context.rng);
+        self.log.replicate(mark, Some(mark));
+        let identity = Identity {
+            cluster: rng.next_u64() | 1,
+            group: mark.group,
+            member: rng.next_u64() | 1,
+        };
+        let (me, raft_log) = (context.known_peers.me, Some(RaftLog::new(CATALOG)));
+        let group = Group::new(identity, me, Members::default(), raft_log, rng.next_u64());
+        CatalogReplica::new(self.log, group, rng.next_u64())
+    }
 }
 
 /// When the catalog's log writes, and when it tries again what has failed.
@@ -82,14 +124,20 @@ pub(super) fn open(
             let replica = Some(CatalogReplica::new(log, group, context.rng.next_u64()));
             return OpenedCatalog {
                 replica,
-                former_cluster: 0,
                 rescued_group,
+                ..OpenedCatalog::default()
             };
         }
     }
     if had_entries {
         let text = "The catalog of the JetStream cluster is damaged here, and is fetched again";
         context.outbox.log(Level::Error, text.to_owned());
+        let mark = mark.filter(|_| is_sound && member.is_none());
+        return OpenedCatalog {
+            former_cluster,
+            stale: Some(StaleCatalog { log, member, mark }),
+            ..OpenedCatalog::default()
+        };
     }
     if let Some(member) = member {
         removals.remove_member(CATALOG, &member);

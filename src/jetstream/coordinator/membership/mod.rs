@@ -3,7 +3,7 @@
 //! - Servers without a cluster found one together.
 //! - A cluster is *established* once a majority of the configured servers has an entry. Other
 //!   servers then join it. One that does not get so far is given up.
-//! - A damaged replica is removed, and joins anew.
+//! - A damaged replica joins anew. Its files stay until a server with the catalog is up.
 //! - A rescue begins a new group on the server with the newest log.
 //!
 //! | file | what it does |
@@ -44,7 +44,7 @@ use crate::errors::{self, ApiError};
 use crate::interest::{InterestChange, InterestId};
 use crate::json;
 use crate::restored::Restored;
-use files::WriteTimers;
+use files::{StaleCatalog, WriteTimers};
 use leader_watch::LeaderWatch;
 use rescue::Rescue;
 use std::sync::Arc;
@@ -58,6 +58,7 @@ use trunkline_log::StreamDirectory;
 pub(super) struct Membership {
     /// `None` until the server has founded or joined a cluster.
     replica: Option<CatalogReplica>,
+    stale: Option<StaleCatalog>,
     /// The cluster of a server whose replica is being removed. Otherwise 0.
     former_cluster: u64,
     /// When it has begun or opened its replica.
@@ -102,6 +103,7 @@ impl Membership {
         rescue.set_next_group(opened.rescued_group);
         Membership {
             replica: opened.replica,
+            stale: opened.stale,
             former_cluster: opened.former_cluster,
             joined_at: now,
             inbox: (inbox, 0),
@@ -130,6 +132,11 @@ impl Membership {
     pub(super) fn cluster(&self) -> u64 {
         self.replica()
             .map_or(self.former_cluster, |own| own.group().identity().cluster)
+    }
+
+    /// The position of a catalog without its Raft log, from which a rescue could go on.
+    pub(super) fn stale_position(&self) -> Option<(u64, u64, u64)> {
+        self.stale.as_ref()?.position()
     }
 
     pub(super) fn has_been_current(&self) -> bool {
@@ -229,6 +236,11 @@ impl Membership {
             Some(own) if !own.catalog.unreadable.is_empty() => {
                 Some("The catalog has entries of a later version: upgrade this server".to_owned())
             }
+            None if known.is_none() && self.stale_position().is_some() => Some(
+                "This server has the catalog of a JetStream cluster, but not its write-ahead log. \
+                 It waits for a server that has both. If none has, stop all servers and put their \
+                 directories %wal back. To do without these, ask for a rescue".to_owned(),
+            ).filter(|_| self.leader_watch.is_overdue(now)),
             None if known.is_none() && (cluster != 0 || local.has_streams_of_cluster()) => Some(
                 "This server has streams of a JetStream cluster, but not its catalog. It waits for \
                  a server that has it. To do without, run \"trunkline store detach\"".to_owned(),
@@ -244,19 +256,42 @@ impl Membership {
         if self.replica.is_some() {
             self.review_replica(known.map(|(group, _)| group), removals, detector, context);
         } else if !removals.is_removing(CATALOG) && !has_nats_server {
-            if let Some((group, cluster)) = known {
-                self.join(cluster, group, Members::default(), founding, context);
-            } else if cluster == 0 && !local.has_streams_of_cluster() {
+            let mut next = known.map(|(group, cluster)| (cluster, group, Members::default()));
+            if next.is_none() && cluster == 0 && !local.has_streams_of_cluster() {
                 let is_overdue = self.leader_watch.is_overdue(now);
                 let agreed = founding.negotiate(is_overdue, &local.found, detector, context);
-                if let Some((cluster, founders)) = agreed {
-                    self.join(cluster, 1, founders, founding, context);
+                next = agreed.map(|(cluster, founders)| (cluster, 1, founders));
+            }
+            match (next, self.stale.take()) {
+                (Some((cluster, group, founders)), None) => {
+                    self.join(cluster, group, founders, founding, context);
                 }
+                (Some((cluster, ..)), Some(stale)) => {
+                    let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
+                    stale.give_up(has_leader && known.is_some(), removals);
+                }
+                (None, Some(stale)) => self.keep_or_rescue(stale, detector, context),
+                (None, None) => {}
             }
         }
         match self.replica {
             Some(_) => assert_eq!(self.former_cluster, 0),
             None => assert!(!self.has_been_current && !self.rescue.is_between_groups()),
+        }
+    }
+
+    fn keep_or_rescue(
+        &mut self,
+        stale: StaleCatalog,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) {
+        let is_due = |position| self.rescue.is_due(position, detector, context);
+        if stale.position().is_some_and(is_due) {
+            let own = self.replica.insert(stale.revive(context));
+            self.rescue.leave_group(own);
+        } else {
+            self.stale = Some(stale);
         }
     }
 
@@ -340,7 +375,7 @@ impl Membership {
         true
     }
 
-    /// Takes an operator's request for a rescue. Without a replica, it ends the wait for founders.
+    /// Takes an operator's request for a rescue. Without a catalog, it ends the wait for founders.
     /// Returns the servers that the catalog has needed, and those that the rescue needs.
     pub(super) fn handle_rescue(
         &mut self,
@@ -357,18 +392,19 @@ impl Membership {
             .ok()
             .filter(|it| *it > 0)
             .ok_or(errors::BAD_REQUEST)?;
-        let Some(group) = self.replica().map(CatalogReplica::group) else {
-            let ordered = founding.end_wait(needed, &mut context.outbox);
-            ordered.map_err(|why| errors::CLUSTER_RESCUE.with(why))?;
-            return Ok((
-                founding.quorum(detector, context).servers_expected(),
-                needed,
-            ));
+        let expected = founding.quorum(detector, context).servers_expected();
+        let before = match self.replica().map(CatalogReplica::group) {
+            Some(group) if group.leader().is_some() => {
+                return Err(errors::CLUSTER_RESCUE.with("meta leader is known"));
+            }
+            Some(group) => majority(group.members().voters().count()),
+            None if self.stale_position().is_some() => majority(expected),
+            None => {
+                let ordered = founding.end_wait(needed, &mut context.outbox);
+                ordered.map_err(|why| errors::CLUSTER_RESCUE.with(why))?;
+                return Ok((expected, needed));
+            }
         };
-        if group.leader().is_some() {
-            return Err(errors::CLUSTER_RESCUE.with("meta leader is known"));
-        }
-        let before = majority(group.members().voters().count());
         self.rescue.request(needed, context.time.now);
         context.beat_timer.send_soon();
         context.outbox.log(

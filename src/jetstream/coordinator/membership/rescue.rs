@@ -46,6 +46,36 @@ impl Rescue {
         self.next_group = group;
     }
 
+    /// Whether a rescue was asked for, enough servers take part, and this one has the newest log.
+    pub(super) fn is_due(
+        &self,
+        position: (u64, u64, u64),
+        detector: &FailureDetector,
+        context: &Context,
+    ) -> bool {
+        let rescue = self.request.filter(|(until, _)| *until > context.time.now);
+        let others = || detector.up_in(context.known_peers.cluster);
+        let is_behind = |(peer, beat): (Peer, &Beat)| {
+            // A server without a catalog refuses the request.
+            let takes_part = beat.is_rescuing || beat.cluster == 0 && beat.log.0 == 0;
+            takes_part && (beat.log, peer) < (position, context.known_peers.me)
+        };
+        rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed) && others().all(is_behind)
+    }
+
+    /// Lets the catalog's log store the number of the next group.
+    pub(super) fn leave_group(&mut self, own: &mut CatalogReplica) {
+        let group = own.position().0 + 1;
+        let first = Applied {
+            group,
+            index: 1,
+            erased_at: 0,
+        };
+        own.catalog.log.replicate(first, None);
+        own.catalog.log.store_applied();
+        self.next_group = Some(group);
+    }
+
     /// Begins a new group if a rescue was asked for, and this server has the newest log.
     pub(super) fn run(
         &mut self,
@@ -53,19 +83,11 @@ impl Rescue {
         detector: &FailureDetector,
         context: &mut Context,
     ) {
-        let (now, me) = (context.time.now, context.known_peers.me);
-
+        let me = context.known_peers.me;
         if own.replica.group.leader().is_some() {
             self.request = None;
         }
-        let rescue = self.request.filter(|(until, _)| *until > now);
-        let others = || detector.up_in(context.known_peers.cluster);
-        let is_best = |(peer, beat): (Peer, &Beat)| {
-            beat.is_rescuing && (beat.log, peer) < (own.position(), me)
-        };
-        let is_due = rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed)
-            && others().all(is_best)
-            && own.is_established();
+        let is_due = self.is_due(own.position(), detector, context) && own.is_established();
         if is_due && self.next_group.is_none() {
             context.has_work = true;
             if own
@@ -73,17 +95,7 @@ impl Rescue {
                 .apply_up_to(own.replica.group.last().0, &mut own.catalog)
                 == Rest::Idle
             {
-                let group = own.position().0 + 1;
-                own.catalog.log.replicate(
-                    Applied {
-                        group,
-                        index: 1,
-                        erased_at: 0,
-                    },
-                    None,
-                );
-                own.catalog.log.store_applied();
-                self.next_group = Some(group);
+                self.leave_group(own);
             }
         }
         let Some(group) = self
