@@ -16,16 +16,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::thread;
 use std::time::Duration;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// Directives that may wait for one shard. Only a burst of new connections comes close to it.
 const DIRECTIVES_MAX: usize = 4096;
-/// How long a worker waits for room in a shard's mailbox, and how often it looks. A shard that
-/// takes nothing for so long has stopped.
+/// How often a task looks for room in a shard's mailbox.
 const MAILBOX_WAIT: Duration = Duration::from_millis(1);
-const MAILBOX_TRIES: u32 = 5000;
 
 /// How other threads reach each shard.
 #[derive(Clone, Debug)]
@@ -87,9 +84,7 @@ impl Doorbells {
         let bell = &self.shards[shard.index()];
         match bell.mailbox.try_send(directive) {
             Ok(()) => {
-                bell.has_mail.store(true, Ordering::Release);
-                fence(Ordering::SeqCst);
-                bell.ring_if_asleep();
+                bell.announce_mail();
                 None
             }
             Err(TrySendError::Full(directive) | TrySendError::Disconnected(directive)) => {
@@ -98,27 +93,23 @@ impl Doorbells {
         }
     }
 
-    /// Sends a directive from a thread that may wait for room in the mailbox.
-    #[allow(clippy::disallowed_methods, reason = "no shard calls this")]
+    /// Sends a directive from a thread that may wait for room in the mailbox. It waits for as long
+    /// as the shard lives: a shard that misses the result of a write would wait for it for ever.
     pub fn tell_patiently(&self, shard: ShardId, directive: Directive) {
-        let mut waiting = Some(directive);
-        for _ in 0..MAILBOX_TRIES {
-            let Some(directive) = waiting.take() else {
-                return;
-            };
-            waiting = self.tell(shard, directive);
-            if waiting.is_some() {
-                thread::sleep(MAILBOX_WAIT);
-            }
+        let bell = &self.shards[shard.index()];
+        if bell.mailbox.send(directive).is_ok() {
+            bell.announce_mail();
         }
     }
 
     /// The same from a task of tokio.
     pub async fn tell_when_ready(&self, shard: ShardId, mut directive: Directive) {
-        for _ in 0..MAILBOX_TRIES {
-            match self.tell(shard, directive) {
-                Some(returned) => directive = returned,
-                None => return,
+        let bell = &self.shards[shard.index()];
+        loop {
+            match bell.mailbox.try_send(directive) {
+                Ok(()) => return bell.announce_mail(),
+                Err(TrySendError::Full(returned)) => directive = returned,
+                Err(TrySendError::Disconnected(_)) => return,
             }
             tokio::time::sleep(MAILBOX_WAIT).await;
         }
@@ -204,6 +195,12 @@ impl Doorbells {
 }
 
 impl Bell {
+    fn announce_mail(&self) {
+        self.has_mail.store(true, Ordering::Release);
+        fence(Ordering::SeqCst);
+        self.ring_if_asleep();
+    }
+
     #[inline]
     fn ring_if_asleep(&self) {
         if self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::AcqRel) {
@@ -216,6 +213,22 @@ impl Bell {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trunkline_disk::workers::Done;
+
+    #[test]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the test plays a shard that stands still"
+    )]
+    fn a_result_waits_for_a_shard_that_stands_still() {
+        let (bells, mailboxes) = Doorbells::new(1).expect("an eventfd");
+        let result = || Directive::Stored(Done::Files(Vec::new()));
+        while bells.tell(ShardId(0), result()).is_none() {}
+        let worker = std::thread::spawn(move || bells.tell_patiently(ShardId(0), result()));
+        std::thread::sleep(Duration::from_secs(7));
+        assert_eq!(mailboxes[0].iter().count(), DIRECTIVES_MAX + 1);
+        worker.join().expect("no panic");
+    }
 
     #[test]
     fn only_an_unused_shard_sleeps_through_an_unhurried_push() {
