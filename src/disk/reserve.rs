@@ -20,13 +20,14 @@ use rustix::fs::{AtFlags, CWD, FallocateFlags, fallocate, linkat, statvfs};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
+use trunkline_base::rng::Rng;
 use trunkline_log::{DiskSpace, FileError, StreamDirectory};
 use trunkline_os::logger::Logger;
 
@@ -320,9 +321,43 @@ impl Reserve {
             result => result?,
         };
         match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            // Not all file systems can reserve space. There is no use in asking them again.
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(file),
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => occupy(&file, bytes).map(|()| file),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// Fills a file that `fallocate` has given no blocks. ZFS gives none, and stores no zeros either.
+fn occupy(mut file: &File, bytes: u64) -> io::Result<()> {
+    if file.metadata()?.blocks() * 512 >= bytes {
+        return Ok(());
+    }
+    let mut rng = Rng::from_seed(bytes);
+    for start in (0..bytes).step_by(1 << 16) {
+        let words = (bytes - start).min(1 << 16) / 8;
+        let noise: Vec<u8> = (0..words)
+            .flat_map(|_| rng.next_u64().to_le_bytes())
+            .collect();
+        file.write_all(&noise)?;
+    }
+    file.sync_data()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::directory::tests::Scratch;
+
+    #[test]
+    fn a_reserve_without_blocks_is_filled_with_what_cannot_be_compressed() {
+        let (scratch, bytes) = (Scratch::new("reserve"), 1 << 18);
+        fs::create_dir_all(scratch.path()).expect("a directory");
+        let path = scratch.path().join("reserve");
+        let file = File::create(&path).expect("a file");
+        file.set_len(bytes).expect("a hole");
+        occupy(&file, bytes).expect("room");
+        let content = fs::read(path).expect("a file");
+        let packed = snap::raw::Encoder::new().compress_vec(&content);
+        assert!(packed.expect("it is short").len() as u64 >= bytes);
     }
 }

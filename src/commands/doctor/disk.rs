@@ -210,6 +210,21 @@ impl Mount {
                 "the file system is mounted without barriers",
                 Some("a power cut can take acknowledged messages: mount it with barriers"),
             ),
+            "overlay"
+                if self
+                    .options
+                    .split(',')
+                    .any(|it| matches!(it, "volatile" | "fsync=volatile")) =>
+            {
+                (
+                    "the overlay is volatile, and ignores flushes",
+                    Some("a power cut can take acknowledged messages: put the store on a volume"),
+                )
+            }
+            "fakeowner" => (
+                "the directory is shared with the host of Docker Desktop",
+                Some("a flush may not reach the host's disk: put the store on a named volume"),
+            ),
             "overlay" => ("a flush waits for the file system below the overlay", None),
             "nfs" | "nfs4" | "cifs" | "9p" | "virtiofs" | "ceph" => (
                 "a flush waits for the file server, and is as safe as that",
@@ -255,6 +270,9 @@ mod tests {
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw,discard
 30 22 0:27 / /tmp rw - tmpfs tmpfs rw,size=10k
 31 22 8:1 / /srv/my\\040disk rw - xfs /dev/sda1 rw,nobarrier
+32 22 0:40 / /shared rw - fakeowner /run/host_mark/Users rw,fakeowner
+33 22 0:41 / /built rw - overlay overlay rw,lowerdir=/a,upperdir=/b,workdir=/c,volatile
+34 22 0:42 / /layers rw - overlay overlay rw,lowerdir=/a,upperdir=/volatile,workdir=/c
 ";
 
     #[test]
@@ -273,7 +291,8 @@ mod tests {
             let mount = Mount::of(MOUNTS, path).expect("a mount");
             mount.promise(path).remedy.is_none()
         };
-        assert!(is_safe("/var"));
+        assert!(is_safe("/var") && is_safe("/layers"));
+        assert!(!is_safe("/shared") && !is_safe("/built"));
         assert!(!is_safe("/tmp/x") && !is_safe("/srv/my disk"));
     }
 }

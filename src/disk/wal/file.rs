@@ -3,6 +3,7 @@
 
 use super::directory::UNFINISHED;
 use crate::removal::remove_file;
+use rustix::fs::{IFlags, ioctl_setflags};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -14,16 +15,10 @@ use trunkline_wal::BLOCK;
 /// Zeros that are written at once. Batches may wait in the disk behind each piece.
 const ZEROS_BYTES: usize = 256 << 10;
 
-/// The types of NFS, SMB, CIFS, Ceph, 9P, Lustre and FUSE. Not all of them flush a direct write.
-const REMOTE_FILE_SYSTEMS: [u32; 7] = [
-    0x6969,
-    0xfe53_4d42,
-    0xff53_4d42,
-    0x00c3_6400,
-    0x0102_1997,
-    0x0bd0_0bd0,
-    0x6573_5546,
-];
+const BTRFS: u32 = 0x9123_683e;
+/// The types of ext4, XFS and btrfs, which are known to flush a direct write with `O_DSYNC`. Those
+/// that pass writes on to a server, a program or another file system may drop the flag.
+const DIRECT_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, BTRFS];
 
 /// An open file of a WAL.
 #[derive(Debug)]
@@ -38,13 +33,17 @@ impl WalFile {
     pub fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
         let directory = File::open(path.parent().expect("the file is in the store"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
-        let is_local = !kind.is_ok_and(|kind| REMOTE_FILE_SYSTEMS.contains(&kind));
+        let may_be_direct = kind.is_ok_and(|kind| DIRECT_FILE_SYSTEMS.contains(&kind));
         let unfinished = path.with_extension(UNFINISHED);
         let make = |is_direct| -> io::Result<WalFile> {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
             let flags = if is_direct { libc::O_DIRECT } else { 0 };
             let filled = options.custom_flags(flags).open(&unfinished)?;
+            if kind == Ok(BTRFS) {
+                // Otherwise each write gets new blocks and changes metadata. That is only slower.
+                let _ = ioctl_setflags(&filled, IFlags::NOCOW);
+            }
             // Some file systems take only direct writes that are longer than a batch may be.
             write_zeros(&filled, BLOCK as u64)?;
             write_zeros(&filled, bytes)?;
@@ -56,8 +55,8 @@ impl WalFile {
             let file = options.write(true).custom_flags(flags).open(path)?;
             Ok(WalFile { file, is_direct })
         };
-        let made = match make(is_local) {
-            Err(error) if is_local && error.kind() == ErrorKind::InvalidInput => make(false),
+        let made = match make(may_be_direct) {
+            Err(error) if may_be_direct && error.kind() == ErrorKind::InvalidInput => make(false),
             made => made,
         };
         made.inspect_err(|_| {
