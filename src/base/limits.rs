@@ -19,7 +19,8 @@ pub const SHARDS_MAX: usize = 64;
 pub const SUBJECT_BYTES_MAX: usize = u16::MAX as usize;
 
 /// File descriptors that are not for clients: monitoring, reloads and the reopening of the log need
-/// them. If the process may open few, a sixteenth of them is kept back.
+/// them. If the process may open few, a sixteenth of them is kept back. The store and the routes
+/// get further ones.
 pub const DESCRIPTORS_RESERVED: u64 = 16;
 
 /// Subjects whose answer one shard caches. An entry is one cache line: 16 MiB in all, and 4 MiB for

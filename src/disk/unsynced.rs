@@ -7,6 +7,8 @@
 //! Invariants
 //! - Before a file of a stream goes, what was written to the others is synced. They may say the
 //!   same as the file, such as the stream's configuration.
+//! - A file is flushed through a descriptor that was open before it was written. A later one misses
+//!   an error of the writeback that another program has seen, or that has gone with the inode.
 //! - A file whose flush has failed is written again as a whole before a flush counts. Linux reports
 //!   the error once, and then takes the pages for written. Until then, writes of its stream fail.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
@@ -15,9 +17,9 @@ use super::work::read;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
@@ -26,6 +28,8 @@ use trunkline_os::progress;
 /// The files that wait for a sync.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
+    /// So many files stay open. Further ones are flushed at once.
+    pub(super) files_max: u64,
     waiting: Mutex<Waiting>,
     changed: Condvar,
     /// One flush at a time: only one of two would learn of an error.
@@ -44,7 +48,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 struct Waiting {
     /// With the number of the last write. A file is here until a sync has ended that began later.
-    files: BTreeMap<PathBuf, u64>,
+    files: BTreeMap<PathBuf, (Arc<File>, u64)>,
     writes: u64,
     /// Those whose last flush has failed.
     failed: BTreeSet<PathBuf>,
@@ -52,6 +56,13 @@ struct Waiting {
 }
 
 impl Unsynced {
+    pub(super) fn new(files_max: u64) -> Unsynced {
+        Unsynced {
+            files_max,
+            ..Unsynced::default()
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Waiting> {
         // A panic ends the process.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
@@ -61,13 +72,22 @@ impl Unsynced {
     ///
     /// # Errors
     /// While earlier writes of its stream could not be flushed.
-    pub(super) fn add(&self, file: PathBuf) -> io::Result<()> {
+    pub(super) fn add(&self, path: PathBuf, file: &File) -> io::Result<()> {
         let mut waiting = self.lock();
-        let is_of_stream = |failed: &PathBuf| failed.parent() == file.parent();
+        let is_of_stream = |failed: &PathBuf| failed.parent() == path.parent();
         let has_failed = waiting.failed.iter().any(is_of_stream);
         waiting.writes += 1;
         let write = waiting.writes;
-        waiting.files.insert(file, write);
+        if let Some((_, last)) = waiting.files.get_mut(&path) {
+            *last = write;
+        } else if (waiting.files.len() as u64) < self.files_max
+            && let Ok(file) = file.try_clone()
+        {
+            waiting.files.insert(path, (Arc::new(file), write));
+        } else {
+            drop(waiting);
+            file.sync_data()?;
+        }
         match has_failed {
             true => Err(io::Error::other("earlier writes could not be flushed")),
             false => Ok(()),
@@ -77,6 +97,12 @@ impl Unsynced {
     /// The caller holds the result while it changes a file.
     pub(super) fn begin_change(&self) -> RwLockReadGuard<'_, ()> {
         self.content.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Closes the files of a stream that is removed, which frees their space.
+    pub(super) fn forget_stream(&self, directory: &Path) {
+        let is_of_other = |path: &PathBuf| path.parent() != Some(directory);
+        self.lock().files.retain(|path, _| is_of_other(path));
     }
 
     /// Syncs the files of a stream that wait.
@@ -94,27 +120,30 @@ impl Unsynced {
 
     fn sync(&self, path: &Path) -> io::Result<()> {
         let _alone = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
-        let write = self.lock().files.get(path).copied();
-        match self.flush(path) {
+        let (held, write) = self.lock().files.get(path).cloned().unzip();
+        match self.flush(path, held.as_deref()) {
             // It was removed meanwhile.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             result => result?,
         }
         let mut waiting = self.lock();
         waiting.failed.remove(path);
-        if waiting.files.get(path).copied() == write {
+        if waiting.files.get(path).map(|(_, last)| *last) == write {
             waiting.files.remove(path);
         }
         Ok(())
     }
 
-    fn flush(&self, path: &Path) -> io::Result<()> {
+    fn flush(&self, path: &Path, held: Option<&File>) -> io::Result<()> {
         let has_failed = self.lock().failed.contains(path);
         let file = OpenOptions::new().read(true).write(has_failed).open(path)?;
         if has_failed {
             self.write_again(&file)?;
         }
-        file.sync_data().inspect_err(|_| {
+        // A compressed or compacted copy may have taken the place of the file.
+        let inode = file.metadata()?.ino();
+        let held = held.filter(|held| held.metadata().is_ok_and(|it| it.ino() == inode));
+        held.unwrap_or(&file).sync_data().inspect_err(|_| {
             self.lock().failed.insert(path.to_owned());
             self.changed.notify_all();
         })
@@ -197,16 +226,32 @@ mod tests {
     #[test]
     fn the_files_of_one_stream_are_synced() {
         let scratch = Scratch::new("unsynced");
-        let unsynced = Unsynced::default();
+        let unsynced = Unsynced::new(4);
         let streams = ["a", "b"].map(|name| scratch.path().join(name));
         for stream in &streams {
             std::fs::create_dir_all(stream).expect("a directory");
-            std::fs::write(stream.join("1"), "x").expect("a file");
-            unsynced.add(stream.join("1")).expect("it waits");
-            unsynced.add(stream.join("removed")).expect("it waits");
+            let file = File::create(stream.join("1")).expect("a file");
+            unsynced.add(stream.join("1"), &file).expect("it waits");
+            unsynced
+                .add(stream.join("removed"), &file)
+                .expect("it waits");
         }
         unsynced.sync_stream(&streams[0]).expect("it is synced");
         let waiting: Vec<PathBuf> = unsynced.lock().files.keys().cloned().collect();
         assert_eq!(waiting, ["1", "removed"].map(|file| streams[1].join(file)));
+    }
+
+    #[test]
+    fn files_beyond_the_limit_do_not_wait() {
+        let scratch = Scratch::new("unsynced-limit");
+        std::fs::create_dir_all(scratch.path()).expect("a directory");
+        let unsynced = Unsynced::new(2);
+        for path in ["1", "2", "3"].map(|name| scratch.path().join(name)) {
+            let file = File::create(&path).expect("a file");
+            unsynced.add(path, &file).expect("a flush");
+        }
+        assert_eq!(unsynced.count(), 2);
+        unsynced.forget_stream(scratch.path());
+        assert_eq!(unsynced.count(), 0);
     }
 }

@@ -190,7 +190,10 @@ impl Chain<'_> {
                 match self.syncs {
                     _ if self.unnamed.is_some() => self.give_name(number)?,
                     Syncs::AtOnce { .. } => self.file(number, Access::Write)?.file().sync_data()?,
-                    Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
+                    Syncs::Later(unsynced) => {
+                        let path = self.path(number);
+                        unsynced.add(path, self.file(number, Access::Write)?.file())?;
+                    }
                     Syncs::ByCaller => {}
                 }
                 return Ok(self.receipt(order).unwrap_or_default());
@@ -225,7 +228,12 @@ impl Chain<'_> {
             Work::ReadIndex { offset, bytes } => {
                 return index_files::read(store, &self.index_path(number), offset, bytes);
             }
-            Work::RemoveStream => self.store.remove(&self.stream)?,
+            Work::RemoveStream => {
+                self.store.remove(&self.stream)?;
+                if let Syncs::Later(unsynced) = self.syncs {
+                    unsynced.forget_stream(&self.stream);
+                }
+            }
             Work::SetAside if self.stream.try_exists()? => drop(removal::set_aside(&self.stream)?),
             Work::SetAside => {}
         }

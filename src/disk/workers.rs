@@ -39,6 +39,7 @@ use trunkline_jetstream::file_work::{FileDone, FileWork};
 use trunkline_log::{DiskSpace, FileError};
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores;
+use trunkline_os::machine::usage::descriptors_max;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::Write;
 
@@ -49,6 +50,11 @@ const THREADS_MAX: usize = 32;
 
 /// Threads that do work that can wait.
 const PATIENT_THREADS: usize = 2;
+
+/// A worker may have a file, its copy and their directory open.
+const DESCRIPTORS_A_THREAD: u64 = 3;
+/// The files of a WAL under load: those in use, spares, and those that it replaces by larger ones.
+const DESCRIPTORS_A_WAL: u64 = 6;
 
 /// A handle to the workers. Clones share them. They end when the last handle is dropped and the
 /// queue is empty.
@@ -114,6 +120,7 @@ impl Jobs {
 pub(super) struct Shared {
     pub(super) disk: Disk,
     queue: WorkQueue<Jobs>,
+    threads: usize,
     /// The device of the store's directory, and so of the WALs.
     device: u64,
     /// With a `sync_interval`: the files that wait.
@@ -186,8 +193,10 @@ impl StoreWorkers {
                 has_wal_directory: false.into(),
             },
             queue: WorkQueue::default(),
+            threads: cores::usable_at_once().clamp(THREADS_MIN, THREADS_MAX),
             device: store.path().metadata()?.dev(),
-            unsynced: (sync_interval != SyncInterval::Always).then(Unsynced::default),
+            unsynced: (sync_interval != SyncInterval::Always)
+                .then(|| Unsynced::new(descriptors_max() / 16)),
         });
         shared.spawn("store-space", |shared| shared.disk.reserve.watch())?;
         let flusher = match sync_interval {
@@ -197,7 +206,7 @@ impl StoreWorkers {
                 unsynced.sync_every(interval, &shared.disk.logger);
             })?),
         };
-        for index in 0..cores::usable_at_once().clamp(THREADS_MIN, THREADS_MAX) {
+        for index in 0..shared.threads {
             let done = done.clone();
             shared.spawn(&format!("store-{index}"), |shared| shared.work(done))?;
         }
@@ -209,6 +218,13 @@ impl StoreWorkers {
 
     pub fn figures(&self) -> &Arc<StoreFigures> {
         &self.threads.shared.disk.figures
+    }
+
+    /// The file descriptors that connections must leave to the store of so many shards.
+    pub fn descriptors(&self, shards: u64) -> u64 {
+        let shared = &self.threads.shared;
+        let held = shared.unsynced.as_ref().map_or(0, |it| it.files_max);
+        shared.threads as u64 * DESCRIPTORS_A_THREAD + shards * DESCRIPTORS_A_WAL + held
     }
 
     /// The disk for the WAL of a shard.

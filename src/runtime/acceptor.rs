@@ -18,6 +18,7 @@ use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::limits::DESCRIPTORS_RESERVED;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::peer_address::PeerAddress;
+use trunkline_disk::workers::StoreWorkers;
 use trunkline_os::machine::usage::descriptors_max;
 use trunkline_protocols::wire::listener::ListenerId;
 
@@ -28,6 +29,8 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 /// Connections closed at once before the next attempt: more than usually wait on a listening
 /// socket.
 const CLOSED_AT_ONCE: usize = 4096;
+/// The store and the routes get at most half of the descriptors beyond these.
+const DESCRIPTORS_LEFT_MIN: u64 = 48;
 
 /// The listeners of the server, for shard 0.
 #[derive(Debug)]
@@ -35,6 +38,10 @@ pub struct ListeningSockets {
     /// In the order of their [`ListenerId`].
     pub sockets: Vec<ListeningSocket>,
     pub connections_max: u32,
+    /// The other servers of the cluster, as far as the configuration names them.
+    pub peers: u64,
+    /// The routes to each of them.
+    pub routes_a_peer: u64,
 }
 
 #[derive(Debug)]
@@ -107,11 +114,19 @@ impl Acceptor {
         listening_sockets: ListeningSockets,
         bells: Doorbells,
         loads: Option<Loads>,
+        store: Option<&StoreWorkers>,
     ) -> Acceptor {
         let ListeningSockets {
             sockets,
             connections_max,
+            peers,
+            routes_a_peer,
         } = listening_sockets;
+        let (limit, shards) = (descriptors_max(), bells.shards() as u64);
+        // With JetStream, each shard has a replica link to each peer, and accepts one from it.
+        let for_streams = store.map_or(0, |it| it.descriptors(shards) + 2 * peers * shards);
+        let own = (limit / 16).min(DESCRIPTORS_RESERVED);
+        let reserved = own + peers * routes_a_peer + for_streams;
         let listener = |ListeningSocket {
                             socket,
                             kind,
@@ -130,7 +145,10 @@ impl Acceptor {
             next_for_leaf: ShardId(0),
             connections_max: u64::from(connections_max),
             next_number: 0,
-            descriptors_max: descriptors_max() - (descriptors_max() / 16).min(DESCRIPTORS_RESERVED),
+            descriptors_max: limit
+                - reserved
+                    .min(limit.saturating_sub(DESCRIPTORS_LEFT_MIN) / 2)
+                    .max(own),
             told_at: None,
             back_off: BACK_OFF,
             retry_at: None,
@@ -437,8 +455,10 @@ mod tests {
         let sockets = ListeningSockets {
             sockets: Vec::new(),
             connections_max: 1,
+            peers: 0,
+            routes_a_peer: 0,
         };
-        let mut acceptor = Acceptor::new(sockets, bells, None);
+        let mut acceptor = Acceptor::new(sockets, bells, None, None);
         let shards = [(); 4].map(|()| acceptor.choose(Callers::Leafs, 0, false, Now::ZERO).0);
         assert_eq!(shards, [0, 1, 2, 0]);
     }

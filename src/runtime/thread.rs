@@ -56,8 +56,18 @@ fn run(
     let Engine { executor, driver } = environment.driver_choice.build(id)?;
     let pumping = async move {
         let acceptor = listening_sockets.map(|listening_sockets| {
-            let Environment { bells, loads, .. } = &environment;
-            Acceptor::new(listening_sockets, bells.clone(), loads.clone())
+            let Environment {
+                bells,
+                loads,
+                store,
+                ..
+            } = &environment;
+            Acceptor::new(
+                listening_sockets,
+                bells.clone(),
+                loads.clone(),
+                store.as_ref(),
+            )
         });
         let pump = Pump::new(begin(), driver, directives, acceptor, environment);
         pump.run().await.map_err(|error| error.to_string())

@@ -361,7 +361,13 @@ impl OpenListeners {
             sockets.push(socket);
             opened.push(one);
         }
+        let cluster = options.cluster.as_ref();
         let listening_sockets = ListeningSockets {
+            // A seed names no route, and one name may stand for all servers.
+            peers: cluster.map_or(0, |it| it.routes.len().max(2) as u64),
+            routes_a_peer: cluster.map_or(0, |it| {
+                u64::from(it.pool_size) + it.accounts.len() as u64 + 1
+            }),
             sockets,
             connections_max: options.max_connections,
         };
