@@ -104,6 +104,8 @@ pub struct Route {
     /// The link must be closed for this reason.
     failure: Option<CloseReason>,
     carry: Carry,
+    /// The link is open, and `carry` still has operations from before that.
+    has_early_bytes: bool,
     remote_interest: RemoteInterest,
     listing: Option<Listing>,
     /// After a move: the names that the other server is told once more.

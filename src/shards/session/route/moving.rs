@@ -38,6 +38,7 @@ impl Route {
             || self.remote_interest.has_to_apply(router)
             || self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_shadows);
         let is_movable = self.stage == Stage::Open
+            && !self.has_early_bytes
             && self.failure.is_none()
             && router.is_link_movable(self.endpoint.id.slot);
         match is_movable && !has_work && !router.links.awaits(to) {

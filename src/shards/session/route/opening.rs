@@ -71,6 +71,7 @@ impl Route {
             leaf: client.map(Leaf::new),
             failure: None,
             carry: Carry::default(),
+            has_early_bytes: false,
             remote_interest: RemoteInterest::new(
                 id.slot,
                 kind,
@@ -130,7 +131,15 @@ impl Route {
         }
         self.stage = Stage::Open;
         self.open(context)?;
-        while !carry::ingest_kept(self, context)? {}
+        self.has_early_bytes = !self.carry.is_empty();
+        Ok(())
+    }
+
+    /// Handles what has come before the link was open, as far as the budget allows. That can be
+    /// all receive buffers of the shard.
+    #[cold]
+    pub(super) fn ingest_early(&mut self, context: &mut Context<'_>) -> Handled {
+        self.has_early_bytes = !carry::ingest_kept(self, context)?;
         Ok(())
     }
 

@@ -66,6 +66,12 @@ impl Role for Route {
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
         self.pings.unheard = 0;
         self.watch.note_bytes(context.now);
+        if self.has_early_bytes {
+            self.ingest_early(context)?;
+            if self.has_early_bytes {
+                return Ok(0);
+            }
+        }
         carry::ingest(self, bytes, context)
     }
 
@@ -98,7 +104,13 @@ impl Role for Route {
         if self.stage == Stage::Waiting {
             return Ok(());
         }
+        if self.has_early_bytes {
+            self.ingest_early(context)?;
+        }
         self.work(context);
+        if self.has_early_bytes {
+            self.work_soon(context);
+        }
         if self.watch.expire(context.now) {
             context.requests.measurements.push(self.endpoint.id);
         }
