@@ -36,7 +36,7 @@ use super::driver::{Driver, Event};
 use super::environment::Environment;
 use super::idle::Idle;
 use super::password_worker::PasswordWorkers;
-use super::trimming::{Growth, Trimming};
+use super::trimming::{Growth, Trimming, trim};
 use directives::Mailbox;
 use moving::Moving;
 use rustix::io::Errno;
@@ -161,6 +161,12 @@ impl Pump {
                 break;
             }
             let messages = self.io.shard.messages() - messages_before;
+            if self
+                .trimming
+                .turn_ends(self.io.now, || self.io.shard.is_over_budget())
+            {
+                trim();
+            }
             if has_more {
                 self.make_way().await;
             }

@@ -10,6 +10,8 @@ use trunkline_base::clock::Now;
 /// seldom: it may take milliseconds, and the memory is soon needed again.
 const QUIET: Duration = Duration::from_secs(1);
 const BUSY_EVERY: Duration = Duration::from_secs(10);
+/// How often it trims while its streams are over their budget.
+const OVERLOADED_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Trimming {
@@ -17,9 +19,22 @@ pub(super) struct Trimming {
     works_since: Option<Now>,
     /// The last sleep was cut short for a trim.
     is_due: bool,
+    /// When the shard next looks at that budget.
+    look_at: Now,
 }
 
 impl Trimming {
+    /// A turn has ended. Returns whether the shard must [`trim`]. The allocator keeps freed memory
+    /// for a while, and a server that is over its budget has none to spare.
+    #[inline]
+    pub(super) fn turn_ends(&mut self, now: Now, is_over_budget: impl FnOnce() -> bool) -> bool {
+        if now < self.look_at {
+            return false;
+        }
+        self.look_at = now.after(OVERLOADED_EVERY);
+        is_over_budget()
+    }
+
     /// The shard is about to sleep. Returns whether it must [`trim`] first.
     pub(super) fn falls_asleep(&mut self, now: Now, has_streams: bool) -> bool {
         let since = *self.works_since.get_or_insert(now);

@@ -156,6 +156,10 @@ impl Carry {
 
     /// Keeps bytes that come while the session is not open.
     pub(super) fn keep_all(&mut self, bytes: &[u8]) {
+        // Thousands of publishers may be held at once, and doubling would leave a third unused.
+        if self.bytes.len() < CARRY_AT_ONCE && bytes.len() > CARRY_KEPT {
+            self.bytes.reserve_exact(bytes.len());
+        }
         self.bytes.extend_from_slice(bytes);
     }
 

@@ -231,6 +231,12 @@ impl Shard {
         8 * self.sessions.slots.len() + interest.subscription_count() + interest.pattern_count()
     }
 
+    /// Whether more waits for disks and replicas than the server's budget for that allows.
+    pub fn is_over_budget(&self) -> bool {
+        let budget = &self.sessions.settings.capacity.replication;
+        budget.used() > budget.limit()
+    }
+
     #[inline]
     pub fn wall_clock(&self) -> WallClock {
         self.sessions.status.wall
