@@ -54,6 +54,14 @@ impl Group {
         }
     }
 
+    /// Whether a majority knows that the last change of members is committed. Until then, the next
+    /// election may need the vote of a member that has been removed.
+    pub fn are_members_known(&self) -> bool {
+        let raft = &self.node.raft;
+        let committed = |id| raft.prs().get(id).map_or(0, |it| it.committed_index);
+        self.is_majority(|it| it.id == raft.id || committed(it.id) >= raft.pending_conf_index)
+    }
+
     /// Gives an absent server a voter that never answers, if only that makes each commit need a
     /// majority of the wanted servers. When that server comes, it replaces the voter as it would
     /// after the loss of its disk.
@@ -207,5 +215,48 @@ impl Group {
                 order(voter),
             )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Identity;
+
+    /// Passes the frames of one member on to those that are there.
+    fn speak(all: &mut [Group], place: usize) {
+        all[place].advance(Now::ZERO);
+        for (peer, frame) in std::mem::take(&mut all[place].outbox) {
+            if let Some(other) = all.iter_mut().find(|it| it.me == peer) {
+                other.take(frame, Now::ZERO);
+            }
+        }
+    }
+
+    #[test]
+    fn a_removal_is_known_only_when_followers_have_heard_of_its_commit() {
+        let voter = |id| Member {
+            id,
+            peer: Peer(id),
+            is_voter: true,
+        };
+        let all = &mut [1, 2, 3].map(|member| {
+            let identity = Identity {
+                cluster: 1,
+                group: 1,
+                member,
+            };
+            let members = Members([1, 2, 3, 4].map(voter).into());
+            Group::new(identity, Peer(member), members, None, member)
+        });
+        all[0].begin_alone(Now::ZERO);
+        (0..24).for_each(|turn| speak(all, turn % 3));
+        all[0].propose_members(&Members([1, 2, 3].map(voter).into()), Now::ZERO);
+        (0..3).for_each(|place| speak(all, place));
+        all[0].advance(Now::ZERO);
+        assert_eq!(all.each_ref().map(|it| it.members().0.len()), [3, 4, 4]);
+        assert!(!all[0].are_members_known());
+        (0..2).for_each(|place| speak(all, place));
+        assert!(all[0].are_members_known());
     }
 }

@@ -477,6 +477,7 @@ impl StreamReplica {
             .wanted
             .iter()
             .any(|peer| known_peers.is_up(*peer) && !voters.contains(peer));
+        let ends_replicas = assigned.active.len() > wanted;
         let report = LeaderReport {
             number: assigned.number,
             group: group.map_or(0, |group| group.identity().group),
@@ -485,7 +486,8 @@ impl StreamReplica {
                 && with_stand_ins >= voters_needed(assigned.wanted.len())
                 && (!is_awaited || since.after(ESTABLISH_WITHIN) <= time.now),
             is_done: wanted == assigned.wanted.len()
-                && group.is_none_or(|it| it.members().0.len() == wanted),
+                && group.is_none_or(|it| it.members().0.len() == wanted)
+                && group.is_none_or(|it| !ends_replicas || it.are_members_known()),
             refusal: refusal.map(|(_, error)| error.clone()),
             committed: group.map_or(0, |group| group.committed()),
             voters,
