@@ -3,12 +3,12 @@
 
 use super::directory::UNFINISHED;
 use crate::removal::remove_file;
-use rustix::fs::{IFlags, ioctl_setflags};
+use rustix::fs::{AtFlags, CWD, IFlags, StatxFlags, ioctl_setflags, statx};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use trunkline_os::progress;
 use trunkline_wal::BLOCK;
 
@@ -19,6 +19,8 @@ const BTRFS: u32 = 0x9123_683e;
 /// The types of ext4, XFS and btrfs, which are known to flush a direct write with `O_DSYNC`. Those
 /// that pass writes on to a server, a program or another file system may drop the flag.
 const DIRECT_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, BTRFS];
+/// Those of ZFS, overlay and tmpfs. Like the ones above, they never give a file another inode.
+const OTHER_LOCAL_FILE_SYSTEMS: [u32; 3] = [0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];
 
 /// An open file of a WAL.
 #[derive(Debug)]
@@ -26,6 +28,8 @@ pub struct WalFile {
     file: File,
     /// It is open with `O_DIRECT` and `O_DSYNC`. Otherwise a write needs a flush.
     is_direct: bool,
+    path: PathBuf,
+    inode: Option<u64>,
 }
 
 impl WalFile {
@@ -34,6 +38,7 @@ impl WalFile {
         let directory = File::open(path.parent().expect("the file is in the store"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
         let may_be_direct = kind.is_ok_and(|kind| DIRECT_FILE_SYSTEMS.contains(&kind));
+        let is_local = may_be_direct || kind.is_ok_and(|it| OTHER_LOCAL_FILE_SYSTEMS.contains(&it));
         let unfinished = path.with_extension(UNFINISHED);
         let make = |is_direct| -> io::Result<WalFile> {
             let mut options = OpenOptions::new();
@@ -53,7 +58,12 @@ impl WalFile {
             let flags = if is_direct { flags | libc::O_DSYNC } else { 0 };
             let mut options = OpenOptions::new();
             let file = options.write(true).custom_flags(flags).open(path)?;
-            Ok(WalFile { file, is_direct })
+            Ok(WalFile {
+                file,
+                is_direct,
+                path: path.to_owned(),
+                inode: inode_at(path).filter(|_| is_local),
+            })
         };
         let made = match make(may_be_direct) {
             Err(error) if may_be_direct && error.kind() == ErrorKind::InvalidInput => make(false),
@@ -70,8 +80,16 @@ impl WalFile {
         self.is_direct.then(|| self.file.as_fd())
     }
 
-    /// Writes aligned blocks durably.
+    /// Writes aligned blocks durably. It fails if a start would not find them.
     pub fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        if self
+            .inode
+            .is_some_and(|own| inode_at(&self.path) != Some(own))
+        {
+            return Err(io::Error::other(
+                "it has been removed or replaced: restart the server",
+            ));
+        }
         self.file.write_all_at(bytes, offset)?;
         self.flush()
     }
@@ -88,6 +106,12 @@ impl WalFile {
             false => self.file.sync_data(),
         }
     }
+}
+
+/// It asks for no times, because the next write would then have to change the inode.
+fn inode_at(path: &Path) -> Option<u64> {
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+    found.ok().map(|it| it.stx_ino)
 }
 
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
