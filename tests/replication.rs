@@ -60,6 +60,7 @@ mod cases {
     mod left_out;
     mod limits;
     mod links;
+    mod machines;
     mod memory;
     mod mistakes;
     mod moves;

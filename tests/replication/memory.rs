@@ -33,8 +33,12 @@ impl Frozen {
 }
 
 fn start(streams: usize) -> Cluster {
+    start_with_limit(streams, LIMIT_MB)
+}
+
+fn start_with_limit(streams: usize, limit_mb: u64) -> Cluster {
     let cluster = Cluster::start_with(trunkline(), 3, |_, member| {
-        member.lines = format!("memory_limit: {LIMIT_MB}MB");
+        member.lines = format!("memory_limit: {limit_mb}MB");
     });
     let mut client = cluster.client();
     for number in 0..streams {
@@ -122,4 +126,24 @@ fn a_crowd_on_many_streams_gets_no_error() {
         }
     });
     assert_within_limit(&cluster);
+}
+
+#[test]
+fn a_thousand_publishers_stay_within_the_limit() {
+    let cluster = start_with_limit(200, 256);
+    let mut clients: Vec<Client> = (0..1000).map(|it| cluster[it % 3].client()).collect();
+    for round in 0..12 {
+        for (number, client) in clients.iter_mut().enumerate() {
+            // Some of so many may be refused.
+            assert!(round == 0 || client.any_answer(client.patience()).is_some());
+            begin(client, number % 200, if round == 0 { 4 } else { 1 });
+        }
+    }
+    for member in &cluster.members {
+        // Without the program's own pages, of which the build of the tests has many more.
+        let kib = |name| member.server().memory_kib(name).expect("it runs");
+        let peak = kib("VmHWM") - kib("RssFile");
+        println!("{}: {peak} KiB", member.name);
+        assert!(peak >> 10 <= 230, "{}: {peak} KiB", member.name);
+    }
 }

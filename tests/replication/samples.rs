@@ -2,8 +2,9 @@
 //! after `trunkline store detach`.
 //!
 //! `tests/store/4.tar.gz` has the stores `s0` to `s2`, and `6.tar.gz` the same with a key.
-//! `11-cluster.tar.gz` has the last entries in the WALs only. `WRITE_STORE=DIR` writes that
-//! archive, and with a `$TRUNKLINE` of format 4 also `4-journal.tar.gz`.
+//! `11-cluster.tar.gz` has the last entries in the WALs only, and `11-digests.tar.gz` is the same
+//! from release 0.5. `WRITE_STORE=DIR` writes these archives, and with a `$TRUNKLINE` of format 4
+//! also `4-journal.tar.gz`.
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY, payload, sequences};
@@ -27,6 +28,14 @@ fn stores_of_format_11_are_read() {
         return write(&Path::new(&folder).join("11-cluster.tar.gz"), false);
     }
     assert_is_read(sample_of("11-cluster"));
+}
+
+#[test]
+fn stores_with_digests_and_witnesses_are_read() {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        return write(&Path::new(&folder).join("11-digests.tar.gz"), false);
+    }
+    assert_is_read(sample_of("11-digests"));
 }
 
 /// A power cut has left the last entry of a Raft log in the journal only.

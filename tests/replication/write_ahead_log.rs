@@ -92,6 +92,66 @@ fn a_server_that_has_lost_its_wal_gets_all_again() {
     ledger.verify(&cluster, 3);
 }
 
+/// Stops a cluster with a stream, moves all WALs away, and starts the servers.
+fn start_without_wals() -> (Cluster, Ledger, Repeats) {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (ledger, repeats) = (Ledger::begin(&cluster, "S", 20), Repeats::allow());
+    cluster
+        .members
+        .iter()
+        .for_each(|it| it.await_replica("S", 20));
+    cluster.stop_all("INT");
+    for member in &mut cluster.members {
+        fs::rename(wal(member), member.store().join("away")).expect("a folder");
+        member.start();
+    }
+    (cluster, ledger, repeats)
+}
+
+#[test]
+fn a_cluster_returns_when_all_wals_are_put_back() {
+    let (mut cluster, mut ledger, _repeats) = start_without_wals();
+    eventually("the servers say what they wait for", || {
+        require(
+            cluster
+                .members
+                .iter()
+                .all(|it| it.log().contains("It waits for")),
+            "",
+        )
+    });
+    cluster.stop_all("INT");
+    for member in &cluster.members {
+        fs::rename(member.store().join("away"), wal(member)).expect("there is no new WAL");
+    }
+    cluster.start_all();
+    ledger.store(&cluster, 10);
+    ledger.verify(&cluster, 3);
+}
+
+#[test]
+fn a_cluster_without_any_wal_is_rescued() {
+    let (cluster, mut ledger, _repeats) = start_without_wals();
+    // Each server takes the request for itself. The routes may not be there yet.
+    for member in &cluster.members {
+        member
+            .admin()
+            .api("META.RESCUE", json!({"quorum_needed": 3}));
+    }
+    eventually("the stream waits for an operator", || {
+        let mut logs = cluster.members.iter().map(Member::log);
+        require(
+            logs.any(|it| it.contains("has lost data on a majority")),
+            "",
+        )
+    });
+    cluster
+        .client()
+        .must("STREAM.PEER.REMOVE.S", json!({"peer": "s0"}));
+    ledger.store(&cluster, 10);
+    ledger.verify(&cluster, 3);
+}
+
 #[test]
 fn erased_messages_and_deleted_streams_leave_the_wal_while_others_go_on() {
     let cluster = Cluster::start(trunkline(), 3);

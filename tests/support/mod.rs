@@ -15,6 +15,7 @@
 //! - [`ledger`] records the acknowledged messages of a test that kills servers.
 //! - [`peer`] plays another server of a cluster.
 //! - [`narrow_link`] is a network with a bandwidth and a delay, which can be cut or held.
+//! - [`clock`] is a time of day that a test can step.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
 //! - [`filter`] restricts a server as service managers and containers do.
 //!
@@ -29,6 +30,7 @@ mod macros;
 
 pub(crate) mod actors;
 mod client;
+pub(crate) mod clock;
 pub(crate) mod cluster;
 mod delays;
 pub(crate) mod filter;

@@ -1,6 +1,8 @@
 //! Messages that were acknowledged through the write-ahead log survive a power cut. The tests copy
 //! each segment when it is flushed, kill the server, and put the copies back.
 
+mod operators;
+
 use super::calls::{self, Call, Kind};
 use super::tools::{KEY, PATIENCE, await_health, files, health, segments, store_check};
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -169,6 +171,12 @@ impl Stage<'_> {
         }
     }
 
+    fn count_ack(&mut self, ack: &serde_json::Value) {
+        if let (Some(name), true) = (ack["stream"].as_str(), ack["error"].is_null()) {
+            self.last[name[1..].parse::<usize>().expect("a number")] += 1;
+        }
+    }
+
     /// Publishes until a whole round was acknowledged without a flush of a segment.
     fn await_wal(&mut self) {
         let flushes = &self.disk.segment_flushes;
@@ -206,9 +214,10 @@ impl Stage<'_> {
     fn start(&mut self) {
         self.server.start_again();
         // A start syncs the whole file system.
-        for stream in 0..STREAMS {
-            let segments = segments(self.server.store(), &format!("S{stream}"));
-            segments.iter().for_each(|path| self.disk.flush(path));
+        for path in files(self.server.store()) {
+            if path.extension().is_some_and(|it| it == "seg") {
+                self.disk.flush(&path);
+            }
         }
         self.client = self.server.client();
         self.client.listen("acks");
@@ -335,11 +344,8 @@ fn no_acknowledgement_is_false_while_the_wal_cannot_be_written() {
         stage.disk.fails_wal.store(true, SeqCst);
         stage.send_round();
         assert!(wait_until(PATIENCE, || errors(stage.server.server()) > 0));
-        let answers = std::iter::from_fn(|| stage.client.next_within(Duration::from_millis(300)));
-        for ack in answers.map(|answer| answer.json()) {
-            if let (Some(name), true) = (ack["stream"].as_str(), ack["error"].is_null()) {
-                stage.last[name[1..].parse::<usize>().expect("a number")] += 1;
-            }
+        while let Some(ack) = stage.client.next_within(Duration::from_millis(300)) {
+            stage.count_ack(&ack.json());
         }
         stage.server.stop("KILL");
         stage.disk.fails_wal.store(false, SeqCst);

@@ -18,6 +18,7 @@
 //! | `answers` | whether each request has got an answer |
 //! | `faults`, `slowness` | the storm |
 //! | `world` | the run, and what is compared at its end |
+//! | `machines` | runs with stores from older copies, and with wrong clocks |
 //! | `key_order` | runs with the workers of a consumer that keeps each key in order |
 
 #[path = "replicas/answers.rs"]
@@ -34,6 +35,8 @@ mod key_order;
 mod ledger;
 #[path = "replicas/links.rs"]
 mod links;
+#[path = "replicas/machines.rs"]
+mod machines;
 #[path = "replicas/moves.rs"]
 mod moves;
 #[path = "replicas/plan.rs"]

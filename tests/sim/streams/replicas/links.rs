@@ -148,7 +148,10 @@ impl Links {
         // These mutants change the bytes of routes, so all their frames stay there.
         let is_routed = matches!(
             self.mutant,
-            Mutant::UncommittedCopy | Mutant::NoReadIndex | Mutant::OwnReadIndex
+            Mutant::UncommittedCopy
+                | Mutant::UncheckedHistory
+                | Mutant::NoReadIndex
+                | Mutant::OwnReadIndex
         );
         let route = |from: usize, to: usize| {
             let mut all = self.cables[cables_between(from, to)].iter();
@@ -187,8 +190,11 @@ impl Links {
         while let Some(length) = wiretap::whole(&end.partial) {
             let mut sent: Vec<u8> = end.partial.drain(..length).collect();
             self.wiretap.hear(&sent, (end.server, boot), now)?;
-            if self.mutant == Mutant::UncommittedCopy {
-                wiretap::falsify_copy(&mut sent);
+            match self.mutant {
+                Mutant::UncommittedCopy => wiretap::falsify_copy(&mut sent),
+                Mutant::UncheckedHistory => sent = wiretap::without_checks(&sent).unwrap_or(sent),
+                Mutant::OwnClock => wiretap::hide_clock(&mut sent),
+                _ => {}
             }
             let forged = match self.mutant {
                 _ if end.stalled_until <= now => None,

@@ -80,6 +80,10 @@ pub(super) enum Mutant {
     NoBudget,
     /// The servers with little room say that they have much.
     FalseRoom,
+    /// Frames have no digest, and copies no checks.
+    UncheckedHistory,
+    /// The servers do not tell each other their clocks.
+    OwnClock,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,6 +15,8 @@ pub(super) struct Wiretap {
     groups: BTreeMap<(String, String, u64), Group>,
     /// Members whose disks were damaged may have forgotten anything.
     pub(super) victim: Option<usize>,
+    /// A majority has forgotten what was committed, so Raft's rules cannot hold.
+    pub(super) has_fork: bool,
     pub(super) last_frame_at: Now,
     /// Requests for pre-votes so far. A leader that hands over causes none.
     pub(super) campaigns: u64,
@@ -85,6 +87,29 @@ pub(super) fn falsify_copy(sent: &mut [u8]) {
     }
 }
 
+/// A frame without its digest, or without its wish for checks. `None` if it has neither.
+pub(super) fn without_checks(sent: &[u8]) -> Option<Vec<u8>> {
+    let (tokens, bytes, mut frame) = frame_in(sent)?;
+    match &mut frame.body {
+        Body::Raft(it) | Body::Rest(it) if [APPEND, HEARTBEAT, REST].contains(&bytes[1]) => {
+            (it.commit_term, it.reject_hint) = (0, 0);
+        }
+        Body::Copy(_, CopyStep::Accept { takes_checks, .. }) => *takes_checks = false,
+        _ => return None,
+    }
+    Some(on_route(
+        &format!("{PREFIX}{}", tokens.join(".")),
+        &frame.write()?,
+    ))
+}
+
+/// Gives the clock in a beat a name that no server knows.
+pub(super) fn hide_clock(sent: &mut [u8]) {
+    if let Some(at) = memchr::memmem::find(sent, b"\"clock\":") {
+        sent[at + 1] = b'b';
+    }
+}
+
 /// What the receiver of a heartbeat would answer.
 pub(super) fn confirmation(sent: &[u8]) -> Option<Vec<u8>> {
     let (tokens, _, frame) = frame_in(sent).filter(|(_, bytes, _)| bytes[1] == HEARTBEAT)?;
@@ -145,6 +170,7 @@ impl Wiretap {
             });
         }
         let message = match &frame.body {
+            _ if self.has_fork => return Ok(()),
             Body::Raft(message) | Body::Rest(message) => message,
             Body::Copy(_, CopyStep::Piece { number: 1, .. }) => {
                 self.seen.count("copies");
