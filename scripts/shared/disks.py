@@ -3,17 +3,28 @@
 import asyncio
 import contextlib
 import ctypes
+import errno
 import fcntl
 import os
+import random
 import struct
 import subprocess
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 from scripts.shared.processes import Failure, wait_until
 
 CLONE_NEWNS = 0x20000
-EXT4_IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
+# ext4 and XFS have long had this call, and btrfs has it in the newest kernels.
+IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
+# The options of `mkfs` and of `mount`.
+FILE_SYSTEMS = {
+    "ext4": (["-b", "4096", "-m", "0", "-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1"], "noinit_itable"),
+    "xfs": (["-K"], "defaults"),
+    "btrfs": (["-K"], "defaults"),
+}
+SECTOR_BYTES = 512
 # The shell thaws the disk when its input ends, and so also after this process has been killed.
 FREEZER = 'trap "" PIPE; fsfreeze --freeze "$0" || exit; echo frozen; read -r _; fsfreeze --unfreeze "$0"'
 libc = ctypes.CDLL(None, use_errno=True)
@@ -27,21 +38,23 @@ def hide_mounts() -> None:
 
 
 class Disk:
-    """An ext4 file system at `folder`. Its image lies beside that, and stays for a diagnosis."""
+    """A file system at `folder`. Its image lies beside that, and stays for a diagnosis."""
 
-    def __init__(self, folder: Path, mib: int) -> None:
+    def __init__(self, folder: Path, mib: int, kind: str = "ext4") -> None:
         self.folder, self.image = folder, folder.with_suffix(".img")
         folder.mkdir(exist_ok=True)
         with self.image.open("xb") as image:
             image.truncate(mib << 20)
-        options = ["-q", "-b", "4096", "-m", "0", "-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1"]
-        subprocess.run(["mkfs.ext4", *options, self.image], check=True)
-        subprocess.run(["mount", "-o", "loop,noinit_itable", self.image, folder], check=True)
+        options, mount_options = FILE_SYSTEMS[kind]
+        self.mount = ["mount", "-t", kind, "-o", mount_options]
+        subprocess.run([f"mkfs.{kind}", "-q", *options, self.image], check=True)
+        subprocess.run([*self.mount, "-o", "loop", self.image, folder], check=True)
         self.number = folder.stat().st_dev
-        block = Path(f"/sys/dev/block/{os.major(self.number)}:{os.minor(self.number)}")
-        if not self.image.samefile((block / "loop/backing_file").read_text().strip()):
+        source = ["findmnt", "--noheadings", "--output", "SOURCE", "--mountpoint", str(folder)]
+        self.device = subprocess.run(source, check=True, capture_output=True, text=True).stdout.strip()
+        self.block = Path("/sys/block") / Path(self.device).name
+        if not self.image.samefile((self.block / "loop/backing_file").read_text().strip()):
             raise Failure(f"{folder} is not on {self.image}")
-        self.device = f"/dev/{block.resolve().name}"
         # The kernel frees the loop device when it is neither mounted nor open.
         self.holder = os.open(self.device, os.O_RDONLY)
 
@@ -56,6 +69,10 @@ class Disk:
     def flush(self) -> None:
         subprocess.run(["sync", "--file-system", self.folder], check=True)
 
+    def flushes(self) -> int:
+        """How often the device has been flushed."""
+        return int((self.block / "stat").read_text().split()[15])
+
     def start_freezer(self) -> subprocess.Popen[bytes]:
         os.close(self.open_root())
         command, pipe = ["sh", "-c", FREEZER, str(self.folder)], subprocess.PIPE
@@ -65,20 +82,45 @@ class Disk:
         """From now on nothing reaches the device: neither dirty pages nor the open transaction."""
         root = self.open_root()
         try:
-            fcntl.ioctl(root, EXT4_IOC_SHUTDOWN, struct.pack("I", NOLOGFLUSH))
+            fcntl.ioctl(root, IOC_SHUTDOWN, struct.pack("I", NOLOGFLUSH))
         finally:
             os.close(root)
 
     def unmount(self) -> None:
         # The kernel closes the files of a ring some time after its process has ended.
+        # EINVAL says that it is not mounted. `ismount` cannot tell, as XFS fails a `stat` after a cut.
         wait_until(
-            lambda: not os.path.ismount(self.folder) or not libc.umount(bytes(self.folder)),
+            lambda: not libc.umount(bytes(self.folder)) or ctypes.get_errno() in (errno.EINVAL, errno.ENOENT),
             f"{self.folder} is unmounted",
         )
 
     def remount(self) -> None:
         self.unmount()
-        subprocess.run(["mount", "-t", "ext4", "-o", "noinit_itable", self.device, self.folder], check=True)
+        subprocess.run([*self.mount, self.device, self.folder], check=True)
+        # btrfs takes a new number with each mount.
+        self.number = self.folder.stat().st_dev
+
+    def read_fresh_files(self) -> dict[tuple[Path, int], bytes]:
+        """The files that have just been written, by path and inode, with what is only in the cache."""
+        files, since = {}, time.time() - 1
+        for path in self.folder.rglob("*"):
+            if path.is_file() and (status := path.stat()).st_mtime > since:
+                files[path, status.st_ino] = path.read_bytes()
+        return files
+
+    def tear(self, before_cut: dict[tuple[Path, int], bytes]) -> int:
+        """Lets a random half of the sectors arrive that a cut has dropped. Gives the number of such files."""
+        torn = 0
+        for (path, inode), cached in before_cut.items():
+            if not path.exists() or path.stat().st_ino != inode or path.read_bytes().startswith(cached):
+                continue
+            torn += 1
+            with path.open("r+b", buffering=0) as file:
+                for at in range(0, len(cached), SECTOR_BYTES):
+                    if random.random() < 0.5:
+                        os.pwrite(file.fileno(), cached[at : at + SECTOR_BYTES], at)
+                os.fsync(file.fileno())
+        return torn
 
     def close(self) -> None:
         self.unmount()

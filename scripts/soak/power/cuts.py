@@ -1,9 +1,9 @@
 """Cuts the power of servers' disks under load, and checks that nothing acknowledged is lost.
 
-A kill proves no flush, because the kernel keeps its cache. So each server has an ext4 file system
+A kill proves no flush, because the kernel keeps its cache. So each server has a file system
 in an image of its own. A cut stops the process, shuts that file system down without a flush, kills
-the process, and mounts the image again. Some cuts also hit the next start. A cut does not lose or
-tear what the loop device has already taken, as the cache of a real disk could.
+the process, and mounts the image again. Some cuts also hit the next start. Every second cut also
+tears the writes that were not flushed: a random half of their sectors arrives.
 
 The load has many streams with small messages, two with large waves, a bucket, a mirror, consumers
 of a stream and of a work queue, and MQTT devices. After each cut, the checks are that
@@ -13,7 +13,8 @@ of a stream and of a work queue, and MQTT devices. After each cut, the checks ar
   - no message comes again after its ack was confirmed,
   - the mirror has its origin's messages without a gap, and
   - the persistent MQTT session is there, and gets each acknowledged message.
-At the end everything is read again, in a cluster from each server in turn.
+At the end everything is read again, in a cluster from each server in turn. Before the first cut, a
+single server must also need no more than one commit of its file system for an acknowledgement.
 
 Without a number of cuts, all three kinds run with their defaults. The images and logs stay if a
 check fails. BINARY can be nats-server too.
@@ -39,7 +40,7 @@ from devices import PUBLISHERS, Devices
 from streams import Stream, Streams, until
 
 from scripts.shared import kills
-from scripts.shared.disks import Disk, hide_mounts
+from scripts.shared.disks import FILE_SYSTEMS, Disk, hide_mounts
 from scripts.shared.ledger import Ledger
 from scripts.shared.processes import Broker, Failure, NotYet, wait_until
 from scripts.shared.wire import Wire
@@ -62,9 +63,10 @@ DAMAGE = re.compile(r"^.*\[(?:WRN|ERR)\].*(?:damaged|lost data).*$", re.MULTILIN
 
 
 class Machine(Broker):
-    def __init__(self, command: list[str], folder: Path, settings: str) -> None:
+    def __init__(self, command: list[str], folder: Path, settings: str, file_system: str) -> None:
         super().__init__(command, folder, SETTINGS + settings, READY)
-        self.disk = Disk(folder / "disk", DISK_MIB)
+        self.disk = Disk(folder / "disk", DISK_MIB, file_system)
+        self.cached: dict[tuple[Path, int], bytes] = {}
 
     def mqtt_port(self) -> int:
         if found := re.search(r"MQTT clients on mqtt://127\.0\.0\.1:(\d+)", self.log()):
@@ -72,7 +74,7 @@ class Machine(Broker):
         raise Failure(f"{self.folder.name} does not listen for MQTT")
 
 
-def cut_power(victims: list[Machine]) -> None:
+def cut_power(victims: list[Machine], tears: bool = False) -> None:
     """A process that ran on could see errors, or false successes, that no real cut shows it."""
     for victim in victims:
         victim.check_alive()
@@ -80,6 +82,10 @@ def cut_power(victims: list[Machine]) -> None:
         assert victim.process
         victim.process.send_signal(signal.SIGSTOP)
     for victim in victims:
+        if tears:
+            assert victim.process
+            os.waitpid(victim.process.pid, os.WUNTRACED)
+        victim.cached = victim.disk.read_fresh_files() if tears else {}
         victim.disk.cut()
     for victim in victims:
         victim.kill()
@@ -111,9 +117,20 @@ class Run:
             if found := DAMAGE.search(machine.log()):
                 self.ledger.report(f"{machine.folder.name} takes the cut for damage: {found[0]}")
 
+    async def check_flushes(self, wire: Wire, disk: Disk) -> None:
+        """One commit of a file system flushes a loop device at most twice."""
+        await wire.api("STREAM.CREATE.ALONE", {"name": "ALONE"})
+        before, messages = disk.flushes(), 300
+        for _ in range(messages):
+            await wire.request("ALONE", b"x")
+        if (each := (disk.flushes() - before) / messages) > 3:
+            self.ledger.report(f"an acknowledgement costs {each:.1f} flushes of the device")
+
     async def begin(self, is_flushed: bool) -> None:
         self.start(self.machines)
         async with self.connected() as wires:
+            if len(wires) == 1:
+                await self.check_flushes(wires[0], self.machines[0].disk)
             for stream in self.streams.all:
                 await stream.create(wires[0])
         await self.devices.create(self.mqtt_port())
@@ -133,7 +150,7 @@ class Run:
                     if all(counts[what] - before[what] >= goal for what, goal in ROUND_GOALS.items()):
                         break
                     await asyncio.sleep(0.01)
-                cut_power(victims)
+                cut_power(victims, tears=counts["cuts"] % 2 == 0)
                 # Acknowledgements that are on their way count too, and a majority goes on alone.
                 await asyncio.sleep(0.02 if len(victims) == len(self.machines) else random.uniform(0.02, 0.5))
             finally:
@@ -148,6 +165,7 @@ class Run:
         await self.load_and_cut(victims, random.uniform(*(LONG_ROUND_S if is_long else ROUND_S)))
         for victim in victims:
             victim.disk.remount()
+            counts["torn files"] += victim.disk.tear(victim.cached)
         if random.random() < 0.15:
             for victim in victims:
                 victim.launch()
@@ -190,14 +208,14 @@ class Run:
             await self.check(is_whole=True)
 
 
-def try_kind(kind: str, cuts: int, command: list[str], expects_loss: bool) -> int:
+def try_kind(kind: str, cuts: int, command: list[str], file_system: str, expects_loss: bool) -> int:
     """Gives the exit code."""
     server_count, victim_count, _ = KINDS[kind]
     folder, ledger, began = Path(tempfile.mkdtemp(prefix="power-cuts-")), Ledger(), time.monotonic()
     with contextlib.ExitStack() as stack:
         machines = []
         for name, settings in kills.settings_by_name(server_count > 1).items():
-            machines.append(Machine(command, folder / name, settings))
+            machines.append(Machine(command, folder / name, settings, file_system))
             stack.callback(machines[-1].disk.close)
             stack.callback(machines[-1].kill)
         try:
@@ -223,6 +241,7 @@ def main() -> int:
     parser.add_argument("binary", metavar="BINARY")
     for kind, (_, _, default) in KINDS.items():
         parser.add_argument(f"--{kind}", dest=kind, type=int, metavar="CUTS", help=f"default: {default}")
+    parser.add_argument("--file-system", choices=FILE_SYSTEMS, default="ext4", help="default: %(default)s")
     parser.add_argument("--shards", type=int, default=2, help="default: %(default)s")
     parser.add_argument(
         "--expect-loss", action="store_true", help="pass only if messages are lost, as with nats-server's default"
@@ -241,7 +260,7 @@ def main() -> int:
     hide_mounts()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped."))
     wanted = wanted or {kind: default for kind, (_, _, default) in KINDS.items()}
-    return max(try_kind(kind, cuts, command, options.expect_loss) for kind, cuts in wanted.items())
+    return max(try_kind(kind, cuts, command, options.file_system, options.expect_loss) for kind, cuts in wanted.items())
 
 
 if __name__ == "__main__":
