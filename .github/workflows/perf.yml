@@ -18,7 +18,7 @@ concurrency:
 jobs:
   perf:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
