@@ -20,6 +20,15 @@ groups:
         expr: trunkline_trouble{kind=~"disk|stream_offline"}
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
+      - alert: TrunklineMessagesLost
+        expr: trunkline_trouble{kind=~"messages_lost|replica_forked"}
+        annotations:
+          summary: "{{ $labels.stream_name }} may have lost acknowledged messages"
+      - alert: TrunklineClockSkew
+        expr: trunkline_trouble{kind=~"clock_skew"}
+        for: 5m
+        annotations:
+          summary: "The clock of {{ $labels.server_name }} differs from those of its cluster"
       - alert: TrunklineLeftOut
         expr: trunkline_trouble{kind=~"stream_left_out|catalog"}
         for: 1m
