@@ -259,7 +259,11 @@ fn a_start_on_slow_disks_takes_one_election_for_each_stream() {
             }
             let _repeats = Repeats::allow();
             let (before, of_last) = (terms(&cluster, 0), groups(&cluster, 2));
-            cluster.stop_all("KILL");
+            // Otherwise the last two may elect leaders between one kill and the next.
+            (0..3).for_each(|index| cluster[index].signal("STOP"));
+            for member in &mut cluster.members {
+                member.stop("KILL");
+            }
             cluster.members.iter_mut().for_each(Member::start);
             slow_since.get_or_init(Instant::now);
             cluster.await_health();
