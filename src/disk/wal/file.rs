@@ -16,11 +16,11 @@ use trunkline_wal::BLOCK;
 const ZEROS_BYTES: usize = 256 << 10;
 
 const BTRFS: u32 = 0x9123_683e;
-/// The types of ext4, XFS and btrfs, which are known to flush a direct write with `O_DSYNC`. Those
-/// that pass writes on to a server, a program or another file system may drop the flag.
-const DIRECT_FILE_SYSTEMS: [u32; 3] = [0xef53, 0x5846_5342, BTRFS];
-/// Those of ZFS, overlay and tmpfs. Like the ones above, they never give a file another inode.
-const OTHER_LOCAL_FILE_SYSTEMS: [u32; 3] = [0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];
+/// The types of ext4 and XFS, which are known to flush a direct write with `O_DSYNC` just once.
+/// btrfs does it twice. Those that pass writes on to a server or a program may drop the flag.
+const DIRECT_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
+/// Those of btrfs, ZFS, overlay and tmpfs. Like the two above, they never renumber an inode.
+const OTHER_LOCAL_FILE_SYSTEMS: [u32; 4] = [BTRFS, 0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];
 
 /// An open file of a WAL.
 #[derive(Debug)]
