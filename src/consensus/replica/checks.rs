@@ -1,4 +1,4 @@
-//! What must be true of a log that a copy continues. *Control path.*
+//! Checks a member's log for a fork, before and after a copy. *Control path.*
 //!
 //! A copy sends only what the member lacks, so it would leave the messages of a fork in place. The
 //! leader no longer has the entries to compare, and compares the logs instead. A fork's messages
@@ -17,7 +17,7 @@ pub(super) struct Check {
     message: (Sequence, u64),
     /// The index and the term of the leader's last entry.
     last: (u64, u64),
-    /// The same of an entry that the member should have applied, or `last` again.
+    /// The index and the term of an entry that the member should have applied, or else `last`.
     earlier: (u64, u64),
     /// The leader's log has all that is committed. Only then does it say what a member must have,
     /// and what it cannot have.

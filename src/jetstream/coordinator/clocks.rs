@@ -109,7 +109,7 @@ impl Clocks {
         adopted.unwrap_or(self.own)
     }
 
-    /// What is wrong with the server's clock, as the rest of a sentence about the server.
+    /// The skew of the server's clock, as the rest of a sentence about the server.
     pub(super) fn skew(&self) -> Option<String> {
         let median = self.adopted?;
         let side = if self.own > median {

@@ -1,5 +1,5 @@
-//! What operators do to the write-ahead log of a server that has crashed: they tidy up, unpack an
-//! archive, or move it to another disk.
+//! Tests of a write-ahead log that an operator has removed, cut, replaced, unpacked from an archive
+//! or moved to another disk.
 
 use super::{PATIENCE, STREAMS, Stage, files, store_check, with_stage};
 use crate::support::{http, wait_until};
