@@ -131,7 +131,7 @@ fn a_crowd_on_many_streams_gets_no_error() {
 #[test]
 fn a_thousand_publishers_stay_within_the_limit() {
     let cluster = start_with_limit(200, 256);
-    let mut clients: Vec<Client> = (0..1000).map(|it| cluster[it % 3].client()).collect();
+    let mut clients: Vec<Client> = (0..1000).map(|_| cluster[0].client()).collect();
     for round in 0..12 {
         for (number, client) in clients.iter_mut().enumerate() {
             // Some of so many may be refused.

@@ -75,6 +75,8 @@ struct Watched {
     id: ConnectionId,
     socket: RawFd,
     is_receiving: bool,
+    /// The receive ends after one read of at most so many bytes.
+    once_bytes_max: Option<u16>,
     is_readable: bool,
     is_unusual: bool,
     /// It is in [`Epoll::ready`].
@@ -202,10 +204,15 @@ impl Epoll {
         });
     }
 
-    pub(super) fn receive(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
+    pub(super) fn receive(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        id: ConnectionId,
+        once_bytes_max: Option<u16>,
+    ) {
         self.watch(socket, id);
         if let Some(watched) = watched(&mut self.connections, id) {
-            watched.is_receiving = true;
+            (watched.is_receiving, watched.once_bytes_max) = (true, once_bytes_max);
             watched.queue_if_ready(&mut self.ready);
         }
     }
@@ -250,6 +257,7 @@ impl Epoll {
             id,
             socket: socket.as_raw_fd(),
             is_receiving: false,
+            once_bytes_max: None,
             is_readable: false,
             is_unusual: false,
             is_queued: false,
@@ -330,12 +338,14 @@ impl Watched {
                 return;
             }
             let socket = borrowed(&self.socket);
-            let into = |buffer: &mut [u8]| Ok(recv(socket, buffer, RecvFlags::DONTWAIT)?.0);
+            let wanted = self.once_bytes_max.map_or(BUFFER_BYTES, u32::from) as usize;
+            let into =
+                |buffer: &mut [u8]| Ok(recv(socket, &mut buffer[..wanted], RecvFlags::DONTWAIT)?.0);
             match buffers.fill(into) {
                 Ok(Some(bytes)) => {
-                    let is_full = buffers.bytes(&bytes).len() == BUFFER_BYTES as usize;
-                    self.is_readable = is_full || self.is_unusual;
-                    let (id, is_last) = (self.id, false);
+                    self.is_readable = buffers.bytes(&bytes).len() == wanted || self.is_unusual;
+                    let (id, is_last) = (self.id, self.once_bytes_max.is_some());
+                    self.is_receiving = !is_last;
                     events.push(Event::Received { id, bytes, is_last });
                 }
                 Ok(None) => events.push(self.end_receive(None)),

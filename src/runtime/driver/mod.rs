@@ -186,7 +186,20 @@ impl Driver {
     pub(super) fn receive(&mut self, socket: BorrowedFd<'_>, id: ConnectionId) {
         match &mut self.kernel {
             Kernel::Ring(ring) => ring.receive(socket, id, &mut self.buffers),
-            Kernel::Epoll(epoll) => epoll.receive(socket, id),
+            Kernel::Epoll(epoll) => epoll.receive(socket, id, None),
+        }
+    }
+
+    /// Receives once, and at most `bytes_max`. The rest stays in the socket.
+    pub(super) fn receive_once(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        id: ConnectionId,
+        bytes_max: u16,
+    ) {
+        match &mut self.kernel {
+            Kernel::Ring(ring) => ring.receive_once(socket, id, bytes_max, &mut self.buffers),
+            Kernel::Epoll(epoll) => epoll.receive(socket, id, Some(bytes_max)),
         }
     }
 

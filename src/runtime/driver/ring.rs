@@ -291,7 +291,27 @@ impl Ring {
         self.queue(entry.user_data(user_data(RingOperation::Receive, id)));
     }
 
-    /// Ends a multishot receive. Its last event is an [`Event::ReceiveEnded`] with `ECANCELED`.
+    /// Arms a receive for one buffer, of which the kernel fills at most `bytes_max`.
+    pub(super) fn receive_once(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        id: ConnectionId,
+        bytes_max: u16,
+        buffers: &mut Buffers,
+    ) {
+        let entry = opcode::Recv::new(
+            Fd(socket.as_raw_fd()),
+            std::ptr::null_mut(),
+            bytes_max.into(),
+        );
+        let entry = entry
+            .buf_group(buffers.group())
+            .build()
+            .flags(io_uring::squeue::Flags::BUFFER_SELECT);
+        self.queue(entry.user_data(user_data(RingOperation::Receive, id)));
+    }
+
+    /// Ends a receive. Its last event is an [`Event::ReceiveEnded`] with `ECANCELED`.
     pub(super) fn cancel_receive(&mut self, id: ConnectionId) {
         self.cancel(user_data(RingOperation::Receive, id));
     }

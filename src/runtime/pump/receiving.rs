@@ -30,6 +30,9 @@ const FREE_BUFFERS: usize = 8;
 const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Connections that it looks at to find such bytes.
 const SEARCHED_MAX: usize = 128;
+/// The size of a client's reads while streams pause publishers. A paused client keeps all that was
+/// read from it, and there may be thousands of them.
+const SHORT_READ_BYTES: u16 = 16 * 1024;
 
 impl ShardIo {
     /// Notes bytes that the kernel has received. They wait until the lanes are drained.
@@ -339,7 +342,12 @@ impl ShardIo {
             };
             socket.is_receiving = true;
             socket.is_cancelled = false;
-            driver.receive(socket.descriptor(), id);
+            match self.shard.is_crowded()
+                && self.shard.endpoint(id).is_some_and(Endpoint::is_client)
+            {
+                true => driver.receive_once(socket.descriptor(), id, SHORT_READ_BYTES),
+                false => driver.receive(socket.descriptor(), id),
+            }
             true
         });
     }

@@ -78,6 +78,11 @@ impl Endpoint {
         self.party.is_some() || self.link.is_some()
     }
 
+    /// Whether the peer is no other server.
+    pub fn is_client(&self) -> bool {
+        self.link.is_none()
+    }
+
     pub fn address(&self) -> &PeerAddress {
         &self.address
     }

@@ -231,6 +231,12 @@ impl Shard {
         8 * self.sessions.slots.len() + interest.subscription_count() + interest.pattern_count()
     }
 
+    /// Whether so much waits for disks and replicas that the streams pause their publishers.
+    #[inline]
+    pub fn is_crowded(&self) -> bool {
+        self.sessions.settings.capacity.replication.is_crowded()
+    }
+
     /// Whether more waits for disks and replicas than the server's budget for that allows.
     pub fn is_over_budget(&self) -> bool {
         let budget = &self.sessions.settings.capacity.replication;
