@@ -1,4 +1,4 @@
-//! The *witness* of a WAL: an empty file `%needs-wal-RUN-ID` in the store. *On threads that may
+//! The *witness* of a WAL: a small file `%needs-wal-RUN-ID` in the store. *On threads that may
 //! wait.*
 //!
 //! A WAL whose files are gone or zeroed looks like one that has never been written. The witness
@@ -9,7 +9,7 @@
 
 use crate::removal::remove_file;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -17,6 +17,9 @@ use std::path::Path;
 pub(crate) type WalId = (u64, u64);
 
 const PREFIX: &str = "%needs-wal-";
+/// Only its name counts. But scripts that tidy up remove empty files.
+const CONTENT: &[u8] =
+    b"Do not remove %wal or this file: acknowledged messages may be only there.\n";
 
 fn name((run, wal): WalId) -> String {
     format!("{PREFIX}{run}-{wal:016x}")
@@ -39,7 +42,8 @@ pub(crate) fn list(store: &Path) -> io::Result<Vec<WalId>> {
 pub(super) fn create(store: &Path, id: WalId) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
-    options.open(store.join(name(id)))?;
+    // A full disk may take only the name.
+    let _ = options.open(store.join(name(id)))?.write_all(CONTENT);
     File::open(store)?.sync_all()
 }
 

@@ -379,6 +379,8 @@ impl Coordinator {
             HostEvent::Stayed(number) => self.finish_move(number, host),
             HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
             HostEvent::Forked(account, stream) => {
+                self.forks
+                    .retain(|_, at| time.now.since(*at) < status::FORK_SHOWN_FOR);
                 self.forks.insert((account, stream), time.now);
             }
             HostEvent::Leads(account, stream) => context.outbox.log(

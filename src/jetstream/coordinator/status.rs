@@ -11,7 +11,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 
 /// A fork is repaired within moments, and an operator must still learn of it.
-const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Coordinator {
     pub(super) fn send_beat(&mut self) {
