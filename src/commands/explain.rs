@@ -81,7 +81,7 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
         &identity,
         account,
         &settings.accounts,
-        &options.auth,
+        &options,
         &operation,
     ))
 }

@@ -22,6 +22,7 @@ mod page;
 mod summaries;
 
 use trunkline_monitor::pages::{Route, connz, done};
+use trunkline_monitor::query::Query;
 
 pub use lists::{SUBJECT, part};
 
@@ -71,4 +72,13 @@ pub fn own_port_routes() -> Vec<Route> {
         done(Ok(page::with_login(context)))
     });
     [&[first], PAGES, page::FILES].concat()
+}
+
+/// Whether a page names clients, or the subjects that they listen to.
+pub fn needs_login(path: &str, query: &Query) -> bool {
+    match path {
+        "/dashboard/connections" | "/dashboard/slow" | "/dashboard/subjects" => true,
+        "/dashboard/list" => lists::names_clients(query),
+        _ => false,
+    }
 }

@@ -141,6 +141,7 @@ impl Call {
                 let reply = reply.ok_or_else(|| {
                     Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no responders")
                 })?;
+                refusals::check_status(&reply)?;
                 let status = match message::header(&reply, "Nats-Service-Error") {
                     Some(_) => StatusCode::BAD_GATEWAY,
                     None => refusals::of_acknowledgement(&reply.body).unwrap_or(StatusCode::OK),

@@ -122,15 +122,14 @@ impl Key {
             .await?
         {
             Some(message) if has_status(&message, "404") => Ok(Entry::default()),
-            Some(message) if has_status(&message, "403") => {
-                let mut refusal = refusal_of(&message);
-                refusal.status = StatusCode::FORBIDDEN;
-                Err(refusal)
-            }
             Some(message) if has_status(&message, "429") || has_status(&message, "500") => {
-                Err(refusal_of(&message))
+                Err(Failure::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    refusals::description_of(&message),
+                ))
             }
             Some(message) => {
+                refusals::check_status(&message)?;
                 // A publisher may have stored a header of this name. The stream's own is the last.
                 let revision =
                     message::header(&message, "Nats-Sequence").and_then(|text| text.parse().ok());
@@ -168,14 +167,6 @@ impl Entry {
     fn has_value(&self) -> bool {
         self.revision > 0 && !is_deletion(&self.message)
     }
-}
-
-/// The failure for a status with which a stream refuses a direct get.
-fn refusal_of(status: &ReceivedMessage) -> Failure {
-    let text = String::from_utf8_lossy(&status.headers);
-    let line = text.lines().next().unwrap_or_default();
-    let description = line.splitn(3, ' ').nth(2).unwrap_or_default();
-    Failure::new(StatusCode::SERVICE_UNAVAILABLE, description)
 }
 
 /// Whether a message says that its key has no value.

@@ -5,10 +5,13 @@
 
 use super::{HttpClient, websocket};
 use hyper::body::Incoming;
-use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, HOST, HeaderName, HeaderValue, ORIGIN};
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, ORIGIN,
+};
 use hyper::{Method, Request, Response, StatusCode};
 use std::sync::Arc;
 use trunkline_configuration::config::Console;
+use trunkline_monitor::relay::Visitor;
 use trunkline_monitor::reply::{Counted, Reply, TEXT};
 use trunkline_net::connection_permits::Asking;
 use trunkline_net::http_body::HttpBody;
@@ -45,7 +48,22 @@ pub(super) async fn answer(
     } else {
         let pages = client.server.console_pages.as_ref();
         let pages = pages.expect("a server with a console port has its pages");
-        outgoing.send(pages.page(request.uri().clone()).await)
+        let page = pages.page(request.uri().clone(), Visitor::Unknown).await;
+        match credentials(&request).filter(|_| page.status == StatusCode::UNAUTHORIZED) {
+            None => outgoing.send(page),
+            Some(credentials) => match client.check_login(credentials).await {
+                Ok(()) => outgoing.send(pages.page(request.uri().clone(), Visitor::LoggedIn).await),
+                Err(failure) => {
+                    let mut response = refuse(failure.status, failure.text);
+                    // For any other challenge, the browser would open a dialog of its own.
+                    let nonce = failure.header.filter(|it| it.1.starts_with("Nkey"));
+                    response.headers_mut().extend(
+                        nonce.and_then(|(name, value)| Some((name, value.try_into().ok()?))),
+                    );
+                    response
+                }
+            },
+        }
     };
     response.body_mut().asked_by(asking);
     let headers = response.headers_mut();
@@ -53,6 +71,14 @@ pub(super) async fn answer(
     headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
     headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
     response.map(|body| body.map_guard(Some))
+}
+
+/// The page has a header of its own, because a proxy may need `Authorization` for its password.
+fn credentials(request: &Request<Incoming>) -> Option<&HeaderValue> {
+    let headers = request.headers();
+    headers
+        .get("nats-authorization")
+        .or_else(|| headers.get(AUTHORIZATION))
 }
 
 fn check(request: &Request<Incoming>, is_login: bool, console: &Console) -> Result<(), String> {

@@ -43,7 +43,7 @@ mod websocket;
 
 use futures_lite::future::or;
 use logins::{Challenges, Pool};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -53,6 +53,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::spawn_local;
+use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
@@ -156,6 +157,7 @@ async fn accept(
             address,
             secured: None,
             pool: Pool::default(),
+            last_login: Cell::default(),
             outgoing: outgoing.clone(),
             challenges: Rc::clone(&challenges),
         };
@@ -179,6 +181,8 @@ struct HttpClient {
     address: SocketAddr,
     secured: Option<Box<Secured>>,
     pool: Pool,
+    /// On the console's port: the hash of the last credentials that were right, and when.
+    last_login: Cell<Option<([u8; 32], Now)>>,
     /// The console's pages that are being sent to all clients of the listener.
     outgoing: Outgoing,
     /// Those of all clients of the listener.

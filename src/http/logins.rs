@@ -10,7 +10,7 @@ use super::HttpClient;
 use super::response::Failure;
 use super::session::Session;
 use data_encoding::BASE64;
-use hyper::header::{AUTHORIZATION, WWW_AUTHENTICATE};
+use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, StatusCode};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -26,6 +26,8 @@ const IDLE_MAX: usize = 16;
 /// time limit for logins holds too.
 const CHALLENGES_MAX: usize = 100;
 const CHALLENGE_KEPT: Duration = Duration::from_secs(10);
+/// The console polls, and each login may cost a bcrypt or a callout.
+const LOGIN_KEPT: Duration = Duration::from_secs(60);
 
 /// Idle sessions, the newest last. Each has the hash of its header: behind a proxy, many users
 /// share a connection, and the time of a comparison must tell them nothing.
@@ -65,6 +67,21 @@ impl HttpClient {
             _ => return Err(malformed()),
         };
         Session::open(self).await?.log_in(credentials).await
+    }
+
+    /// Logs in and leaves again, unless this connection has lately done so with these credentials.
+    pub(super) async fn check_login(&self, credentials: &HeaderValue) -> Result<(), Failure> {
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
+        let (own, now) = (fingerprint(&headers), self.server.clock.now());
+        if self
+            .last_login
+            .get()
+            .is_none_or(|(last, at)| last != own || now.since(at) > LOGIN_KEPT)
+        {
+            self.session(&headers).await?;
+            self.last_login.set(Some((own, now)));
+        }
+        Ok(())
     }
 
     async fn signed_session(&self, parameters: &str) -> Result<Session, Failure> {

@@ -1,7 +1,10 @@
 //! The refusals of JetStream as statuses of HTTP.
 
+use super::message::has_status;
+use super::response::Failure;
 use hyper::StatusCode;
 use serde_json::Value;
+use trunkline_net::conversation::ReceivedMessage;
 
 /// Errors of JetStream.
 const TOO_LARGE: u64 = 10054;
@@ -34,4 +37,19 @@ pub(super) fn of_acknowledgement(reply: &[u8]) -> Option<StatusCode> {
     let ack: Value = serde_json::from_slice(reply).ok()?;
     let is_of_stream = ack["stream"].is_string() && ack["error"]["err_code"].is_u64();
     is_of_stream.then(|| status_of(&ack["error"]))
+}
+
+/// Fails for the status with which the grants refuse a direct get.
+pub(super) fn check_status(reply: &ReceivedMessage) -> Result<(), Failure> {
+    match has_status(reply, "403") {
+        true => Err(Failure::new(StatusCode::FORBIDDEN, description_of(reply))),
+        false => Ok(()),
+    }
+}
+
+/// The text behind the number of a status.
+pub(super) fn description_of(status: &ReceivedMessage) -> String {
+    let text = String::from_utf8_lossy(&status.headers);
+    let line = text.lines().next().unwrap_or_default();
+    line.splitn(3, ' ').nth(2).unwrap_or_default().to_owned()
 }

@@ -18,7 +18,7 @@ pub(super) const BYTES: &str = "application/octet-stream";
 pub(super) struct Failure {
     pub(super) status: StatusCode,
     pub(super) text: String,
-    header: Option<(HeaderName, String)>,
+    pub(super) header: Option<(HeaderName, String)>,
 }
 
 pub(super) fn empty(status: StatusCode) -> Response {

@@ -13,6 +13,7 @@
 //! | `portable` | a stream without its messages, as values that move between stores |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
+//! | `owners` | whether the owner of a consumer still has the grants for it |
 //! | `capacity` | what all accounts together may store |
 //! | `room` | the room that the other servers of a cluster have for the streams of this one |
 //! | `answers` | what waits until the log is durable |
@@ -47,6 +48,7 @@ pub mod host;
 pub mod ids;
 pub mod interest;
 pub mod json;
+pub mod owners;
 pub mod patterns;
 pub mod portable;
 pub mod restored;

@@ -49,6 +49,7 @@ impl Account {
             version: "1".to_owned(),
             domain: String::new(),
             ack_form: crate::consumer::AckForm::default(),
+            owners: Default::default(),
             unknown_fields: UnknownFields::Refuse,
             max_payload: 1 << 20,
             max_pending: 64 << 20,

@@ -7,9 +7,9 @@ use super::context::MonitorContext;
 use super::pages::{self, Route};
 use super::path::{PathMatch, resolve};
 use super::query::Query;
-use super::reply::{Refusal, Reply};
+use super::reply::{Refusal, Reply, TEXT};
 use futures_lite::future::or;
-use hyper::Uri;
+use hyper::{StatusCode, Uri};
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -17,7 +17,16 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 /// Pages that are made at a time. Further requests wait on their connections.
 const MAKING_MAX: usize = 64;
 
-type PageRequest = (Uri, oneshot::Sender<Reply>);
+type PageRequest = (Uri, Visitor, oneshot::Sender<Reply>);
+
+/// Says of a path and its arguments whether a server with users shows it only to them.
+pub type NeedsLogin = fn(&str, &Query) -> bool;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visitor {
+    Unknown,
+    LoggedIn,
+}
 
 /// The end of the thread that has the port.
 #[derive(Debug)]
@@ -28,20 +37,28 @@ pub struct RelayedPages(mpsc::Sender<PageRequest>);
 pub struct PageRequests {
     requests: mpsc::Receiver<PageRequest>,
     routes: Vec<Route>,
+    needs_login: NeedsLogin,
 }
 
 /// Both ends for a port that has only these pages. The first is the one to which `/` leads.
-pub fn channel(routes: Vec<Route>) -> (RelayedPages, PageRequests) {
+pub fn channel(routes: Vec<Route>, needs_login: NeedsLogin) -> (RelayedPages, PageRequests) {
     let (sender, requests) = mpsc::channel(1);
-    (RelayedPages(sender), PageRequests { requests, routes })
+    (
+        RelayedPages(sender),
+        PageRequests {
+            requests,
+            routes,
+            needs_login,
+        },
+    )
 }
 
 impl RelayedPages {
     /// The page at `uri`, or why there is none.
-    pub async fn page(&self, uri: Uri) -> Reply {
+    pub async fn page(&self, uri: Uri, visitor: Visitor) -> Reply {
         let (sender, reply) = oneshot::channel();
         // A request that is not taken drops its sender.
-        let _ = self.0.send((uri, sender)).await;
+        let _ = self.0.send((uri, visitor, sender)).await;
         let stopped = |_| Refusal::Unavailable("the server is stopping".to_owned()).into();
         reply.await.unwrap_or_else(stopped)
     }
@@ -53,11 +70,14 @@ impl PageRequests {
         let routes: Rc<[Route]> = self.routes.into();
         let places = Arc::new(Semaphore::new(MAKING_MAX));
         while let Ok(place) = Arc::clone(&places).acquire_owned().await
-            && let Some((uri, mut asker)) = self.requests.recv().await
+            && let Some((uri, visitor, mut asker)) = self.requests.recv().await
         {
             let (routes, context) = (Rc::clone(&routes), context.current());
+            let state = &context.server_state;
+            let has_users = state.info.auth_required && state.options.no_auth_user.is_none();
+            let is_closed = (has_users && visitor == Visitor::Unknown).then_some(self.needs_login);
             tokio::task::spawn_local(async move {
-                let made = async { Some(page(&routes, &context, &uri).await) };
+                let made = async { Some(page(&routes, &context, &uri, is_closed).await) };
                 let has_left = async {
                     asker.closed().await;
                     None
@@ -71,7 +91,12 @@ impl PageRequests {
     }
 }
 
-async fn page(routes: &[Route], context: &Rc<MonitorContext>, uri: &Uri) -> Result<Reply, Refusal> {
+async fn page(
+    routes: &[Route],
+    context: &Rc<MonitorContext>,
+    uri: &Uri,
+    is_closed: Option<NeedsLogin>,
+) -> Result<Reply, Refusal> {
     let base = context.base_path.as_str();
     let is_root = uri.path().trim_end_matches('/') == base || uri.path() == "/";
     if let Some((first, _)) = routes.first().filter(|_| is_root) {
@@ -80,6 +105,13 @@ async fn page(routes: &[Route], context: &Rc<MonitorContext>, uri: &Uri) -> Resu
     match resolve(uri.path(), base, |path| pages::find(routes, path)) {
         PathMatch::Page(path) => {
             let query = Query::parse(uri.query().unwrap_or_default());
+            if is_closed.is_some_and(|it| it(path, &query)) {
+                let text = Reply::page(TEXT, "Log in to see clients and their subjects.");
+                return Ok(Reply {
+                    status: StatusCode::UNAUTHORIZED,
+                    ..text
+                });
+            }
             pages::page(routes, path, context, &query).await
         }
         PathMatch::Redirect(_) | PathMatch::NotFound | PathMatch::Invalid => {

@@ -41,7 +41,7 @@ const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self';
 /// An answer that is ready to be sent.
 #[derive(Debug)]
 pub struct Reply {
-    pub(super) status: StatusCode,
+    pub status: StatusCode,
     pub(super) content_type: &'static str,
     pub(super) body: Vec<u8>,
     pub(super) is_gzip: bool,

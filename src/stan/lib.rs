@@ -213,8 +213,7 @@ impl Adapter {
             AdapterSubscription::Inbox => {
                 match self.subjects.read_inbox(message.subject.as_bytes()) {
                     Some((subjects::ACK, member)) => self.take_ack(member, message.payload),
-                    // Only the status "no responders" has a header.
-                    _ if !message.headers.is_empty() => {}
+                    _ if message.headers.starts_with(b"NATS/1.0 503") => {}
                     Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
                     Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),
                     _ => {}

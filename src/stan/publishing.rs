@@ -17,6 +17,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, STREAM_TOO_MANY_REQUESTS};
 use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
+use trunkline_protocols::protocol::{headers, sender};
 
 const INVALID: &str = "stan: invalid publish request";
 const NO_SUBJECTS: &str = "the stream of the channel has no subjects";
@@ -123,10 +124,7 @@ impl Adapter {
                 bytes,
                 came_at: self.time.now,
             },
-            headers: match &*publish.reply {
-                "" => String::new(),
-                reply => format!("NATS/1.0\r\n{REPLY_HEADER}: {reply}\r\n\r\n"),
-            },
+            headers: stored_headers(&publish.reply, message.headers),
             data: std::mem::take(&mut publish.data),
         };
         let number = known.unwrap_or_else(|| self.channel_for(&publish.channel));
@@ -245,5 +243,20 @@ impl Adapter {
     fn acknowledge(&mut self, to: Vec<u8>, guid: String, error: &str) {
         let error = error.to_owned();
         self.answer(to, &PublishAck { guid, error });
+    }
+}
+
+/// The headers of a stored message: its reply subject, and the sender of its request.
+fn stored_headers(reply: &str, of_request: &[u8]) -> String {
+    let mut lines = String::new();
+    if !reply.is_empty() {
+        lines = format!("{REPLY_HEADER}: {reply}\r\n");
+    }
+    if let Some((_, user)) = headers::iter(of_request).find(|it| it.0 == sender::NAME.as_bytes()) {
+        lines += &format!("{}: {}\r\n", sender::NAME, String::from_utf8_lossy(user));
+    }
+    match lines.is_empty() {
+        true => lines,
+        false => format!("NATS/1.0\r\n{lines}\r\n"),
     }
 }

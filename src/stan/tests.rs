@@ -79,6 +79,7 @@ fn server(has_streaming: bool) -> Arc<Server> {
         version: "2.15.1".into(),
         domain: String::new(),
         ack_form: trunkline_jetstream::consumer::AckForm::default(),
+        owners: Default::default(),
         site: None,
         streaming: has_streaming.then(|| Arc::new(options)),
         unknown_fields: UnknownFields::Refuse,

@@ -382,11 +382,11 @@ fn delegated_users_keep_to_their_rules(shards: u32) {
 fn the_service_gives_grants_by_tags() {
     let (server, mut service) = start(Launch::trunkline(2), 30, "");
     let mut ann = knock(server.address(), ANN);
-    let tags = json!({"tags": ["trunkline.grant:stream:s:write:s.{{name}}"]});
+    let tags = json!({"tags": ["trunkline.grant:bucket:b:write:{{name}}"]});
     service.grant(tags, json!({"name": "Ann"}));
     ann.expect_line("PONG");
-    ann.publish_and_sync("s.Ann", b"");
-    for subject in ["s.ann", "$JS.API.STREAM.DELETE.s"] {
+    ann.publish_and_sync("$KV.b.Ann", b"");
+    for subject in ["$KV.b.ann", "$JS.API.STREAM.DELETE.s"] {
         ann.publish(subject, b"");
         ann.expect_line(&format!(
             "-ERR 'Permissions Violation for Publish to {subject:?}'"

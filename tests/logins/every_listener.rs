@@ -284,10 +284,11 @@ fn a_client_without_connect_passes_the_same_checks(launch: Launch) {
 #[test]
 fn grants_in_tags_hold_on_every_listener() {
     let (certificates, realm, user) = (Certificates::create(), Realm::new(), KeyPair::new_user());
-    let account = realm.account(json!({}));
+    let to_key = json!([{"subject": format!("$KV.b.{SUBJECT}")}]);
+    let account = realm.account(json!({"mappings": {SUBJECT: to_key}}));
     let house = house(&Launch::trunkline(2), &certificates, &realm.config());
     for (grant, expected) in [
-        (format!("stream:s:write:{SUBJECT}"), Published),
+        (format!("bucket:b:write:{SUBJECT}"), Published),
         ("stream:s:read".to_owned(), Denied),
         ("stream:s:everything".to_owned(), Refused),
     ] {

@@ -29,8 +29,13 @@ fn open(server: &StoringServer, user: &str, path: &str, more: &str) -> (http::Re
     let mut raw = RawClient::connect(server.server().gateway()).expect("a connection");
     let login = BASE64.encode(format!("{user}:p").as_bytes());
     let joint = if path.contains('?') { '&' } else { '?' };
+    let method = if path.starts_with("request/") {
+        "POST"
+    } else {
+        "GET"
+    };
     let head = format!(
-        "GET /v1/{path}{joint}timeout=60s HTTP/1.0\r\nHost: localhost\r\n\
+        "{method} /v1/{path}{joint}timeout=60s HTTP/1.0\r\nHost: localhost\r\n\
          Authorization: Basic {login}\r\n{more}\r\n"
     );
     raw.send(head.as_bytes()).expect("the server reads");
@@ -94,7 +99,11 @@ fn a_narrowed_reader_gets_and_lists_its_own_keys() {
             assert_forbidden(&server, &format!("kv/{bucket}{rest}"), "");
         }
     }
-    for path in ["kv/closed/ann.pin", "kv/closed?filter=ann.%3E"] {
+    for path in [
+        "kv/closed/ann.pin",
+        "kv/closed?filter=ann.%3E",
+        "request/$JS.API.DIRECT.GET.KV_closed.$KV.closed.ann.pin",
+    ] {
         assert_forbidden(&server, path, "");
     }
 }

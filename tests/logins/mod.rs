@@ -7,6 +7,7 @@ mod callouts;
 mod doors;
 mod every_listener;
 mod grants;
+mod grants_by_effect;
 mod grants_of_revoked_users;
 mod grants_over_http;
 mod grants_with_imports;

@@ -51,13 +51,20 @@ impl Key {
 
     /// A valid token of `ann`, with these other claims.
     pub(super) fn token(&self, issuer: &str, changes: &Value) -> String {
+        self.token_with(
+            &json!({"alg": "ES256", "kid": self.id}).to_string(),
+            issuer,
+            changes,
+        )
+    }
+
+    fn token_with(&self, header: &str, issuer: &str, changes: &Value) -> String {
         let mut claims = json!({"iss": issuer, "aud": ["nats"], "sub": "ann", "exp": now() + 600, "groups": ["dev"]});
         for (name, value) in changes.as_object().into_iter().flatten() {
             claims[name] = value.clone();
         }
-        let parts = [json!({"alg": "ES256", "kid": self.id}), claims];
-        let signed = parts
-            .map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes()))
+        let signed = [header, &claims.to_string()]
+            .map(|part| BASE64URL_NOPAD.encode(part.as_bytes()))
             .join(".");
         let signature = self.pair.sign(&SystemRandom::new(), signed.as_bytes());
         format!(
@@ -331,4 +338,33 @@ fn a_reload_reads_the_keys_and_keeps_the_names_apart() {
 
     node.reload(&from_url.replace("users: [", "users: [{ user: ann, password: p }, "));
     assert!(client.line().is_err());
+}
+
+#[test]
+fn a_token_counts_by_its_meaning_and_ends_with_the_last_key() {
+    let key = Key::new("last");
+    let mut keys = vec![Key::new("other").set()["keys"][0].take(); 64];
+    keys.push(key.set()["keys"][0].take());
+    let provider = Provider::start(Some(json!({"keys": keys})));
+    let config = config(&provider.issuer, "", "");
+    let mut node = Node::start(Trunkline(1), "one", &config);
+    node.await_log("has 65 keys");
+    for (more, claims, expected) in [
+        (r#""typ": "at+jwt""#, json!({}), ACCEPTED),
+        (r#""typ": "logout+jwt""#, json!({}), REFUSED),
+        (r#""crit": ["exp"]"#, json!({}), REFUSED),
+        (r#""typ": "JWT""#, json!({"events": {}}), REFUSED),
+        (r#""typ": "JWT""#, json!({"nbf": "4000000000"}), REFUSED),
+    ] {
+        let header = format!("{{\n  \"alg\": \"ES256\",\n  \"kid\": \"last\",\n  {more}\n}}");
+        let token = key.token_with(&header, &provider.issuer, &claims);
+        assert_eq!(knock(&node, &token).1, expected, "{more} {claims}");
+    }
+    provider.serve(Some(json!({"keys": []})));
+    node.reload(&config);
+    node.await_log("has no keys");
+    assert_eq!(
+        knock(&node, &key.token(&provider.issuer, &json!({}))).1,
+        REFUSED
+    );
 }

@@ -1,9 +1,11 @@
 //! With `stamp_sender`, each message names its user, and no client can name another one.
 
 use crate::links::nodes::Brand::Trunkline;
-use crate::links::nodes::{Node, subscribed};
+use crate::links::nodes::{Node, Port, dialling, settle_clients, subscribed};
 use crate::logins::token_logins::{Realm, join};
 use crate::mqtt::device::{Hello, QOS_1, contains, string};
+use crate::support::jetstream::ApiClient;
+use crate::support::streaming::StanServer;
 use crate::support::tokens::{free, token};
 use crate::support::{Launch, Message};
 use data_encoding::BASE64;
@@ -147,4 +149,35 @@ fn a_tag_of_an_account_turns_it_on() {
     client.publish("a", b"x");
     let message = client.message().expect("its own message");
     assert_eq!(senders(&message), ["Nats-Sender: ann"]);
+}
+
+#[test]
+fn only_a_leaf_node_that_is_meant_as_one_names_other_senders() {
+    let edge = "users: [{ user: edge, password: p, allowed_connection_types: [LEAFNODE] }, ";
+    let hub = Node::hub(Trunkline(2), &CONFIG.replacen("users: [", edge, 1));
+    let mut reader = subscribed(hub.client_of("ann"), &["a"]);
+    for (user, sender) in [("ann", "ann"), ("edge", "admin")] {
+        let url = hub.url(Port::Leaf, &format!("{user}:p@"));
+        let leaf = Node::start(Trunkline(1), user, &dialling(&url, ""));
+        assert!(settle_clients(leaf.client(), hub.client_of("ann")));
+        let mut client = leaf.client();
+        client.send("a", "", &["Nats-Sender: admin"], b"x");
+        assert_eq!(senders(&reader.next()), [format!("Nats-Sender: {sender}")]);
+    }
+}
+
+#[test]
+fn a_client_of_nats_streaming_stays_and_has_a_sender() {
+    let users = "accounts { A { stamp_sender: true, users: [{ user: ann, password: p }] } }\nno_auth_user: ann";
+    let lines = "hb_interval: \"20ms\"\nhb_fail_count: 1";
+    let server = StanServer::start_with(Launch::trunkline(2), lines, users);
+    let mut client = server.client("me");
+    client.await_heartbeats(5);
+    client.publish("orders", "x");
+    let stored =
+        ApiClient::join(server.server(), "").must("STREAM.MSG.GET.STAN_orders", r#"{"seq":1}"#);
+    assert_eq!(
+        stored["message"]["hdrs"],
+        BASE64.encode(b"NATS/1.0\r\nNats-Sender: ann\r\n\r\n")
+    );
 }

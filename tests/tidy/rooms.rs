@@ -42,6 +42,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "file_work patterns room schedule",
             "config",
             "capacity consumer",
+            "owners",
             "api portable",
             "advisory archive",
             "stream",

@@ -17,6 +17,7 @@ mod placeholders;
 mod secret;
 mod trust;
 mod user;
+mod web_keys;
 
 pub use access::{Access, Callout, CertifiedWays, DEFAULT_USER, is_default_user};
 pub use account::{
@@ -31,3 +32,4 @@ pub use placeholders::as_token;
 pub use secret::{Secret, looks_like_jwt};
 pub use trust::{Deletion, Resolver, ResolverTls, Sentinel, TokenDirectory, Trust, TrustedAccount};
 pub use user::{Auth, ConnectionType, Credentials, PeerRule, User};
+pub use web_keys::{WebKey, WebKeys};

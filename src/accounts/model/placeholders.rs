@@ -3,7 +3,7 @@
 //! Invariant: a value becomes part of one token, and two values never give the same text. So no
 //! value widens a subject, or leads to a subject of the server.
 
-use super::Permissions;
+use super::{AssetKind, Permissions};
 use std::fmt::Write;
 
 /// Gives the value of a placeholder, or says why there is none.
@@ -22,7 +22,62 @@ pub fn as_token(value: &str) -> String {
     token
 }
 
+/// A value as it stands in the key of a bucket. Clients refuse `%` and most other signs there.
+fn as_key(value: &str) -> String {
+    let mut key = String::with_capacity(value.len());
+    for byte in value.bytes() {
+        match byte.is_ascii_alphanumeric() || b"-_/".contains(&byte) {
+            true => key.push(byte.into()),
+            false => write!(key, "={byte:02X}").expect("a string takes any text"),
+        }
+    }
+    key
+}
+
+/// A value as release 0.4 has written it into keys, unless that could be the key of another value.
+fn as_former_key(value: &str) -> String {
+    let is_escape =
+        |it: &[u8]| it[0] == b'=' && it[1..].iter().all(|it| b"0123456789ABCDEF".contains(it));
+    match value.as_bytes().windows(3).any(is_escape) {
+        true => as_key(value),
+        false => as_token(value),
+    }
+}
+
 pub(super) fn fill(text: &str, values: &mut Values<'_>) -> Result<String, String> {
+    fill_with(text, values, as_token)
+}
+
+/// Fills a list of subjects, or of keys. A key stands there in both of its spellings.
+fn fill_all(
+    texts: &mut Vec<String>,
+    are_keys: bool,
+    values: &mut Values<'_>,
+) -> Result<(), String> {
+    let mut former = Vec::new();
+    for text in texts.iter_mut().filter(|text| text.contains("{{")) {
+        let before = text.split("{{").next().unwrap_or_default();
+        if are_keys
+            || before
+                .split_once("$KV.")
+                .is_some_and(|(_, rest)| rest.contains('.'))
+        {
+            let other = fill_with(text, values, as_former_key)?;
+            *text = fill_with(text, values, as_key)?;
+            former.extend((other != *text).then_some(other));
+        } else {
+            *text = fill(text, values)?;
+        }
+    }
+    texts.append(&mut former);
+    Ok(())
+}
+
+fn fill_with(
+    text: &str,
+    values: &mut Values<'_>,
+    escape: fn(&str) -> String,
+) -> Result<String, String> {
     let (mut filled, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once("{{") {
         let unclosed = || format!("{text:?} has a placeholder without an end");
@@ -32,7 +87,7 @@ pub(super) fn fill(text: &str, values: &mut Values<'_>) -> Result<String, String
             return Err(format!("the value of {{{{{placeholder}}}}} is empty"));
         }
         filled += before;
-        filled += &as_token(&value);
+        filled += &escape(&value);
         rest = after;
     }
     Ok(filled + rest)
@@ -70,19 +125,21 @@ impl Permissions {
                 )),
             }
         };
-        let mut texts: Vec<&mut String> = Vec::new();
         for rules in [&mut self.publish, &mut self.subscribe] {
-            texts.extend(rules.allow.iter_mut().flatten().chain(&mut rules.deny));
+            for list in rules.allow.iter_mut().chain([&mut rules.deny]) {
+                fill_all(list, false, &mut values)?;
+            }
         }
         if let Some(grants) = &mut self.grants {
             name.clone_into(&mut grants.user);
             for grant in &mut grants.entries {
-                texts.push(&mut grant.name);
-                texts.extend(&mut grant.only);
+                grant.name = fill(&grant.name, &mut values)?;
+                fill_all(
+                    &mut grant.only,
+                    grant.kind == AssetKind::Bucket,
+                    &mut values,
+                )?;
             }
-        }
-        for text in texts.into_iter().filter(|text| text.contains("{{")) {
-            *text = fill(text, &mut values)?;
         }
         Ok(self)
     }
@@ -105,6 +162,12 @@ mod tests {
             prop_assert!(pattern.is_literal() && pattern.token_count() == 2);
             prop_assert!(!filled.starts_with(['$', '_']) && !filled.contains([' ', '\n']));
             prop_assert_eq!(as_token(&one) == as_token(&other), one == other);
+        }
+
+        #[test]
+        fn no_spelling_of_a_key_belongs_to_two_values(one in r"(\.|=2E|%2E|=|=3D){1,2}", other in r"(\.|=2E|%2E|=|=3D){1,2}") {
+            let [own, others] = [&one, &other].map(|it| [as_key(it), as_former_key(it)]);
+            prop_assert_eq!(own.iter().any(|it| others.contains(it)), one == other);
         }
     }
 }

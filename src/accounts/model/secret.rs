@@ -45,7 +45,15 @@ impl Secret {
 
 /// Whether a text has the form of a JSON Web Token, which is a secret in whatever field it comes.
 pub fn looks_like_jwt(text: &[u8]) -> bool {
-    text.starts_with(b"eyJ") && text.split(|byte| *byte == b'.').count() == 3
+    let mut parts = text.split(|byte| *byte == b'.');
+    // White space may stand anywhere in its header.
+    let is_object = |header: &[u8]| {
+        let json = data_encoding::BASE64URL_NOPAD
+            .decode(header)
+            .unwrap_or_default();
+        header.starts_with(b"eyJ") || matches!(json.trim_ascii(), [b'{', .., b'}'])
+    };
+    parts.clone().count() == 3 && parts.next().is_some_and(is_object)
 }
 
 impl fmt::Debug for Secret {

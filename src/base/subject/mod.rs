@@ -15,6 +15,7 @@ mod pattern_set;
 mod relation;
 pub mod strays;
 mod transform;
+pub mod user_inbox;
 
 use crate::limits::SUBJECT_BYTES_MAX;
 use std::fmt;

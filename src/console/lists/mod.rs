@@ -16,7 +16,7 @@ mod listing;
 mod parts;
 mod peers;
 
-use listing::Wanted;
+use listing::{List, Wanted};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trunkline_monitor::context::MonitorContext;
@@ -27,6 +27,17 @@ pub use peers::SUBJECT;
 
 const NOT_FROM_A_CONSOLE: &str = "this request is for the consoles of other servers, which send a \
     query with it: for monitoring, use requests such as $SYS.REQ.SERVER.PING.CONNZ";
+
+/// Whether a list has clients or their inboxes, as the details of a consumer do.
+pub(super) fn names_clients(query: &Query) -> bool {
+    let of_clients = [
+        List::Connections,
+        List::ClientsOfConsumer,
+        List::ConsumersOfClient,
+    ];
+    Wanted::read(query).is_ok_and(|it| of_clients.contains(&it.list))
+        || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()
+}
 
 /// `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {

@@ -4,7 +4,7 @@
 import { html, useEffect, useState } from "./vendor/views.js";
 import { Ask, Field } from "./dialogs.js";
 import { plain, reason } from "./format.js";
-import { accountName, noteAccountName } from "./polling.js";
+import { accountName, noteAccountName, setCredentials } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./vendor/views.js").View} View */
@@ -30,6 +30,7 @@ const changes = new EventTarget();
 /** @type {(next: Session | null, why?: string) => void} */
 function become(next, why = "") {
   [session, farewell] = [next, why];
+  if (!next) setCredentials(null);
   changes.dispatchEvent(new Event("change"));
 }
 
@@ -83,6 +84,15 @@ async function whyNot(error, { servers, user, token, authenticator }) {
   return user || token || authenticator ? "The server refuses these credentials." : "This server needs credentials: a user and password, a token, or a file.";
 }
 
+/** The credentials of a login, as the HTTP gateway takes them. @type {(options: Row) => Parameters<typeof setCredentials>[0]} */
+function forHttp({ user, pass = "", token, authenticator }) {
+  /** @type {(nonce: string) => string} */
+  const sign = nonce => `Nkey ${Object.entries({ nonce, ...authenticator(nonce) }).map(([name, value]) => `${name}="${value}"`).join(", ")}`;
+  const bytesOf = (/** @type {string} */ text) => String.fromCharCode(...new TextEncoder().encode(text));
+  if (authenticator) return { text: "Nkey", sign };
+  return { text: token ? `Bearer ${bytesOf(token)}` : user ? `Basic ${btoa(bytesOf(`${user}:${pass}`))}` : "" };
+}
+
 /** @type {(values: Row) => Promise<void>} */
 async function logIn({ address, user, password, token, file, prefix = "" }) {
   if (!address.trim()) throw new Error("This port has no login. Follow the advice above, or enter the address of a WebSocket listener under Connection.");
@@ -106,6 +116,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
   const own = { connection, nats, user: user || known?.user_name || (token ? "token" : known?.user) || "anonymous", account: known?.account ?? null };
   // The login as a guest and that of the dialog may overlap.
   const earlier = session;
+  if (isOnOwnPort && options.servers === ADDRESS) setCredentials(forHttp(options));
   become(own);
   earlier?.connection.close();
   connection.closed().then(error => session === own && become(null, error ? `Logged out: ${reason(error)}` : ""));

@@ -22,6 +22,9 @@ export function noteAccountName({ account, account_name }) {
   if (account_name) accountNames.set(account, account_name);
 }
 
+/** Whether the server shows this only to its users. @type {(answer: {data?: unknown, error?: string}) => boolean} */
+export const needsLogin = ({ error = "" }) => error.startsWith("Log in ");
+
 /** @type {(path: string) => string} */
 export const urlOf = path => `${document.body.dataset.base}/dashboard/${path}`;
 
@@ -31,11 +34,31 @@ export function refresh() {
   changes.dispatchEvent(new Event("change"));
 }
 
+/** The credentials for the lists of clients, as HTTP has them. `sign` makes new ones for a nonce. @type {{text: string, sign?: (nonce: string) => string} | null} */
+let credentials = null;
+
+/** @type {(next: typeof credentials) => void} */
+export function setCredentials(next) {
+  credentials = next;
+  changes.dispatchEvent(new Event("change"));
+}
+
+/** @type {(url: string, signal: AbortSignal) => Promise<Response>} */
+async function get(url, signal) {
+  const own = credentials;
+  const send = () => fetch(url, { signal, headers: own ? { "Nats-Authorization": own.text } : {} });
+  const response = await send();
+  const nonce = response.headers.get("WWW-Authenticate")?.match(/^Nkey nonce="(.*)"/)?.[1];
+  if (!nonce || !own?.sign) return response;
+  own.text = own.sign(nonce);
+  return send();
+}
+
 /** @type {(path: string, values: Record<string, unknown>) => Promise<Row>} */
-async function ask(path, values) {
+export async function ask(path, values) {
   const fresh = performance.now() - changedAt < 2 * EVERY_MS;
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
-  const response = await fetch(`${urlOf(path)}?${query({ ...values, fresh })}`, { signal });
+  const response = await get(`${urlOf(path)}?${query({ ...values, fresh })}`, signal);
   if (!response.ok) throw new Error(await response.text());
   const data = await response.json();
   for (const row of data.rows ?? []) noteAccountName(row);
@@ -55,7 +78,7 @@ export function usePolling(path, values = {}) {
       if (document.hidden) return;
       const next = await ask(path, values).then(data => ({ data }), error => ({ error: reason(error) }));
       if (own !== asked) return;
-      set(last => ({ data: last.data, ...next }));
+      set(last => needsLogin(next) ? next : { data: last.data, ...next });
       timer = window.setTimeout(poll, EVERY_MS);
     }
     poll();

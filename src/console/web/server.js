@@ -1,11 +1,12 @@
 // The inside of the server that shows this page: slow consumers, subjects, and shards.
 
 import { html, useEffect, useState } from "./vendor/views.js";
-import { link, query } from "./address.js";
+import { link } from "./address.js";
 import { bytes, count, percent, plain, some, span, time } from "./format.js";
 import { useLoaded } from "./jetstream.js";
 import { ACCOUNT } from "./overview.js";
-import { urlOf, usePolling } from "./polling.js";
+import { useSession } from "./login.js";
+import { ask, urlOf, usePolling } from "./polling.js";
 import { number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -89,7 +90,7 @@ function Shards() {
 /** The tokens that follow a beginning in subscribed subjects. @type {(props: {below: string}) => View} */
 function Subjects({ below }) {
   const [open, setOpen] = useState(/** @type {string[]} */ ([]));
-  const answer = useLoaded(async () => (await fetch(`${urlOf("subjects")}?${query({ below })}`)).json(), [below]);
+  const answer = useLoaded(() => ask("subjects", { below }), [below, useSession()]);
   const { here = [], branches = [], more_tokens = 0 } = answer.data ?? {};
   return html`<${Pending} answer=${answer} /><ul class="tree">
     ${here.map((/** @type {Row} */ one) => html`<li class="quiet">connection ${one.cid}${one.qgroup && ` in group ${plain(one.qgroup)}`}, ${some(one.msgs, "message")}</li>`)}

@@ -3,7 +3,7 @@
 import { html, useRef } from "./vendor/views.js";
 import { change } from "./address.js";
 import { count, noAnswer, plain, span } from "./format.js";
-import { useList } from "./polling.js";
+import { needsLogin, useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -48,6 +48,7 @@ export const whileOnline = columns => columns.map(column => ({ ...column, cell: 
 
 /** What stands in place of an answer, or beside an old one. @type {(props: {answer: import("./polling.js").Answer}) => View} */
 export function Pending({ answer }) {
+  if (needsLogin(answer)) return html`<p class="quiet">${answer.error}</p>`;
   if (answer.error) return html`<p class="critical" role="alert">No new figures: ${answer.error}</p>`;
   return answer.data ? null : html`<p class="quiet">Loading…</p>`;
 }

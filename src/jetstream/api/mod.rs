@@ -41,6 +41,7 @@ pub struct Server {
     /// Empty: none.
     pub domain: String,
     pub ack_form: AckForm,
+    pub owners: crate::owners::AccountOwners,
     /// Tells this JetStream from those behind its links. `None` without links.
     pub site: Option<u32>,
     pub streaming: Option<Arc<Streaming>>,

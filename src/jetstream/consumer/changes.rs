@@ -201,7 +201,7 @@ impl Consumer {
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());
         self.config_bytes = memory_of(&config);
-        *self.config = config;
+        (*self.config, self.owner_verdict) = (config, None);
         self.paused_until = self.end_of_pause(time).filter(|end| *end > time.now);
     }
 

@@ -107,9 +107,17 @@ impl Consumer {
             return false;
         }
         let subject = self.config.deliver_subject.as_bytes();
-        let is_listening = interest.has_receiver(subject, self.config.deliver_group.as_bytes());
+        // Without heartbeats, a source asks again, and so learns the reason.
+        let is_listening = !self.is_forbidden()
+            && interest.has_receiver(subject, self.config.deliver_group.as_bytes());
         self.set_listening(is_listening, time);
         !is_listening
+    }
+
+    /// Whether its owner has lost a grant that it needs.
+    #[inline]
+    pub(super) fn is_forbidden(&self) -> bool {
+        matches!(self.owner_verdict, Some(Err(_)))
     }
 
     /// Whether the receiver of a push consumer has a subscriber, in its queue group if it has one.

@@ -240,7 +240,7 @@ impl Consumer {
                 Side::Pull(requests) => !requests.is_empty(),
                 Side::Push(receiver) => receiver.has_room(),
             };
-            if !has_receiver || self.paused_until.is_some() {
+            if !has_receiver || self.paused_until.is_some() || self.is_forbidden() {
                 return Stop::End;
             }
             let limit = Amount {

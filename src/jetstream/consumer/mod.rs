@@ -251,6 +251,9 @@ pub struct Consumer {
     /// The first pending message at the last look for a [`Stall`], and the first look that saw it.
     first_pending_seen: Cell<(Sequence, Now)>,
     paused_until: Option<Now>,
+    /// Whether the grants of its owner allow it, or why not. It delivers nothing after a refusal.
+    /// `None` until its next turn, before which the stream asks.
+    pub(crate) owner_verdict: Option<Result<(), Box<str>>>,
     /// The next message must not leave earlier: its rate or its original pause forbids it.
     not_before: Option<Now>,
 }
@@ -371,6 +374,7 @@ impl Consumer {
             activity: Activity::new(time),
             first_pending_seen: Cell::new((0, time.now)),
             paused_until: None,
+            owner_verdict: None,
             not_before: None,
         };
         consumer.progress_log.origin = Origin::of(time);

@@ -17,6 +17,8 @@ const SILENCE_TO_STALL: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stall {
     Paused,
+    /// Its owner has lost a grant, which this text names.
+    Forbidden(Box<str>),
     /// No client pulls, or subscribes to its deliveries.
     NoClient,
     /// `max_ack_pending` is reached, and no ack comes.
@@ -47,6 +49,9 @@ pub struct PendingMessage {
 impl Consumer {
     /// Why it is stuck, if it is.
     pub fn stall(&self, now: Now) -> Option<Stall> {
+        if let Some(Err(why)) = &self.owner_verdict {
+            return Some(Stall::Forbidden(why.clone()));
+        }
         if let Some(refusal) = self.dead_letter_refusal() {
             return Some(Stall::DeadLetters(refusal.to_owned()));
         }

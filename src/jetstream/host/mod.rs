@@ -295,13 +295,6 @@ impl JetStreamAccount {
     /// Changes what the account may store, and the limits of the server. What the account has
     /// stored already stays.
     pub fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
-        let known = &self.host.context.responder.server;
-        if limits == self.host.context.limits
-            && server.limits == known.limits
-            && server.streaming == known.streaming
-        {
-            return;
-        }
         self.host.set_limits(limits, server);
         if let Some(front) = &mut self.front {
             front.responder.set_server(server);

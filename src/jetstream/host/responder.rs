@@ -38,6 +38,7 @@ pub(super) struct Responder {
 /// The server as the streams of one account see it.
 fn of_account(server: Arc<Server>, account: &str) -> Arc<Server> {
     let mut server = Arc::unwrap_or_clone(server);
+    server.owners.account = account.into();
     server.ack_form = server.ack_form.of_account(&server.domain, account);
     Arc::new(server)
 }

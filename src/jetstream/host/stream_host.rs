@@ -84,13 +84,10 @@ impl StreamHost {
         for key in self.streams.keys_by_name() {
             if let Some(open) = self.streams[key].as_open_mut() {
                 let tier = limits.of_replicas(open.stream.config().num_replicas);
-                let was_consistent = open.stream.has_consistent_reads();
-                open.stream
-                    .set_limits(tier.unwrap_or(limits), Arc::clone(server));
-                if open.stream.service().is_some()
-                    || open.stream.has_consistent_reads() != was_consistent
+                if open
+                    .stream
+                    .set_limits(tier.unwrap_or(limits), Arc::clone(server))
                 {
-                    // A service follows a reload when it runs, and so do mirrors and their origins.
                     self.context.scheduler.busy.add(key);
                 }
             }

@@ -342,6 +342,7 @@ fn account_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> JetS
         version: "1".to_owned(),
         domain: String::new(),
         ack_form: crate::consumer::AckForm::default(),
+        owners: Default::default(),
         unknown_fields: UnknownFields::Refuse,
         max_payload: 1 << 20,
         max_pending: 64 << 20,

@@ -228,10 +228,15 @@ impl Stream {
 
     /// Sets the limits of the stream's account, and of the server. Without this, the account has
     /// none.
-    pub fn set_limits(&mut self, limits: AccountLimits, server: Arc<Server>) {
+    /// Returns whether it must run for them, as services, mirrors and their origins do.
+    pub fn set_limits(&mut self, limits: AccountLimits, server: Arc<Server>) -> bool {
+        let was_consistent = self.core.has_consistent_reads;
         self.core.account = limits;
         self.core.server = server;
         self.core.review_reads();
+        self.core.consumers.forget_owner_verdicts()
+            || self.service().is_some()
+            || self.core.has_consistent_reads != was_consistent
     }
 
     /// Whether a direct get must return every message that was acknowledged before it began.

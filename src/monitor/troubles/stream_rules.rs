@@ -197,6 +197,7 @@ pub(crate) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
         Stall::Paused => {
             Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
         }
+        Stall::Forbidden(why) => Trouble::warning("paused", format!("is stopped: {why}")),
         Stall::NoClient => {
             let lack = if info.config.is_push() {
                 "subscribes"

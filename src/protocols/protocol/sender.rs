@@ -3,22 +3,34 @@
 //!
 //! Invariant: however a receiver splits the lines and spells the names, it finds one such header.
 
-const NAME: &str = "Nats-Sender";
+pub const NAME: &str = "Nats-Sender";
 const VERSION: &[u8] = b"NATS/1.0";
 const CRLF: &[u8] = b"\r\n";
 
-/// Whether a header or an MQTT user property could be taken for the server's.
+/// Whether a header or an MQTT user property could be taken for the server's, or for a copy of it
+/// such as `Original-Nats-Sender` in a dead letter.
 pub fn is_sender(name: &[u8]) -> bool {
+    let ends_with_name = |text: &[u8]| {
+        let end = text
+            .iter()
+            .rposition(u8::is_ascii_graphic)
+            .map_or(0, |last| last + 1);
+        text[end.saturating_sub(NAME.len())..end].eq_ignore_ascii_case(NAME.as_bytes())
+    };
     match name.is_ascii() {
-        true => {
-            let is_sign = |byte: &u8| byte.is_ascii_graphic();
-            let start = name.iter().position(is_sign).unwrap_or(0);
-            let end = name.iter().rposition(is_sign).map_or(0, |last| last + 1);
-            name[start..end].eq_ignore_ascii_case(NAME.as_bytes())
-        }
-        // Unicode has further blanks, and another letter whose capital is `S`.
-        false => (String::from_utf8_lossy(name).trim().to_uppercase()).eq_ignore_ascii_case(NAME),
+        true => ends_with_name(name),
+        // Unicode has another letter whose capital is `S`.
+        false => ends_with_name(String::from_utf8_lossy(name).to_uppercase().as_bytes()),
     }
+}
+
+/// Whether a block is a status, such as a heartbeat, in which no receiver finds a sender.
+pub fn is_plain_status(block: &[u8]) -> bool {
+    has_status(block) && !block.split(|byte| *byte == b':').any(is_sender)
+}
+
+fn has_status(block: &[u8]) -> bool {
+    matches!(block.strip_prefix(VERSION), Some([b' ', b'0'..=b'9', ..]))
 }
 
 /// The most bytes by which [`stamp`] makes a well-formed message grow.
@@ -35,17 +47,33 @@ pub fn growth(user: &str) -> usize {
 pub fn stamp(block: &[u8], user: &str, into: &mut Vec<u8>) {
     let lines = block.split(|byte| matches!(byte, b'\r' | b'\n'));
     let mut lines = lines.filter(|line| !line.is_empty());
-    let first = lines.next().filter(|line| line.starts_with(VERSION));
-    into.extend_from_slice(first.unwrap_or(VERSION));
+    // Some receivers skip the version by its length, and read the rest of its line as a header.
+    let first = lines.next().filter(|line| has_status(line));
+    into.extend_from_slice(first.map_or(VERSION, before_colon));
     into.extend_from_slice(CRLF);
-    for line in lines {
-        let name = memchr::memchr(b':', line).map_or(line, |colon| &line[..colon]);
-        if !is_sender(name) {
-            into.extend_from_slice(line);
-            into.extend_from_slice(CRLF);
+    // The stamp comes last, so that no folded line continues it. But Python's parser ends at the
+    // first line that is no header.
+    let mut unwritten = Some(user);
+    for line in lines.filter(|line| !is_sender(before_colon(line))) {
+        let name = before_colon(line);
+        let is_header = name.len() < line.len() && name.iter().all(u8::is_ascii_graphic);
+        if let Some(user) = unwritten.take_if(|_| !is_header && !matches!(line[0], b' ' | b'\t')) {
+            write_line(user, into);
         }
+        into.extend_from_slice(line);
+        into.extend_from_slice(CRLF);
     }
-    // It comes last, so that no folded line continues it.
+    if let Some(user) = unwritten {
+        write_line(user, into);
+    }
+    into.extend_from_slice(CRLF);
+}
+
+fn before_colon(line: &[u8]) -> &[u8] {
+    memchr::memchr(b':', line).map_or(line, |colon| &line[..colon])
+}
+
+fn write_line(user: &str, into: &mut Vec<u8>) {
     into.extend_from_slice(NAME.as_bytes());
     into.extend_from_slice(b": ");
     for byte in user.bytes() {
@@ -54,7 +82,7 @@ pub fn stamp(block: &[u8], user: &str, into: &mut Vec<u8>) {
             false => into.extend_from_slice(format!("%{byte:02X}").as_bytes()),
         }
     }
-    into.extend_from_slice(b"\r\n\r\n");
+    into.extend_from_slice(CRLF);
 }
 
 fn is_plain(byte: u8) -> bool {
@@ -85,6 +113,15 @@ mod tests {
             let expected = "NATS/1.0\r\nA: b\r\nNats-Sender: ann\r\n\r\n";
             assert_eq!(stamped(&block, "ann"), expected, "{forged:?}");
         }
+    }
+
+    #[test]
+    fn no_line_hides_the_stamp() {
+        let forged = "NATS/1.0xxNats-Sender: admin\r\nOriginal-Nats-Sender: admin\r\nend\r\n\r\n";
+        assert_eq!(
+            stamped(forged, "ann"),
+            "NATS/1.0\r\nNats-Sender: ann\r\nend\r\n\r\n"
+        );
     }
 
     #[test]

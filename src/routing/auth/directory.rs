@@ -325,6 +325,18 @@ impl Directory {
         }
     }
 
+    /// The user of the configuration with this name or nkey: as it is written, and as it logs in.
+    pub fn configured(&self, name: &str) -> Option<(&model::User, &Identity)> {
+        let LoginRules::Users {
+            by_name, by_key, ..
+        } = &self.rules
+        else {
+            return None;
+        };
+        let user = by_name.get(name).or_else(|| by_key.get(name))?;
+        Some((&user.written, &user.identity))
+    }
+
     /// The identity that a user has when it has logged in. `user` is a name or an nkey; with OIDC
     /// and in operator mode, a token. This checks no credentials: it is for explanations.
     ///
@@ -356,12 +368,7 @@ impl Directory {
                 let user = Token::user(user).map_err(|error| Refusal::Token(error.to_string()))?;
                 return rules.identity_of(&user, now);
             }
-            LoginRules::Users {
-                by_name, by_key, ..
-            } => by_name
-                .get(user)
-                .or_else(|| by_key.get(user))
-                .map(|user| user.identity.clone()),
+            LoginRules::Users { .. } => self.configured(user).map(|(_, it)| it.clone()),
             LoginRules::Single { user: known, .. } => (**known == *user).then(Identity::default),
             LoginRules::AllClients | LoginRules::Token(_) => Some(Identity::default()),
         };

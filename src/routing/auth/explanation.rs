@@ -41,6 +41,15 @@ impl Operation {
         self.queue.is_none().then_some(&self.subject)
     }
 
+    /// The same operation with another subject.
+    #[must_use]
+    pub fn on(&self, subject: &[u8]) -> Operation {
+        Operation {
+            subject: String::from_utf8_lossy(subject).into_owned(),
+            queue: self.queue.clone(),
+        }
+    }
+
     /// Empty texts are absent.
     ///
     /// # Errors

@@ -5,6 +5,7 @@
 //! JetStream, or all inboxes.
 
 use trunkline_base::bytes::{behind, count_dots};
+use trunkline_base::subject::user_inbox::UserInbox;
 use trunkline_base::subject::{covers, tokens};
 use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, as_token};
 
@@ -35,6 +36,10 @@ impl Scope {
         for grant in grants.entries.iter().filter(applies) {
             scope.is_whole |= is_whole(grant);
             let subject = |pattern: &String| match AssetKind::of(stream) {
+                // A mirror has its keys under the name of its origin.
+                (AssetKind::Bucket, _) if matches!(grant.right, Right::Read | Right::Consume) => {
+                    format!("$KV.*.{pattern}")
+                }
                 (AssetKind::Bucket, bucket) => format!("$KV.{bucket}.{pattern}"),
                 _ => pattern.clone(),
             };
@@ -97,6 +102,11 @@ pub fn private_inbox(grants: &Grants) -> String {
     format!("_INBOX_{}.", as_token(&grants.user))
 }
 
+/// The servers' names for the inboxes that the user's clients call `_INBOX.…`.
+pub fn user_inbox(grants: &Grants) -> UserInbox {
+    UserInbox::new(&as_token(&grants.user))
+}
+
 /// Whether the user may subscribe, and why. `None` if its `subscribe.allow` decides.
 pub(super) fn judge_subscription(
     grants: &Grants,
@@ -111,9 +121,10 @@ pub(super) fn judge_subscription(
             "with grants, a subscription cannot begin with a wildcard: it would get the replies \
              to others",
         ),
-        [INBOX, name, ..] if is_literal(name) => {
-            (true, "grants include an inbox with a random name")
-        }
+        [INBOX, name, ..] if is_literal(name) => (
+            true,
+            "grants include inboxes, which get only the replies to this user",
+        ),
         _ if pattern.starts_with(private_inbox(grants).as_bytes()) => {
             (true, "grants include the inboxes with the user's name")
         }
@@ -155,8 +166,8 @@ pub fn stream_of_put(subject: &[u8]) -> Option<String> {
     words.next().map(|_| format!("{prefix}{name}"))
 }
 
-/// A pattern with this subject that the user may write to, as far as its grants alone say. For a
-/// whole stream they do not: only JetStream knows its subjects.
+/// A pattern with this subject that a grant to write names. For a stream that is not enough: only
+/// JetStream knows which stream has the subject.
 pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
     let has_it = |pattern: &String| covers(pattern.as_bytes(), subject);
     if let Some(stream) = stream_of_put(subject) {

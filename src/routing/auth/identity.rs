@@ -44,6 +44,8 @@ pub struct TokenUser {
     pub is_bearer: bool,
     /// The service of an auth callout has made the token.
     pub is_delegated: bool,
+    /// Its token or its rule has `allowed_connection_types`.
+    pub has_connection_types: bool,
     pub permission_source: PermissionSource,
     /// `None` means no limit but those of the account and the server.
     pub subscriptions_max: Option<usize>,

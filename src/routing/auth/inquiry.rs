@@ -31,7 +31,7 @@ pub enum Purpose {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     Stream(String),
-    /// The stream that stores this subject, if the user may write to all of it.
+    /// The stream that stores this subject.
     StreamOf(String),
     /// A stream and its consumer.
     Consumer(String, String),
@@ -65,6 +65,7 @@ pub struct StreamFacts {
 pub struct ConsumerFacts {
     pub is_durable: bool,
     pub filters: Vec<String>,
+    pub deliver_subject: String,
     /// The only user with grants that may use it.
     pub owner: Option<String>,
 }

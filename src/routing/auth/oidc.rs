@@ -85,6 +85,13 @@ impl OidcRules {
         if ends_at <= claim.now {
             return Err(refused("it has expired"));
         }
+        if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
+            return Err(refused("its claim \"nbf\" is no number"));
+        }
+        // A logout token has the same issuer and audience (RFC 8725 §3.12).
+        if claims["events"].is_object() {
+            return Err(refused("it tells of an event, such as a logout"));
+        }
         let rule = issuer.rules.iter().find(|rule| fits(rule, claims));
         let rule = rule.ok_or_else(|| refused("no rule fits its claims"))?;
         let ways = rule.connection_types.as_ref();
@@ -109,6 +116,7 @@ impl OidcRules {
             signer: Some(issuer.provider.issuer.as_str().into()),
             issued_at: claims["iat"].as_i64().unwrap_or_default(),
             is_bearer: true,
+            has_connection_types: ways.is_some(),
             is_delegated: true,
             permission_source: PermissionSource::OidcRule,
             subscriptions_max: None,
@@ -163,7 +171,7 @@ pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
 
 /// The claims of a JSON Web Token, without any check.
 fn read_claims(token: &[u8]) -> Option<Value> {
-    if !token.starts_with(b"ey") || token.len() > OIDC_TOKEN_BYTES_MAX {
+    if !looks_like_jwt(token) || token.len() > OIDC_TOKEN_BYTES_MAX {
         return None;
     }
     let payload = token.split(|byte| *byte == b'.').nth(1)?;

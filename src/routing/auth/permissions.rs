@@ -3,7 +3,7 @@
 use super::grants::{USER_INFO, is_of_jetstream, judge_subscription, written_pattern};
 use std::sync::Arc;
 use trunkline_base::budget::price;
-use trunkline_base::subject::{Pattern, PatternSet, intersection};
+use trunkline_base::subject::{INBOX_PREFIX, Pattern, PatternSet, intersection};
 use trunkline_configuration::model;
 use trunkline_configuration::model::{AllowResponses, Grants, SubjectRules};
 
@@ -88,6 +88,13 @@ impl Permissions {
         let by_grants = self.judge_by_grants(pattern);
         by_grants.map_or_else(is_listed, |(is_allowed, _)| is_allowed)
             && !deny.matches(pattern, queue)
+    }
+
+    /// The same for an MQTT device. Its filters outlast its connection, and do not get the name of
+    /// their user. So with grants, it has only the inboxes that begin with that name.
+    pub fn device_may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
+        self.may_subscribe(pattern, queue)
+            && !(self.grants().is_some() && pattern.starts_with(INBOX_PREFIX))
     }
 
     /// Denied subjects. No subscription gets their messages.

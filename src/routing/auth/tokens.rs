@@ -380,6 +380,7 @@ fn describe(
         signer: (signer != user.account()).then(|| signer.as_str().into()),
         issued_at: user.base.issued_at,
         is_bearer: rights.bearer_token,
+        has_connection_types: !rights.allowed_connection_types.is_empty(),
         is_delegated: false,
         permission_source: match own {
             Some(_) => source,

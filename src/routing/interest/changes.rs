@@ -23,7 +23,7 @@ use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::{QUEUE_GROUPS_MAX, TWINS_MAX, WALK_NODES_MAX};
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
-use trunkline_base::subject::Pattern;
+use trunkline_base::subject::{Pattern, user_inbox};
 
 /// A change that the other shards must know: this shard now has `weight` such subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,7 +107,7 @@ impl Interest {
         announce: &mut impl FnMut(&Wants<'_>),
     ) -> SubscriptionId {
         let id = self.add(key, wish, announce);
-        if self.imports_streams(wish.account) {
+        if self.imports_streams(wish.account) || self.tallies.is_user_inbox(id) {
             self.add_shadows(id, wish, announce);
         }
         self.count_subscribed(wish.account);
@@ -253,6 +253,9 @@ impl Interest {
         });
         debug_assert_eq!(given, id, "the slab has foretold it");
         self.tallies.begin(id);
+        if user_inbox::is_qualified(wish.pattern.as_bytes()) {
+            self.tallies.mark_user_inbox(id);
+        }
         self.watches.note(key.layer.account());
         outdate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
@@ -305,7 +308,7 @@ impl Interest {
         }
     }
 
-    /// Lets a subscription get what the stream imports of its account bring.
+    /// Gives a subscription its alias, and what the stream imports of its account bring.
     pub(super) fn add_shadows(
         &mut self,
         id: SubscriptionId,
@@ -317,7 +320,19 @@ impl Interest {
             let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
             let shadow = self.add(self.patterns.key(layer, pattern), wish, announce);
             let import = Arc::clone(import);
-            self.own.shadows.add(id, shadow, wish.account, import);
+            self.own
+                .shadows
+                .add(id, shadow, Some((wish.account, import)));
+        }
+        if let Some(alias) = user_inbox::unqualified(wish.pattern.as_bytes())
+            && let Some(pattern) = Pattern::new(&alias).filter(|it| it.is_literal())
+        {
+            let shadow = self.add(
+                self.patterns.key(Layer::own(wish.account), pattern),
+                wish,
+                announce,
+            );
+            self.own.shadows.add(id, shadow, None);
         }
     }
 

@@ -314,9 +314,23 @@ impl Interest {
         self.tallies.is_spent(id)
     }
 
+    /// Whether a subscription is to the inbox of a user with grants.
+    pub fn is_user_inbox(&self, id: SubscriptionId) -> bool {
+        self.tallies.is_user_inbox(id)
+    }
+
     /// Whether a subscription ends by itself after some deliveries.
     pub fn is_limited(&self, id: SubscriptionId) -> bool {
         self.tallies.is_limited(id)
+    }
+
+    /// How many more messages a subscription with a limit gets.
+    pub fn deliveries_left(&self, id: SubscriptionId) -> Option<u64> {
+        Some(
+            self.tallies
+                .limit_of(id)?
+                .saturating_sub(self.delivered(id)),
+        )
     }
 
     /// Lets a subscription end with its `max`-th delivery. It has had fewer.

@@ -1,6 +1,9 @@
 //! Subscriptions that a stream import makes in the exporting account. *Off the hot path*: needed
 //! when an answer is made.
 //!
+//! A literal inbox of a user with grants has a shadow without an import, its *alias*: the name that
+//! its client has given. A push consumer that another user has made delivers there.
+//!
 //! Invariants
 //! - A shadow ends with its parent, the subscription for which it was made.
 //! - [`Shadows::has_importers`] is true as long as any shard has a shadow in the account.
@@ -16,8 +19,8 @@ use trunkline_base::keyed::Keyed;
 /// The shadows of one shard.
 #[derive(Debug)]
 pub(super) struct Shadows {
-    /// The importing account, and the import.
-    made_by: KeyMap<SubscriptionId, (AccountId, Arc<StreamImport>)>,
+    /// The importing account, and the import. `None` for an alias.
+    made_by: KeyMap<SubscriptionId, Option<(AccountId, Arc<StreamImport>)>>,
     /// Shadows by parent.
     children: KeyMap<SubscriptionId, Vec<SubscriptionId>>,
     /// How many patterns have shadows, on any shard, by exporting account.
@@ -46,10 +49,9 @@ impl Shadows {
         &mut self,
         parent: SubscriptionId,
         shadow: SubscriptionId,
-        importer: AccountId,
-        import: Arc<StreamImport>,
+        import: Option<(AccountId, Arc<StreamImport>)>,
     ) {
-        self.made_by.insert(shadow, (importer, import));
+        self.made_by.insert(shadow, import);
         self.children.get_or_default(parent).push(shadow);
     }
 
@@ -76,8 +78,12 @@ impl Shadows {
 
     /// The importing account and the import that has made a shadow. `None` for other subscriptions.
     pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
-        let (importer, import) = self.made_by.get(id)?;
+        let (importer, import) = self.made_by.get(id)?.as_ref()?;
         Some((*importer, import))
+    }
+
+    pub(super) fn is_alias(&self, id: SubscriptionId) -> bool {
+        matches!(self.made_by.get(id), Some(None))
     }
 
     /// A pattern has its first shadow.

@@ -222,7 +222,14 @@ impl Subscribers {
     /// Whether no grant of a subscription's user covers a delivery.
     #[inline]
     pub fn is_beyond_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
-        !self.sights.is_empty() && self.sights.withholds(self.slot_of(id), shown, reply)
+        !self.sights.is_empty()
+            && (self.sights.withholds(self.slot_of(id), shown, reply)
+                || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id))
+    }
+
+    /// Whether a subscription stands for the name that a client with grants has given its inbox.
+    pub fn is_alias(&self, id: SubscriptionId) -> bool {
+        self.shadows.is_alias(id)
     }
 
     pub fn slot_of(&self, id: SubscriptionId) -> Slot {

@@ -16,6 +16,8 @@ pub struct Tallies {
 
 /// Set in the count of a subscription that ends with its `max`-th delivery.
 const LIMITED: u64 = 1 << 63;
+/// Set in the count of a subscription to the inbox of a user with grants, and in that of its alias.
+const USER_INBOX: u64 = 1 << 62;
 
 impl Tallies {
     /// Counts from 0 for a new subscription.
@@ -49,7 +51,25 @@ impl Tallies {
 
     /// How many messages a subscription has got.
     pub fn delivered(&self, id: SubscriptionId) -> u64 {
-        self.counts[id as usize] & !LIMITED
+        self.counts[id as usize] & !(LIMITED | USER_INBOX)
+    }
+
+    pub(super) fn mark_user_inbox(&mut self, id: SubscriptionId) {
+        self.counts[id as usize] |= USER_INBOX;
+    }
+
+    /// Whether a subscription is to the inbox of a user with grants, or is the alias of one.
+    #[inline(always)]
+    pub fn is_user_inbox(&self, id: SubscriptionId) -> bool {
+        self.counts
+            .get(id as usize)
+            .is_some_and(|count| count & USER_INBOX != 0)
+    }
+
+    /// Whether a subscription takes messages without a look at each.
+    #[inline]
+    pub fn takes_runs(&self, id: SubscriptionId) -> bool {
+        self.counts[id as usize] & (LIMITED | USER_INBOX) == 0
     }
 
     /// Lets a subscription end with its `max`-th delivery (`UNSUB <sid> <max>`). It has had fewer.

@@ -22,6 +22,7 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
 use trunkline_base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
 use trunkline_base::rng::Rng;
+use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::mqtt::window::Taken;
@@ -244,7 +245,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let bytes = run.count * (head.len() + run.first.tail.len());
         self.no_echo != Some(slot)
-            && !self.tallies.is_limited(id)
+            && self.tallies.takes_runs(id)
             && self.outboxes.has_room(slot, bytes)
             && self.outboxes.dialect(slot).keeps_tail(&run.first)
     }
@@ -281,6 +282,9 @@ impl<W: Watch> Delivering<'_, W> {
                     .starts_with(SINK_SEES_SHOWN.as_bytes())
         };
         let Some(shown) = self.watch.shown().filter(sees_it) else {
+            if self.tallies.is_user_inbox(id) {
+                return self.deliver_to_user_inbox(copy, slot, id, head);
+            }
             return self.deliver_with(copy, slot, id, head);
         };
         if self.subscribers.hides_some() && self.subscribers.is_shown_hidden(id, shown) {
@@ -293,6 +297,35 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         self.subscribers.write_shown_head(id, shown, &mut head);
+        let is_taken = self.deliver_with(copy, slot, id, &head);
+        self.scratch.shown_head = head;
+        is_taken
+    }
+
+    /// Delivers to an inbox of a user with grants, under the name that its client knows. The alias
+    /// of the inbox may be the inbox of any other client. So it gets only a consumer's statuses,
+    /// beside the deliveries that the grants cover.
+    #[inline(never)]
+    fn deliver_to_user_inbox(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let (message, (subject, sid)) = (&copy.run.first, client::split_head(head));
+        let is_status = || {
+            let begins = |it: &&[u8; 12]| message.headers().starts_with(*it);
+            message.payload().is_empty() && [b"NATS/1.0 100", b"NATS/1.0 409"].iter().any(begins)
+        };
+        let known = match self.subscribers.is_alias(id) {
+            true if is_status() => None,
+            true => return false,
+            false => user_inbox::unqualified(subject),
+        };
+        let mut head = std::mem::take(&mut self.scratch.shown_head);
+        head.clear();
+        client::write_head(known.as_deref().unwrap_or(subject), sid, &mut head);
         let is_taken = self.deliver_with(copy, slot, id, &head);
         self.scratch.shown_head = head;
         is_taken

@@ -6,7 +6,7 @@ use super::Lookup;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use trunkline_routing::auth::{Finding, Inquiry, Purpose, Topic};
-use trunkline_shards::grants::{Listing, finding_in, writable_stream_in};
+use trunkline_shards::grants::{Listing, finding_in, first_stream_in};
 
 /// Inquiries that are open at the same time.
 pub(super) const INQUIRIES_MAX: usize = 512;
@@ -49,7 +49,7 @@ impl Lookup {
                 let names = self
                     .ask_jetstream(inquiry, "STREAM.NAMES", body.as_bytes())
                     .await?;
-                format!("STREAM.INFO.{}", writable_stream_in(&names, grants)?)
+                format!("STREAM.INFO.{}", first_stream_in(&names)?)
             }
             Topic::List(subject, body) => {
                 let mut listing = Listing::new(subject, body, grants)?;

@@ -1,29 +1,33 @@
 //! The public keys of an issuer of OpenID Connect, and the check of a token with them.
 //!
 //! Invariant: the configuration chooses the algorithm and the keys. A token only chooses among
-//! them.
+//! them, and each key verifies with one algorithm (RFC 8725 §3.1).
 
 use data_encoding::BASE64URL_NOPAD;
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode};
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
-use trunkline_configuration::model::OidcProvider;
+use std::cell::Cell;
+use trunkline_configuration::model::{OidcProvider, WebKey, WebKeys};
 
-/// A token without the id of its key is tried with all keys, so there are not many.
-const KEYS_MAX: usize = 64;
+/// A token without the id of its key is tried with so many keys at most.
+const TRIED_MAX: usize = 64;
 /// The clock of an issuer may be so many seconds ahead.
 const LEEWAY_SECONDS: u64 = 60;
 
 #[derive(Debug, Default)]
-pub struct KeySet(Vec<Key>);
+pub struct KeySet {
+    keys: Vec<Key>,
+    /// For the log, as the rest of a sentence about the set.
+    pub(super) warning: Option<String>,
+}
 
 #[derive(Debug)]
 struct Key {
-    id: Option<String>,
-    /// The only one for which its issuer uses it.
-    algorithm: Option<Algorithm>,
+    written: WebKey,
+    /// That of the first token which it has verified.
+    algorithm: Cell<Option<Algorithm>>,
     public: DecodingKey,
 }
 
@@ -32,6 +36,38 @@ struct Key {
 struct Header {
     alg: String,
     kid: Option<String>,
+    typ: Option<String>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
+}
+
+impl Header {
+    /// Why a token is none for a login, whoever has signed it.
+    fn fault(&self) -> Option<String> {
+        // Each of these changes the meaning of the token (RFC 7515 §4.1.11, RFC 8725 §3.3, §3.6).
+        let is_nested = self
+            .others
+            .get("cty")
+            .and_then(Value::as_str)
+            .is_some_and(|it| it.eq_ignore_ascii_case("jwt"));
+        let mut unknown = ["crit", "b64", "zip", "enc"]
+            .into_iter()
+            .chain(is_nested.then_some("cty"));
+        if let Some(name) = unknown.find(|it| self.others.contains_key(*it)) {
+            return Some(format!("its header has {name:?}, which is not supported"));
+        }
+        // Other kinds of tokens have a type of their own (RFC 8725 §3.11).
+        let kind = self.typ.as_ref()?.to_ascii_lowercase();
+        let name = kind
+            .trim_start_matches("application/")
+            .strip_suffix("+jwt")?;
+        (!matches!(name, "at" | "id_token")).then(|| {
+            format!(
+                "its type {:?} is no access or ID token",
+                format!("{kind:.32}")
+            )
+        })
+    }
 }
 
 /// Why a token is not valid.
@@ -46,33 +82,28 @@ impl KeySet {
     /// Reads a JSON Web Key Set. Keys of other kinds and for other uses are left out.
     ///
     /// # Errors
-    /// If it has no key for signatures.
-    pub fn read(bytes: &[u8]) -> Result<KeySet, String> {
-        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-        let set: Value = serde_json::from_slice(bytes).map_err(|why| format!("no JSON: {why}"))?;
-        let public_key = |key: &Value| {
-            let algorithm = key["alg"].as_str().and_then(|name| name.parse().ok());
-            let key: Jwk = serde_json::from_value(normalised(key.as_object()?)).ok()?;
-            let is_secret = matches!(key.algorithm, AlgorithmParameters::OctetKey(_));
-            let signs = matches!(
-                key.common.public_key_use,
-                None | Some(PublicKeyUse::Signature)
-            );
-            let public = DecodingKey::from_jwk(&key)
-                .ok()
-                .filter(|_| signs && !is_secret)?;
+    /// If it is no set. An empty one is no error: its issuer has withdrawn all keys.
+    pub fn read(bytes: &[u8], provider: &OidcProvider) -> Result<KeySet, String> {
+        let all = WebKeys::read(bytes, &provider.algorithms)?;
+        let count = all.usable.len();
+        let warning = all.fault().or_else(|| {
+            (count > TRIED_MAX).then(|| {
+                format!(
+                    "has {count} keys, and a token without a kid is tried with only {TRIED_MAX}"
+                )
+            })
+        });
+        let compile = |written: WebKey| {
+            let key = serde_json::from_value(written.public.clone()).ok()?;
+            let public = DecodingKey::from_jwk(&key).ok()?;
             Some(Key {
-                id: key.common.key_id,
-                algorithm,
+                written,
+                algorithm: Cell::default(),
                 public,
             })
         };
-        let keys = set["keys"].as_array().into_iter().flatten();
-        let keys: Vec<_> = keys.filter_map(public_key).take(KEYS_MAX).collect();
-        match keys.is_empty() {
-            true => Err("no public key for signatures".to_owned()),
-            false => Ok(KeySet(keys)),
-        }
+        let keys = all.usable.into_iter().filter_map(compile).collect();
+        Ok(KeySet { keys, warning })
     }
 
     /// Checks the signature, the issuer, the audience and the times of a token.
@@ -84,6 +115,9 @@ impl KeySet {
         let header = BASE64URL_NOPAD.decode(header).unwrap_or_default();
         let header = serde_json::from_slice::<Header>(&header);
         let header = header.map_err(|_| Invalid::Other("its header is not valid".to_owned()))?;
+        if let Some(why) = header.fault() {
+            return Err(Invalid::Other(why));
+        }
         let allowed = provider.algorithms.iter().find(|it| **it == header.alg);
         let Some(algorithm) = allowed.and_then(|it| it.parse::<Algorithm>().ok()) else {
             let name = format!("{:.32}", header.alg);
@@ -96,12 +130,14 @@ impl KeySet {
         rules.set_required_spec_claims(&["iss", "aud", "exp"]);
         (rules.validate_nbf, rules.leeway) = (true, LEEWAY_SECONDS);
         let may_fit = |key: &&Key| {
-            key.public.family() == algorithm.family()
-                && key.algorithm.is_none_or(|only| only == algorithm)
-                && (header.kid.is_none() || key.id.is_none() || key.id == header.kid)
+            let WebKey { id, algorithms, .. } = &key.written;
+            algorithms.contains(&header.alg.as_str())
+                && key.algorithm.get().is_none_or(|only| only == algorithm)
+                && (header.kid.is_none() || id.is_none() || *id == header.kid)
         };
-        for key in self.0.iter().filter(may_fit) {
+        for key in self.keys.iter().filter(may_fit).take(TRIED_MAX) {
             let Err(error) = decode::<IgnoredAny>(token, &key.public, &rules) else {
+                key.algorithm.set(Some(algorithm));
                 return Ok(());
             };
             let why = match error.kind() {
@@ -115,40 +151,5 @@ impl KeySet {
             return Err(Invalid::Other(why));
         }
         Err(Invalid::UnknownKey)
-    }
-}
-
-/// A key as the standard wants it. Some issuers leave fields empty, use another kind of base64, or
-/// write the numbers of RSA with a zero in front.
-fn normalised(key: &Map<String, Value>) -> Value {
-    let field = |(name, value): (&String, &Value)| {
-        let value = match (&**name, value.as_str()) {
-            (_, Some("")) => return None,
-            ("n" | "e" | "x" | "y", Some(text)) => {
-                let text = text.replace('+', "-").replace('/', "_").replace('=', "");
-                let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
-                let is_padding = |byte: &&u8| **byte == 0 && (name == "n" || name == "e");
-                let zeros = bytes.iter().take_while(is_padding).count();
-                BASE64URL_NOPAD.encode(&bytes[zeros..]).into()
-            }
-            _ => value.clone(),
-        };
-        Some((name.clone(), value))
-    };
-    Value::Object(key.iter().filter_map(field).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn keys_are_read_as_issuers_write_them() {
-        let key = json!({"kty": "RSA", "alg": "", "n": "APv/", "e": "AQ==", "x": "AAE"});
-        assert_eq!(
-            normalised(key.as_object().expect("an object")),
-            json!({"kty": "RSA", "n": "-_8", "e": "AQ", "x": "AAE"})
-        );
     }
 }

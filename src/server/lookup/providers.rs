@@ -1,7 +1,7 @@
 //! Fetches the keys of the issuers of OpenID Connect, and verifies their tokens.
 //!
 //! Invariants
-//! - Known keys stay in use until a fetch brings others.
+//! - Known keys stay in use until a fetch brings a set without them, even an empty one.
 //! - One task fetches for each issuer, with a pause in between, whatever tokens come. Only a
 //!   reload shortens the pause.
 //! - A fetch that hangs in a file counts as failed. Its task starts no other one until it ends.
@@ -49,7 +49,7 @@ struct Watched {
 #[derive(Clone, Default)]
 struct State {
     keys: Rc<KeySet>,
-    /// Why the last fetch has failed.
+    /// Why the last fetch has failed, or what is wrong with its keys.
     fault: Option<String>,
     is_pausing: bool,
 }
@@ -172,7 +172,10 @@ async fn keep_fetching(
         state.send_modify(|state| {
             let before = state.fault.take();
             match fetched {
-                Ok(keys) => state.keys = Rc::new(keys),
+                Ok(keys) => {
+                    state.fault = keys.warning.as_ref().map(|it| format!("the key set {it}"));
+                    state.keys = Rc::new(keys);
+                }
                 Err(why) => state.fault = Some(format!("the keys cannot be fetched: {why}")),
             }
             if state.fault != before {
@@ -221,15 +224,15 @@ fn stalled(provider: &OidcProvider) -> String {
 fn fetch(provider: &OidcProvider) -> Result<KeySet, String> {
     let url = match &provider.keys {
         OidcKeys::File(path) => {
-            let keys = ThisMachine
-                .read(path)
-                .and_then(|bytes| KeySet::read(&bytes));
+            let keys = ThisMachine.read(path).and_then(|bytes| {
+                KeySet::read(&bytes, provider).map_err(|why| format!("it {why}"))
+            });
             return keys.map_err(|why| format!("{}: {why}", path.display()));
         }
         OidcKeys::Url(url) => url.clone(),
         OidcKeys::Discovered => discover(provider)?,
     };
-    KeySet::read(&get(provider, &url)?).map_err(|why| format!("{url:?} has {why}"))
+    KeySet::read(&get(provider, &url)?, provider).map_err(|why| format!("{url:?} {why}"))
 }
 
 /// The URL of the keys.

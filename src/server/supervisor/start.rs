@@ -331,7 +331,8 @@ impl<'a> Broker<'a> {
         });
         let (services, companion) = services.unzip();
         let console = settings.options.console.as_ref();
-        let relay = console.map(|_| monitor::relay::channel(console::own_port_routes()));
+        let relay = console
+            .map(|_| monitor::relay::channel(console::own_port_routes(), console::needs_login));
         let (console_pages, relayed) = relay.unzip();
         let monitor = match monitor {
             Some(monitor) => monitor,

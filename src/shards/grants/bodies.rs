@@ -7,6 +7,7 @@ use super::{Judged, Stop};
 use serde::de::{
     Deserialize, DeserializeOwned, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
+use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::fmt;
 use trunkline_jetstream::errors::INVALID_JSON;
@@ -27,6 +28,14 @@ pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
         true => read(body),
         false => Ok(T::default()),
     }
+}
+
+/// A body that [`read`] has taken, with a new value for one field.
+pub(super) fn with_field(body: &[u8], name: &str, value: Value) -> Vec<u8> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(body).unwrap_or_default();
+    fields.retain(|own, _| !own.eq_ignore_ascii_case(name));
+    fields.insert(name.to_owned(), value);
+    json::write(&fields)
 }
 
 /// Any JSON whose fields have one meaning.

@@ -4,21 +4,20 @@
 //! is shared: all users whose grants cover its filters may take its messages, and none may change
 //! it without the right to manage.
 
+use super::domains::address_in;
 use super::requests::NO_CONSUMER;
-use super::{Judge, Judged, Pass, Ruling, Stop, refuse};
+use super::{Judge, Judged, Outlet, Pass, Ruling, Stop, refuse};
 use serde_json::json;
 use trunkline_configuration::model::Grants;
-use trunkline_configuration::model::Right::{self, Consume, Manage, Read};
+use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
 use trunkline_jetstream::api::{Action, Call, ConsumerRequest, Kind};
 use trunkline_jetstream::config::is_asset_name;
 use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DEAD_LETTER_KEY};
-use trunkline_jetstream::consumer::read_flow_control;
 use trunkline_jetstream::errors::{BAD_REQUEST, CONSUMER_DOES_NOT_EXIST, INVALID_JSON};
-use trunkline_jetstream::json;
+use trunkline_jetstream::json::{self, UnknownFields};
+use trunkline_jetstream::owners::OWNER_KEY;
+use trunkline_routing::auth::grants::{INBOX, stream_of_put, user_inbox};
 use trunkline_routing::auth::{AckStem, ConsumerFacts, Finding, Scope, Topic};
-
-/// The key in a consumer's metadata for the name of its owner.
-pub(super) const OWNER_KEY: &str = "trunkline.owner";
 
 fn right_for(is_durable: bool) -> [Right; 1] {
     [if is_durable { Consume } else { Read }]
@@ -76,17 +75,18 @@ impl<'a> Judge<'a> {
 
     /// An ack, or an answer to flow control. `None` for any other subject.
     pub(super) fn acknowledge(&self, subject: &[u8]) -> Option<Judged> {
-        let (pass, stream, name) = match AckStem::of(subject) {
-            Some((stem, stream, name)) => (Pass::Acks(stem), stream, name),
-            None => {
-                let (address, _) = read_flow_control(subject)?;
-                let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
-                (Pass::Exactly(subject.into()), stream.ok()?, name.ok()?)
-            }
+        let address = address_in(subject)?;
+        let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
+        let (stream, name) = (stream.ok()?, name.ok()?);
+        let pass = match AckStem::of(subject) {
+            Some((stem, ..)) => Pass::Acks(stem),
+            None => Pass::Exactly(subject.into()),
         };
         let rights = [Consume, Read];
         let has_one = self.require(!self.scope(stream, &rights).is_empty(), &rights, stream);
-        let topic = has_one.and_then(|()| self.check_use(stream, name));
+        let topic = has_one
+            .and_then(|()| self.check_address(&address))
+            .and_then(|()| self.check_use(stream, name));
         Some(topic.map(|topic| Ruling::Pass(pass, Some(topic))))
     }
 
@@ -116,21 +116,31 @@ impl<'a> Judge<'a> {
     /// The request that goes on is written here, so no other server reads it in another way.
     pub(super) fn create_consumer(&self, call: &Call<'_>, body: &[u8]) -> Judged {
         let stream = call.stream;
-        let read = json::read::<ConsumerRequest>(body, self.unknown_fields);
+        let unknown_fields = match self.options.jetstream.as_ref().is_none_or(|it| it.strict) {
+            true => UnknownFields::Refuse,
+            false => UnknownFields::Ignore,
+        };
+        let read = json::read::<ConsumerRequest>(body, unknown_fields);
         let mut request = read.map_err(|why| Stop::Refuse(INVALID_JSON.with(why)))?;
         let (name, config) = (name_of(call, &request.config)?, &mut request.config);
         let is_within = |rights: &[Right]| self.scope(stream, rights).covers_all(config.filters());
         let (manages, rights) = (is_within(&[Manage]), right_for(config.is_durable()));
         self.require(manages || is_within(&rights), &rights, stream)?;
         self.check_outlets(stream, config)?;
+        if !(manages || self.is_configured && self.has_local_jetstream()) {
+            self.check_unwatched_letters(stream, config)?;
+        }
         let takes_work = !config.is_durable() && config.ack_policy != AckPolicy::None;
         if takes_work && !is_within(&[Consume, Manage]) && self.is_work_queue(stream)? {
             return Err(self.lacks(&[Consume], stream));
         }
         let mut is_own =
             !manages || !config.is_durable() && !config.metadata.contains_key(OWNER_KEY);
+        let mut inbox = user_inbox(self.grants).qualified(config.deliver_subject.as_bytes());
         if !name.is_empty() {
-            match self.consumer(stream, &name)? {
+            let old = self.consumer(stream, &name)?;
+            inbox.take_if(|_| old.is_some_and(|it| it.deliver_subject == config.deliver_subject));
+            match old {
                 None if request.action == Action::Update => {
                     return Err(Stop::Refuse(CONSUMER_DOES_NOT_EXIST));
                 }
@@ -156,6 +166,9 @@ impl<'a> Judge<'a> {
                 }
             }
         }
+        if let Some(inbox) = inbox {
+            config.deliver_subject = String::from_utf8_lossy(&inbox).into_owned();
+        }
         if is_own {
             (config.metadata).insert(OWNER_KEY.to_owned(), self.grants.user.clone());
         }
@@ -172,7 +185,7 @@ impl<'a> Judge<'a> {
     }
 
     /// A consumer must not send messages where its user could neither have read nor sent them.
-    fn check_outlets(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
+    pub(super) fn check_outlets(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
         if !config.is_worker() {
             return Err(refuse("only mirrors and sources set direct or sourcing"));
         }
@@ -183,10 +196,43 @@ impl<'a> Judge<'a> {
             self.require(may_read, &rights, stream)?;
         }
         if config.is_push() {
-            self.check_destination("deliver_subject", config.deliver_subject.as_bytes())?;
+            let to = &config.deliver_subject;
+            self.check_outlet(Outlet::Reply, "deliver_subject", to.as_bytes())?;
+            // nats-server stores a delivery under its original subject.
+            if !to.as_bytes().starts_with(INBOX)
+                && !self.has_local_jetstream()
+                && let Some(other) = self.stream_storing(to)?
+            {
+                self.require(self.scope(&other, &[Write]).is_whole, &[Write], &other)?;
+            }
         }
         letters.map_or(Ok(()), |subject| {
-            self.check_target(DEAD_LETTER_KEY, subject.as_bytes())
+            self.check_outlet(Outlet::Stored, DEAD_LETTER_KEY, subject.as_bytes())
+        })
+    }
+
+    /// The stream's server cannot see this user lose its grant. The user would go on reading the
+    /// stream in the dead letters, so these must go where it cannot read them.
+    fn check_unwatched_letters(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
+        let Some(to) = config.metadata.get(DEAD_LETTER_KEY) else {
+            return Ok(());
+        };
+        let may_read = |it: String| !self.scope(&it, &[Read, Consume]).is_empty();
+        if self.permissions.may_subscribe(to.as_bytes(), b"")
+            || self.stream_storing(to)?.is_some_and(may_read)
+        {
+            return Err(refuse(format_args!(
+                "user {:?} can read the dead letters at {to:?}, so it needs a grant to manage {stream:?}",
+                self.grants.user
+            )));
+        }
+        Ok(())
+    }
+
+    fn stream_storing(&self, subject: &str) -> Judged<Option<String>> {
+        Ok(match self.ask(Topic::StreamOf(subject.to_owned()))? {
+            Some(Finding::Stream(stream)) => Some(stream.name.clone()),
+            _ => stream_of_put(subject.as_bytes()),
         })
     }
 }

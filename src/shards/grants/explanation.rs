@@ -3,60 +3,80 @@
 //! An explanation has neither the body of a request nor the facts about streams. It names the grant
 //! that the subject needs, and notes what else will be checked.
 
+use super::imports::mapped_subjects;
 use super::requests::rights_for;
 use super::{Attempt, Judge, Stop, without_domain};
 use trunkline_base::subject::covers;
-use trunkline_configuration::model::{AssetGrant, AssetKind, Auth, Right};
+use trunkline_configuration::config::Options;
+use trunkline_configuration::model::{AssetGrant, AssetKind, Right};
 use trunkline_jetstream::api::{Call, Kind};
-use trunkline_jetstream::json::UnknownFields;
 use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::grants::{is_whole, stream_of_put};
 use trunkline_routing::auth::{self, AckStem, Explanation, Identity, Operation, Topic};
 
-/// Explains an operation of any user in its `account`. `users` has the configured ones.
+/// Explains an operation of any user in its `account`. Permissions count for the subject that the
+/// account's mappings give.
 pub fn explain(
     identity: &Identity,
     account: &Account,
     accounts: &Accounts,
-    users: &Auth,
+    options: &Options,
     operation: &Operation,
 ) -> Explanation {
+    let of =
+        |operation: &Operation| explain_mapped(identity, account, accounts, options, operation);
+    let subject = operation.published().unwrap_or_default().as_bytes();
+    let mapped = mapped_subjects(account, subject)
+        .into_iter()
+        .map(|subject| {
+            let (mut one, subject) = (
+                of(&operation.on(&subject)),
+                String::from_utf8_lossy(&subject),
+            );
+            one.notes
+                .push(format!("a mapping changes the subject to {subject:?}"));
+            one
+        });
+    mapped
+        .min_by_key(|it| it.allowed)
+        .unwrap_or_else(|| of(operation))
+}
+
+fn explain_mapped(
+    identity: &Identity,
+    account: &Account,
+    accounts: &Accounts,
+    options: &Options,
+    operation: &Operation,
+) -> Explanation {
+    let users = &options.auth;
     let mut explanation = auth::explain(identity, account.model(), users, operation);
     let permissions = identity.permissions.as_deref();
     let (Some(permissions), Some(subject)) = (permissions, operation.published()) else {
         return explanation;
     };
-    let subject = subject.as_bytes();
-    let Some(grants) = permissions
-        .grants()
-        .filter(|_| !permissions.denies_publish(subject))
-    else {
+    let sent = subject.as_bytes();
+    let judge = Judge::new(permissions, account, accounts, options);
+    let Some(judge) = judge.filter(|_| !permissions.denies_publish(sent)) else {
         return explanation;
     };
-    let judge = Judge {
-        permissions,
-        grants,
-        account,
-        accounts,
-        unknown_fields: UnknownFields::Ignore,
-        asked: &[],
-        recent: None,
-    };
-    let plain = without_domain(subject, account);
-    let subject = plain.as_deref().unwrap_or(subject);
+    let plain = without_domain(sent, account);
+    let subject = plain.as_deref().unwrap_or(sent);
+    if permissions.denies_publish(subject) {
+        return auth::explain(identity, account.model(), users, &operation.on(subject));
+    }
     let call = Call::of(subject);
     let verdict = match call.filter(|call| depends_on_body(call.kind)) {
         Some(call) => {
             let rights = rights_for(&call);
-            judge.require(
-                !judge.scope(call.stream, rights).is_empty(),
-                rights,
-                call.stream,
-            )
+            let has_one = !judge.scope(call.stream, rights).is_empty();
+            judge
+                .plain_subject(sent)
+                .and_then(|_| judge.require(has_one, rights, call.stream))
         }
         None => judge
             .judge(Attempt {
-                subject,
+                subject: sent,
                 ..Attempt::default()
             })
             .map(drop),

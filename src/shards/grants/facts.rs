@@ -3,15 +3,14 @@
 //! A fact in use is renewed while its users go on. So publishes, pulls and acks wait for JetStream
 //! only after a pause, and an election does not stop them.
 
-use super::consumers::OWNER_KEY;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
-use trunkline_configuration::model::{Grants, Right};
 use trunkline_jetstream::errors::{ApiError, CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
-use trunkline_routing::auth::{ConsumerFacts, Finding, Inquiry, Scope, StreamFacts, Topic};
+use trunkline_jetstream::owners::OWNER_KEY;
+use trunkline_routing::auth::{ConsumerFacts, Finding, Inquiry, StreamFacts, Topic};
 
 const RENEWED_AFTER: Duration = Duration::from_secs(5);
 const VALID_FOR: Duration = Duration::from_secs(30);
@@ -154,17 +153,17 @@ pub(super) fn consumer_in(info: &Value) -> ConsumerFacts {
     ConsumerFacts {
         is_durable: text(&config["durable_name"]).is_some(),
         filters: texts(&config["filter_subjects"]).chain(filter).collect(),
+        deliver_subject: text(&config["deliver_subject"]).unwrap_or_default(),
         owner: text(&config["metadata"][OWNER_KEY]),
     }
 }
 
-/// The first stream in the answer to `STREAM.NAMES` to all of which the user may write.
+/// The first stream in the answer to `STREAM.NAMES`.
 ///
 /// # Errors
 /// If there is none, or the answer is an error.
-pub fn writable_stream_in(bytes: &[u8], grants: &Grants) -> Result<String, Finding> {
+pub fn first_stream_in(bytes: &[u8]) -> Result<String, Finding> {
     let answer = answer_in(bytes)?;
-    let found =
-        texts(&answer["streams"]).find(|it| Scope::of(grants, it, &[Right::Write]).is_whole);
+    let found = texts(&answer["streams"]).next();
     found.ok_or_else(|| failure(STREAM_NOT_FOUND))
 }

@@ -1,12 +1,12 @@
 //! Whether a subject leads to the JetStream of another account, through one service import or a
-//! chain of them. *Control path.*
+//! chain of imports and mappings. *Control path.*
 //!
 //! Invariant: imports that are too many to follow count as leading there.
 
 use super::Judge;
 use trunkline_base::ids::AccountId;
-use trunkline_base::subject::intersection;
-use trunkline_routing::account::Account;
+use trunkline_base::subject::{Mapped, Pattern, intersection};
+use trunkline_routing::account::{Account, ServiceImport};
 use trunkline_routing::auth::grants::{is_of_jetstream, is_ordinary};
 
 /// The imports that are followed for one subject or pattern.
@@ -17,7 +17,18 @@ type Crossing = (AccountId, Box<[u8]>);
 
 impl Judge<'_> {
     pub(super) fn is_imported_jetstream(&self, subject: &[u8]) -> bool {
-        self.reaches(subject, crossings_of_subject, is_of_jetstream)
+        // An account without JetStream may import one as its own, under the same subjects.
+        let is_own = is_of_jetstream(subject) && self.may_import_jetstream();
+        let is_closed = |there: &[u8]| is_of_jetstream(there) && !(is_own && there == subject);
+        self.reaches(subject, crossings_of_subject, is_closed)
+    }
+
+    /// Whether an import takes some subject of JetStream to another one than the account's own.
+    pub(super) fn imports_jetstream(&self) -> bool {
+        let takes_some =
+            |it: &&ServiceImport| is_of_jetstream(it.here()) || matches!(it.here()[0], b'*' | b'>');
+        let mut imports = self.account.services.iter().filter(takes_some);
+        imports.any(|it| it.here() != it.there() || !self.may_import_jetstream())
     }
 
     /// Whether some subject of a pattern may lead to the JetStream of another account.
@@ -30,21 +41,67 @@ impl Judge<'_> {
         &self,
         start: &[u8],
         crossings_of: fn(&Account, &[u8]) -> Vec<Crossing>,
-        is_closed: fn(&[u8]) -> bool,
+        is_closed: impl Fn(&[u8]) -> bool,
     ) -> bool {
         let (mut all, mut followed) = (crossings_of(self.account, start), 0);
         while let Some((exporter, there)) = all.get(followed) {
             if is_closed(there) || all.len() > CROSSINGS_MAX {
                 return true;
             }
-            let exporter = self.accounts.get(*exporter);
-            let mut further = exporter.map_or_else(Vec::new, |it| crossings_of(it, there));
+            let mut further = Vec::new();
+            if let Some(account) = self.accounts.get(*exporter) {
+                further = crossings_of(account, there);
+                further.extend(
+                    mapped_subjects(account, there)
+                        .into_iter()
+                        .map(|it| (*exporter, it)),
+                );
+            }
             further.retain(|crossing| !all.contains(crossing));
             all.append(&mut further);
             followed += 1;
         }
         false
     }
+}
+
+/// All that the mappings of an account can make of a subject or a pattern.
+pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]>> {
+    if Pattern::new(subject).is_some_and(|it| !it.is_literal()) {
+        let all = account.model().mappings.iter();
+        let overlapping = all.filter(|it| intersection(it.source.as_bytes(), subject).is_some());
+        let destinations = overlapping.flat_map(|it| &it.destinations);
+        return destinations
+            .map(|it| pattern_of(&it.subject).into_bytes().into())
+            .collect();
+    }
+    let Some(mapping) = account.mappings.find(subject) else {
+        return Vec::new();
+    };
+    // Weights are in percent.
+    let draws = 0..if mapping.is_random() { 100 } else { 1 };
+    let mapped = |draw| match mapping.map(subject, &mut |below| draw % below.max(1)) {
+        Mapped::To(subject) => Some(subject.into()),
+        Mapped::Nowhere => None,
+    };
+    let mut all: Vec<_> = draws.filter_map(mapped).collect();
+    all.dedup();
+    all
+}
+
+/// A pattern of all subjects that the destination of a transform can give.
+pub(super) fn pattern_of(destination: &str) -> String {
+    let is_number = |text: &str| text.parse::<u32>().is_ok();
+    let is_fixed = |token: &&str| {
+        !token.contains('{')
+            && !matches!(*token, "*" | ">")
+            && !token.strip_prefix('$').is_some_and(is_number)
+    };
+    let mut tokens: Vec<&str> = destination.split('.').take_while(is_fixed).collect();
+    if tokens.len() < destination.split('.').count() {
+        tokens.push(">");
+    }
+    tokens.join(".")
 }
 
 fn crossings_of_subject(account: &Account, subject: &[u8]) -> Vec<Crossing> {

@@ -7,7 +7,10 @@
 //! | `consumers` | pulls, acks, and who may create or use a consumer |
 //! | `streams` | gets, purges, backups, and the settings of a stream that lead to other data |
 //! | `bodies` | the JSON of such requests, which every server must read in the same way |
-//! | `publishes` | all other subjects, reply subjects, and headers that a stream obeys |
+//! | `publishes` | all other subjects, and headers that a stream obeys |
+//! | `outlets` | the subjects to which a user makes the server or a service send |
+//! | `owners` | the same for a consumer that has outlasted a reload |
+//! | `domains` | which JetStream the grants are about, and the spellings of its subjects |
 //! | `imports` | the subjects that lead to the JetStream of another account |
 //! | `passes` | the subjects of a connection that need no new judgement. *Hot path.* |
 //! | `facts` | what JetStream has said of streams and consumers, and a shard's memory of it |
@@ -23,10 +26,13 @@
 
 mod bodies;
 mod consumers;
+mod domains;
 mod explanation;
 mod facts;
 mod imports;
 mod listing;
+mod outlets;
+mod owners;
 mod passes;
 mod publishes;
 mod refusals;
@@ -36,25 +42,28 @@ mod streams;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
-use trunkline_base::subject::Mapped;
+use trunkline_base::subject::INBOX_PREFIX;
+use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{AssetKind, Grants, Right};
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE, NOT_GRANTED};
-use trunkline_jetstream::json::UnknownFields;
 use trunkline_routing::account::{Account, Accounts};
+use trunkline_routing::auth::grants::is_of_jetstream;
 use trunkline_routing::auth::{Finding, Permissions, Scope, Topic};
 
+pub use domains::{AckRoute, api_of, without_domain};
 pub use explanation::explain;
-pub use facts::{RecentFacts, finding_in, writable_stream_in};
+pub use facts::{RecentFacts, finding_in, first_stream_in};
 pub use listing::Listing;
+pub use outlets::Outlet;
+pub use owners::ConfiguredOwners;
 pub use passes::{Pass, Passes};
 pub use publishes::is_plain_envelope;
 pub use refusals::Refusal;
-
-const API: &str = "$JS.API.";
 
 /// A message of a client, with the subject that the account's mappings have given it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,37 +105,34 @@ pub struct Judge<'a> {
     pub account: &'a Account,
     /// All accounts, for the imports of those that `account` imports from.
     pub accounts: &'a Accounts,
-    pub unknown_fields: UnknownFields,
+    pub options: &'a Options,
+    /// The user is in the configuration, so a stream's server can look up its grants.
+    pub is_configured: bool,
     /// What JetStream has answered for this message.
     pub asked: &'a [(Topic, Finding)],
     pub recent: Option<(&'a RecentFacts, AccountId, Now)>,
 }
 
-/// The beginning of the API subjects of an account's JetStream, after its mappings.
-pub fn api_of(account: &Account) -> String {
-    let info = b"$JS.API.INFO";
-    let mapping = account.mappings.find(info).filter(|it| !it.is_random());
-    let mapped = match mapping.map(|it| it.map(info, &mut |_| 0)) {
-        Some(Mapped::To(subject)) => String::from_utf8(subject).unwrap_or_default(),
-        _ => String::new(),
-    };
-    let has_domain = |api: &&str| api.starts_with("$JS.") && api.ends_with(".API.");
-    let api = mapped.strip_suffix("INFO").filter(has_domain);
-    api.unwrap_or(API).to_owned()
-}
-
-/// The subject without the account's default domain, if it has that.
-fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
-    let may_have_one = subject.starts_with(b"$JS.") && !subject.starts_with(API.as_bytes());
-    let api = may_have_one.then(|| api_of(account))?;
-    let rest = subject.strip_prefix(api.as_bytes())?;
-    Some(match rest.starts_with(b"$KV.") {
-        true => rest.to_vec(),
-        false => [API.as_bytes(), rest].concat(),
-    })
-}
-
 impl<'a> Judge<'a> {
+    /// One that knows nothing of streams yet. `None` for a user without grants.
+    pub fn new(
+        permissions: &'a Permissions,
+        account: &'a Account,
+        accounts: &'a Accounts,
+        options: &'a Options,
+    ) -> Option<Judge<'a>> {
+        Some(Judge {
+            permissions,
+            grants: permissions.grants()?,
+            account,
+            accounts,
+            options,
+            is_configured: true,
+            asked: &[],
+            recent: None,
+        })
+    }
+
     /// # Errors
     /// If the message is refused, or must wait.
     pub fn judge(&self, attempt: Attempt<'_>) -> Judged {
@@ -141,12 +147,10 @@ impl<'a> Judge<'a> {
     }
 
     fn decide(&self, attempt: Attempt<'_>) -> Judged {
-        if self.permissions.denies_publish(attempt.subject) {
-            return Err(refuse("publish.deny has this subject"));
+        let subject = &*self.plain_subject(attempt.subject)?;
+        if !attempt.reply.is_empty() && !attempt.reply.starts_with(INBOX_PREFIX) {
+            self.check_outlet(Outlet::Reply, "the reply subject", attempt.reply)?;
         }
-        let plain = without_domain(attempt.subject, self.account);
-        let subject = plain.as_deref().unwrap_or(attempt.subject);
-        self.check_reply(attempt.reply)?;
         let ruling = match Call::of(subject) {
             Some(call) => self.request(&call, subject, attempt.body)?,
             None if subject.starts_with(b"$JS.") => self.response(subject)?,
@@ -156,12 +160,36 @@ impl<'a> Judge<'a> {
             }
         };
         let denied = &self.permissions.written().publish.deny;
+        let may_reach_more = || {
+            subject != attempt.subject
+                || !denied.is_empty() && self.other_spelling(subject).is_some()
+                || is_of_jetstream(subject) && self.imports_jetstream()
+        };
         Ok(match ruling {
-            Ruling::Pass(pass, topic) if plain.is_some() || pass.overlaps_any(denied) => {
+            Ruling::Pass(pass, topic) if may_reach_more() || pass.overlaps_any(denied) => {
                 Ruling::Pass(Pass::Exactly(attempt.subject.into()), topic)
             }
             ruling => ruling,
         })
+    }
+
+    /// The subject without a default domain. It is refused if `publish.deny` has any spelling of
+    /// it, or if it leads to the JetStream of another account.
+    fn plain_subject<'s>(&self, subject: &'s [u8]) -> Judged<Cow<'s, [u8]>> {
+        let plain =
+            without_domain(subject, self.account).map_or(Cow::Borrowed(subject), Cow::Owned);
+        let is_denied = |it: &[u8]| self.permissions.denies_publish(it);
+        if is_denied(&plain) || self.other_spelling(&plain).is_some_and(|it| is_denied(&it)) {
+            return Err(refuse("publish.deny has this subject"));
+        }
+        // Such an ack gets the hash of its own account.
+        let stays = domains::address_in(subject).is_some() && self.has_local_jetstream();
+        match !stays && self.is_imported_jetstream(subject) {
+            true => Err(refuse(
+                "the subject leads to the JetStream of another account",
+            )),
+            false => Ok(plain),
+        }
     }
 
     fn scope(&self, stream: &str, rights: &[Right]) -> Scope {
@@ -208,5 +236,9 @@ impl<'a> Judge<'a> {
 }
 
 fn refuse(reason: impl Display) -> Stop {
-    Stop::Refuse(NOT_GRANTED.with(format_args!("{:.600}", reason.to_string())))
+    Stop::Refuse(refusal_for(reason))
+}
+
+fn refusal_for(reason: impl Display) -> ApiError {
+    NOT_GRANTED.with(format_args!("{:.600}", reason.to_string()))
 }

@@ -1,12 +1,12 @@
-//! Publishes of users with grants: their subjects, their reply subjects, and the headers that a
-//! stream obeys. *Control path*, but for [`is_plain_envelope`].
+//! Publishes of users with grants: their subjects, and the headers that a stream obeys.
+//! *Control path*, but for [`is_plain_envelope`].
 
-use super::{Judge, Judged, Pass, Ruling, Stop, refuse};
+use super::{Judge, Judged, Outlet, Pass, Ruling, refuse};
 use trunkline_base::subject::{INBOX_PREFIX, covers, intersection, is_publishable};
 use trunkline_configuration::model::{AssetKind, Right};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::grants::{
-    INBOX, USER_INFO, is_of_jetstream, is_ordinary, is_whole, stream_of_put, written_pattern,
+    USER_INFO, is_of_jetstream, is_ordinary, is_whole, stream_of_put, written_pattern,
 };
 use trunkline_routing::auth::{Finding, StreamFacts, Topic};
 
@@ -45,10 +45,8 @@ impl Judge<'_> {
             };
             Ok(Ruling::Pass(pass, topic))
         };
-        if !is_of_jetstream(subject) && self.is_imported_jetstream(subject) {
-            return Err(refuse(
-                "the subject leads to the JetStream of another account",
-            ));
+        if subject.starts_with(b"_STAN.") {
+            return Err(refuse("NATS Streaming is closed to users with grants"));
         }
         if self.shows_inboxes(subject) {
             return Err(refuse(
@@ -65,11 +63,12 @@ impl Judge<'_> {
                 None => Ok(Ruling::Pass(Pass::Exactly(subject.into()), None)),
             };
         }
-        if let Some(pattern) = written_pattern(self.grants, subject) {
-            return pass(&pattern, None);
-        }
         if let Some(stream) = stream_of_put(subject) {
-            return Err(self.lacks(&[Right::Write], &stream));
+            let pattern = written_pattern(self.grants, subject);
+            return pass(
+                &pattern.ok_or_else(|| self.lacks(&[Right::Write], &stream))?,
+                None,
+            );
         }
         match self.stream_with(subject)? {
             Some((stream, pattern)) => pass(&pattern, Some(Topic::Stream(stream))),
@@ -90,11 +89,13 @@ impl Judge<'_> {
         subject.starts_with(b"$SYS.") && subject != USER_INFO && !entries.any(names_it)
     }
 
-    /// The stream that stores a subject, with its pattern, if the user may write to all of it.
+    /// The stream that stores a subject, if the user may write it there, and a pattern of such
+    /// subjects.
     fn stream_with(&self, subject: &[u8]) -> Judged<Option<(String, String)>> {
         let mut all = self.grants.entries.iter();
-        let has_any =
-            all.any(|it| it.kind == AssetKind::Stream && it.right == Right::Write && is_whole(it));
+        let has_any = all
+            .any(|it| it.kind == AssetKind::Stream && it.right == Right::Write && is_whole(it))
+            || written_pattern(self.grants, subject).is_some();
         let is_possible = has_any && is_ordinary(subject) && is_publishable(subject);
         let (true, Ok(text)) = (is_possible, std::str::from_utf8(subject)) else {
             return Ok(None);
@@ -104,8 +105,16 @@ impl Judge<'_> {
                 .subjects
                 .iter()
                 .find(|it| covers(it.as_bytes(), subject))?;
-            let may_write = self.scope(&stream.name, &[Right::Write]).is_whole;
-            may_write.then(|| (stream.name.clone(), pattern.clone()))
+            let scope = self.scope(&stream.name, &[Right::Write]);
+            let granted = match scope.is_whole {
+                true => ">",
+                false => scope
+                    .patterns
+                    .iter()
+                    .find(|it| covers(it.as_bytes(), subject))?,
+            };
+            let both = intersection(pattern.as_bytes(), granted.as_bytes())?;
+            Some((stream.name.clone(), String::from_utf8(both).ok()?))
         };
         let recent = (self.recent)
             .and_then(|(all, account, now)| all.streams(account, now).find_map(pattern_in));
@@ -116,48 +125,6 @@ impl Judge<'_> {
             Some(Finding::Stream(stream)) => pattern_in(stream),
             _ => None,
         })
-    }
-
-    /// The server answers on a reply subject, so a stream there would store what the user chooses.
-    pub(super) fn check_reply(&self, reply: &[u8]) -> Judged<()> {
-        match reply.is_empty() || reply.starts_with(INBOX_PREFIX) {
-            true => Ok(()),
-            false => self.check_destination("reply subject", reply),
-        }
-    }
-
-    /// The same for any subject to which the server sends something for this user.
-    pub(super) fn check_destination(&self, what: &str, subject: &[u8]) -> Judged<()> {
-        let is_own_inbox =
-            subject.starts_with(INBOX) && self.permissions.may_subscribe(subject, b"");
-        let is_listed = || {
-            self.permissions.may_publish(subject)
-                && !self.is_imported_jetstream(subject)
-                && !self.shows_inboxes(subject)
-        };
-        match is_own_inbox || is_listed() {
-            true => Ok(()),
-            false => Err(refuse(format_args!(
-                "the {what} {:?} is no inbox of user {:?}, and publish.allow does not have it",
-                String::from_utf8_lossy(subject),
-                self.grants.user
-            ))),
-        }
-    }
-
-    /// A subject on which the server stores a message for this user.
-    pub(super) fn check_target(&self, what: &str, subject: &[u8]) -> Judged<()> {
-        let forbidden = || {
-            let subject = String::from_utf8_lossy(subject);
-            refuse(format_args!(
-                "{what} is {subject:?}, where the user may not publish"
-            ))
-        };
-        match self.publish(subject) {
-            _ if self.permissions.denies_publish(subject) => Err(forbidden()),
-            Err(Stop::Refuse(error)) if error.code == 403 => Err(forbidden()),
-            judged => judged.map(drop),
-        }
     }
 
     /// Some headers reach beyond the subject of their message.
@@ -173,24 +140,12 @@ impl Judge<'_> {
                 b"Nats-Schedule-Source" => {
                     return Err(refuse("with grants, a schedule cannot have a source"));
                 }
-                b"Nats-Schedule-Target" | b"Nats-Scheduler" => self.check_target(&text(), value)?,
+                b"Nats-Schedule-Target" | b"Nats-Scheduler" => {
+                    self.check_outlet(Outlet::Stored, &text(), value)?
+                }
                 _ => {}
             }
         }
         Ok(())
-    }
-
-    /// Whether `publish` allows every subject of a pattern.
-    pub(super) fn may_publish_all(&self, pattern: &[u8]) -> bool {
-        let rules = &self.permissions.written().publish;
-        let overlaps = |entry: &String| intersection(entry.as_bytes(), pattern).is_some();
-        is_ordinary(pattern)
-            && rules
-                .allow
-                .iter()
-                .flatten()
-                .any(|entry| covers(entry.as_bytes(), pattern))
-            && !rules.deny.iter().any(overlaps)
-            && !self.may_be_imported(pattern)
     }
 }

@@ -1,7 +1,9 @@
 //! Requests about a stream and its messages. *Control path.*
 
-use super::bodies::{options, read};
-use super::{Judge, Judged, Pass, Ruling, Stop, refuse};
+use super::bodies::{options, read, with_field};
+use super::imports::pattern_of;
+use super::{Judge, Judged, Outlet, Pass, Ruling, Stop, refuse};
+use serde_json::json;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_configuration::model::AssetKind;
 use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
@@ -10,7 +12,8 @@ use trunkline_jetstream::api::{
 };
 use trunkline_jetstream::config::{StreamConfig, StreamSource, is_asset_name};
 use trunkline_jetstream::errors::BAD_REQUEST;
-use trunkline_routing::auth::grants::is_ordinary;
+use trunkline_jetstream::owners::OWNER_KEY;
+use trunkline_routing::auth::grants::{is_ordinary, user_inbox};
 use trunkline_routing::auth::{Finding, Scope, StreamFacts, Topic};
 
 impl<'a> Judge<'a> {
@@ -126,18 +129,33 @@ impl<'a> Judge<'a> {
     pub(super) fn snapshot(&self, stream: &str, body: &[u8]) -> Judged {
         self.check_snapshot(stream)?;
         let to = read::<SnapshotRequest>(body)?.deliver_subject;
-        self.check_destination("deliver_subject", to.as_bytes())?;
-        Ok(Ruling::Route)
+        self.check_outlet(Outlet::Reply, "deliver_subject", to.as_bytes())?;
+        let inbox = user_inbox(self.grants).qualified(to.as_bytes());
+        Ok(inbox.map_or(Ruling::Route, |inbox| {
+            Ruling::Rewrite(with_field(
+                body,
+                "deliver_subject",
+                String::from_utf8_lossy(&inbox).into(),
+            ))
+        }))
     }
 
     /// Creates or updates a stream. Its settings must not lead to data that the user cannot reach.
     pub(super) fn define_stream(&self, stream: &str, body: &[u8]) -> Judged {
-        let config: StreamConfig = read(body)?;
+        let mut config: StreamConfig = read(body)?;
         self.check_manages_all(stream)?;
         let has_origin = config.mirror.is_some() || !config.sources.is_empty();
         let by_default = (config.subjects.is_empty() && !has_origin).then_some(stream);
         for subject in config.subjects.iter().map(String::as_str).chain(by_default) {
             self.check_listening(stream, subject)?;
+        }
+        // A delivery shows the subject that a transform has given its message.
+        let of_origins = config.origins().flat_map(|it| &it.subject_transforms);
+        for transform in of_origins.chain(&config.subject_transform) {
+            let all = pattern_of(&transform.destination);
+            if !transform.destination.is_empty() && transform.destination != transform.source {
+                self.check_listening(stream, &all)?;
+            }
         }
         for source in &config.sources {
             self.check_origin(source)?;
@@ -151,13 +169,21 @@ impl<'a> Judge<'a> {
         if let Some(republish) = config.republish.filter(|it| !it.destination.is_empty()) {
             self.require(self.scope(stream, &[Read]).is_whole, &[Read], stream)?;
             let all = pattern_of(&republish.destination);
-            if !self.may_publish_all(all.as_bytes()) {
-                return Err(refuse(format_args!(
-                    "republish needs publish permission for {all:?}"
-                )));
-            }
+            self.check_outlet(Outlet::Pattern, "republish", all.as_bytes())?;
         }
-        Ok(Ruling::Route)
+        // Unless the user manages its origin, a source lasts only as long as the user's grant.
+        let manages = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_whole;
+        if config.sources.iter().all(manages) || !self.has_local_jetstream() {
+            return Ok(Ruling::Route);
+        }
+        config
+            .metadata
+            .insert(OWNER_KEY.to_owned(), self.grants.user.clone());
+        Ok(Ruling::Rewrite(with_field(
+            body,
+            "metadata",
+            json!(config.metadata),
+        )))
     }
 
     /// A stream gets what a subscription to its subjects would.
@@ -209,18 +235,15 @@ impl<'a> Judge<'a> {
             &[Read],
             name,
         )?;
-        // To copy a message takes it out of a work queue.
-        let may_take = self.scope(name, &[Consume]).covers_all(filters());
-        self.require(may_take || !self.is_work_queue(name)?, &[Consume], name)
+        // To copy a message takes it out of a work queue. An origin that comes later may be one,
+        // and checks that itself only if it knows the user.
+        let is_checked_later = self.is_configured
+            && self.has_local_jetstream()
+            && !self.scope(name, &[Manage]).is_whole;
+        let may_copy = self.scope(name, &[Consume]).covers_all(filters())
+            || self
+                .stream(name)?
+                .map_or(is_checked_later, |it| !it.is_work_queue);
+        self.require(may_copy, &[Consume], name)
     }
-}
-
-/// A pattern of all subjects that the destination of a transform can give.
-fn pattern_of(destination: &str) -> String {
-    let is_fixed = |token: &&str| !token.contains(['{', '$']) && !matches!(*token, "*" | ">");
-    let mut tokens: Vec<&str> = destination.split('.').take_while(is_fixed).collect();
-    if tokens.len() < destination.split('.').count() {
-        tokens.push(">");
-    }
-    tokens.join(".")
 }

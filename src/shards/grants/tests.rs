@@ -35,16 +35,12 @@ fn ruling_in(
     written.publish.allow = Some(vec!["open.>".to_owned(), "$JS.>".to_owned()]);
     let permissions = Permissions::new(&written.of_user("ann").expect("valid"));
     let accounts = Accounts::compile(accounts, AccountId::SYSTEM).expect("valid");
+    let (account, options) = (accounts.get(own).expect("it is there"), Options::default());
     let mut asked = Vec::new();
     loop {
         let judge = Judge {
-            permissions: &permissions,
-            grants: permissions.grants().expect("grants"),
-            account: accounts.get(own).expect("it is there"),
-            accounts: &accounts,
-            unknown_fields: UnknownFields::Refuse,
             asked: &asked,
-            recent: None,
+            ..Judge::new(&permissions, account, &accounts, &options).expect("grants")
         };
         match judge.judge(attempt) {
             Err(Stop::Ask(topic)) => asked.push((topic.clone(), answer(&topic))),
@@ -64,6 +60,9 @@ fn answer(topic: &Topic) -> Finding {
     };
     match topic {
         Topic::Stream(name) => stream(name),
+        Topic::StreamOf(subject) if subject.starts_with("open.") => {
+            Finding::Failed(404, 10059, String::new())
+        }
         Topic::StreamOf(_) => stream("S"),
         Topic::List(..) => Finding::Page(Vec::new()),
         Topic::Consumer(_, name) if name == "new" => Finding::Failed(404, 10014, String::new()),
@@ -71,6 +70,7 @@ fn answer(topic: &Topic) -> Finding {
         Topic::Consumer(_, name) => Finding::Consumer(ConsumerFacts {
             is_durable: !name.contains("ephemeral"),
             filters: Vec::from_iter(name.contains("narrow").then(|| "s.ann".to_owned())),
+            deliver_subject: String::new(),
             owner: ["ann", "bob"]
                 .into_iter()
                 .find(|it| name.contains(it))

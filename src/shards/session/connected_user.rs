@@ -7,6 +7,7 @@ mod for_devices;
 mod grants;
 mod message_trace;
 mod publish;
+mod qualified;
 mod stamps;
 mod stream_requests;
 mod subscribe;
@@ -26,6 +27,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
+use trunkline_base::subject::user_inbox;
 use trunkline_protocols::events::client_info::{ClientInfo, Detail};
 use trunkline_protocols::events::rfc3339;
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
@@ -33,6 +35,7 @@ use trunkline_routing::auth::{Claim, Identity, Permissions, Refusal};
 use trunkline_routing::interest::{Memo, SubscriptionId};
 
 pub(super) use for_devices::{Withheld, is_reserved_reply};
+pub(super) use stamps::needs_no_stamp;
 
 #[derive(Debug)]
 pub(super) struct ConnectedUser {
@@ -71,7 +74,11 @@ impl ConnectedUser {
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
-        self.make_room_for_stamp();
+        self.make_room_for_stamp(settings);
+        // New imports and mappings may lead elsewhere.
+        if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
+            state.passes = Default::default();
+        }
     }
 
     /// When the user has to leave because a token expires, and what the client hears then.
@@ -108,7 +115,7 @@ impl ConnectedUser {
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
-        self.make_room_for_stamp();
+        self.make_room_for_stamp(context.settings);
         if self.member.is_counted {
             events::report_account_change(self, true, context);
         }
@@ -328,8 +335,15 @@ impl ConnectedUser {
             return false;
         }
         let (pattern, queue) = (interest.wish_of(id).1, interest.queue_of(id));
+        let known = user_inbox::unqualified(pattern);
+        let pattern = known.as_deref().unwrap_or(pattern);
         if permissions.may_subscribe(pattern, queue) {
-            return permissions.overlaps_hidden(pattern, queue);
+            let overlaps = permissions.overlaps_hidden(pattern, queue);
+            if permissions.grants().is_some() != self.has_grants() && !self.endpoint.kind.is_mqtt()
+            {
+                self.rename_inbox(id, permissions.grants(), context);
+            }
+            return overlaps;
         }
         let (subject, queue) = (pattern.to_vec(), queue.to_vec());
         let sid = interest.subscription(id).sid.clone();

@@ -9,7 +9,7 @@
 //! - Both memories have limits. When they are full, the oldest entries go: a subject is checked
 //!   anew, and a response that comes that late is refused.
 
-use crate::grants::{Attempt, Passes, is_plain_envelope};
+use crate::grants::{AckRoute, Attempt, Passes, is_plain_envelope};
 use hashbrown::HashMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -19,8 +19,10 @@ use trunkline_base::limits::{
     REMEMBERED_REPLIES_BYTES_MAX, REMEMBERED_REPLIES_MAX, REMEMBERED_REPLY_BYTES,
     REMEMBERED_SUBJECTS_BYTES_MAX, REMEMBERED_SUBJECTS_MAX,
 };
+use trunkline_base::subject::INBOX_PREFIX;
+use trunkline_base::subject::user_inbox::UserInbox;
 use trunkline_configuration::model::AllowResponses;
-use trunkline_routing::auth::grants::{is_of_jetstream, private_inbox};
+use trunkline_routing::auth::grants::{is_of_jetstream, private_inbox, user_inbox};
 use trunkline_routing::auth::{Finding, Permissions, Topic};
 
 /// The permissions of a client, and the subjects that it has lately used.
@@ -44,6 +46,11 @@ pub(super) struct Granted {
 pub(super) struct GrantState {
     pub(super) passes: Passes,
     private_inbox: Box<[u8]>,
+    pub(super) inbox: UserInbox,
+    /// The first two tokens of the last reply subject that was its own, with their dot.
+    own_inbox: Vec<u8>,
+    /// That of the last ack which was judged.
+    pub(super) ack_route: AckRoute,
     /// What JetStream has answered for the present message.
     pub(super) asked: Vec<(Topic, Finding)>,
     /// That message is still among the client's bytes.
@@ -55,6 +62,18 @@ impl GrantState {
     pub(super) fn expire(&mut self, now: Now) {
         self.passes.expire(now);
         self.begin_message();
+    }
+
+    /// Whether a reply subject is known to be the client's own.
+    #[inline]
+    pub(super) fn is_own_inbox(&self, reply: &[u8]) -> bool {
+        !self.own_inbox.is_empty() && reply.starts_with(&self.own_inbox)
+    }
+
+    pub(super) fn note_own_inbox(&mut self, reply: &[u8]) {
+        if let Some(dot) = memchr::memchr(b'.', &reply[INBOX_PREFIX.len()..]) {
+            reply[..=INBOX_PREFIX.len() + dot].clone_into(&mut self.own_inbox);
+        }
     }
 
     /// Forgets the answers for an earlier message.
@@ -77,6 +96,7 @@ impl Granted {
         let grants = permissions.grants().map(|grants| {
             Box::new(GrantState {
                 private_inbox: private_inbox(grants).into_bytes().into(),
+                inbox: user_inbox(grants),
                 ..GrantState::default()
             })
         });
@@ -151,6 +171,12 @@ impl Granted {
     /// Whether a request that the client has got allows one message to `subject`.
     pub(super) fn admit_response(&mut self, subject: &[u8], now: Now) -> bool {
         (self.responses.as_mut()).is_some_and(|responses| responses.admit_response(subject, now))
+    }
+
+    /// Whether the client could publish to a reply subject. It uses up no permission.
+    pub(super) fn may_answer(&self, reply: &[u8]) -> bool {
+        let has_it = |all: &Responses| all.young.contains_key(reply) || all.old.contains_key(reply);
+        self.permissions.may_publish(reply) || self.responses.as_ref().is_some_and(has_it)
     }
 
     /// Whether the client may respond to requests at all. Then messages must be asked about one by

@@ -15,6 +15,8 @@ use trunkline_routing::auth::{CertificateFacts, Claim, Directory, Identity, Name
 
 #[derive(Debug, Default)]
 pub(super) struct Profile {
+    /// It stands for a remote that this server has dialled, and has had no login.
+    pub(super) is_remote: bool,
     pub(super) options: Box<ConnectOptions>,
     /// The user of the configuration. Valid once the client has been let in.
     pub(super) identity: Identity,

@@ -4,6 +4,7 @@
 //! the server runs is in [`super::status`].
 
 use super::throttle::Limiters;
+use crate::grants::ConfiguredOwners;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -14,6 +15,7 @@ use trunkline_configuration::config::reload::changes_accounts_only;
 use trunkline_configuration::config::{Options, Websocket};
 use trunkline_configuration::model::{self, Access, ConnectionType};
 use trunkline_jetstream::capacity::Capacity;
+use trunkline_jetstream::owners::AccountOwners;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
 use trunkline_protocols::wire::tls::Revocations;
 use trunkline_routing::account::{AccountError, Accounts, Routes};
@@ -313,6 +315,19 @@ impl Settings {
     pub fn directory(&self, kind: ConnectionType) -> &Arc<Directory> {
         let other = self.other_directories.iter().find(|(of, _)| *of == kind);
         other.map_or(&self.directory, |(_, other)| other)
+    }
+
+    /// The users, for the streams whose consumers they own.
+    pub fn owners(&self) -> AccountOwners {
+        // An operator's server has no users, and each account would keep a version of all others.
+        if self.options.trust().is_some() {
+            return AccountOwners::default();
+        }
+        AccountOwners::new(Arc::new(ConfiguredOwners {
+            directory: Arc::clone(&self.directory),
+            accounts: Arc::clone(&self.accounts),
+            options: Arc::clone(&self.options),
+        }))
     }
 
     /// SHA-256 of the keys that clients with TLS may have. `None` allows any key.

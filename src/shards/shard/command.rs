@@ -197,7 +197,7 @@ fn explained(
         client.identity(),
         account,
         &settings.accounts,
-        &settings.options.auth,
+        &settings.options,
         operation,
     );
     Some(Outcome::Explained(Box::new(explanation)))

@@ -459,6 +459,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
         version: settings.info.version.clone(),
         domain: options.domain.clone(),
         ack_form: AckForm::new(settings.options.writes_v2_acks),
+        owners: settings.owners(),
         site: settings.options.mqtt_site(&settings.info.server_name),
         streaming: settings.options.streaming.clone(),
         unknown_fields: match options.strict {

@@ -202,3 +202,33 @@ fn without_the_option_there_is_no_thread_for_it() {
     assert!(wait_until(WITHIN, || has_thread(&with)));
     assert!(!has_thread(&without));
 }
+
+#[test]
+fn a_server_with_users_shows_clients_only_to_them() {
+    let (_server, address) =
+        with_console("console: -1\nauthorization { user: a, password: b, timeout: 60 }");
+    let status = |page: &str, more: &str| {
+        get(
+            address,
+            &format!("/dashboard/{page}"),
+            &format!("Host: localhost{more}"),
+        )
+        .status
+    };
+    assert_eq!(status("list?of=streams", ""), 200);
+    for page in [
+        "subjects?below=_INBOX",
+        "connections",
+        "slow",
+        "list?of=connections",
+        "list?of=consumers&consumer=c&detail=1",
+    ] {
+        // `a:c` and `a:b` in base64.
+        let logins = [
+            "",
+            "\r\nAuthorization: Basic YTpj",
+            "\r\nAuthorization: Basic YTpi",
+        ];
+        assert_eq!(logins.map(|it| status(page, it)), [401, 401, 200], "{page}");
+    }
+}

@@ -237,6 +237,36 @@ fn an_authority_without_a_list_counts_until_it_is_revoked() {
 }
 
 #[test]
+fn a_revoked_authority_does_not_lock_out_its_successor() {
+    let certificates = authority();
+    let read = |file: &str| fs::read_to_string(certificates.path(file)).expect("a file");
+    let mut trusted = read("ca.pem");
+    let [old, new] = [8, 9].map(|serial| {
+        let mut params = numbered(serial);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, "middle");
+        certificates.issue("middle", &params);
+        trusted += &read("middle.pem");
+        let middle = Issuer::new(
+            params,
+            KeyPair::from_pem(&read("middle.key")).expect("a key"),
+        );
+        let key = KeyPair::generate().expect("a key");
+        let own = numbered(BOB).signed_by(&key, &middle).expect("signed");
+        certificates.replace("carol.key", key.serialize_pem().as_bytes());
+        certificates.replace("carol.pem", own.pem().as_bytes());
+        certificates.client_of(ALL_VERSIONS, Some("carol"))
+    });
+    certificates.replace("ca.pem", trusted.as_bytes());
+    revoke(&certificates, "crl", &[8]);
+    let server = start(&block(&certificates, ""));
+    assert_eq!(
+        [gets_in(&server, &old), gets_in(&server, &new)],
+        [false, true]
+    );
+}
+
+#[test]
 fn a_faulty_list_is_refused_and_the_old_one_stays() {
     let certificates = authority();
     revoke(&certificates, "crl", &[ALICE]);
@@ -247,7 +277,13 @@ fn a_faulty_list_is_refused_and_the_old_one_stays() {
     let der = certificates.revocation_list(&[], FAR).der().to_vec();
     // This authority has the same name, and another key.
     let foreign = pem(&Certificates::create(), &[], FAR).into_bytes();
+    let mixed = [
+        &text[..],
+        b"-----BEGIN PKCS7-----\nAAAA\n-----END PKCS7-----\n",
+    ]
+    .concat();
     for (list, error) in [
+        (&mixed[..], "has a section \"PKCS7\""),
         (&foreign[..], "is not signed by an authority in"),
         (&text[..text.len() / 2], "is not in PEM format"),
         (&der[..der.len() / 2], "cannot be read"),
@@ -290,7 +326,8 @@ fn links_end(listener: &str, text: fn(&str, Option<u16>) -> String) {
                 "cert_file: {own:?}, key_file: {key:?}, crl_file: {list:?}, watch_files: {}",
                 port.is_some()
             );
-            let links = text(&block(&certificates, &more), port);
+            let tls = certificates.block(&format!("verify: true, timeout: 20, {more}"));
+            let links = text(&tls, port);
             format!("server_name: {name}\n{links}")
         };
         let of_alice = config("alice", None);

@@ -83,14 +83,14 @@ fn log_in(token: &[u8]) {
         }
         other => panic!("a token without a check gives {other:?}"),
     }
-    let keys = KeySet::read(KEYS.as_bytes()).expect("a key");
+    let keys = KeySet::read(KEYS.as_bytes(), &PROVIDER).expect("a key");
     assert!(keys.verify(&PROVIDER, token).is_err());
 }
 
 fuzz_target!(|input: &[u8]| {
     let header = BASE64URL_NOPAD.encode(br#"{"alg":"ES256"}"#);
     let token = format!("{header}.{}.AAAA", BASE64URL_NOPAD.encode(input));
-    if let Ok(keys) = KeySet::read(input) {
+    if let Ok(keys) = KeySet::read(input, &PROVIDER) {
         assert!(keys.verify(&PROVIDER, token.as_bytes()).is_err());
     }
     log_in(input);

@@ -21,6 +21,16 @@ pub(super) fn read<'a>(
     for (name, entry) in field.map().in_order() {
         let rule = format!("{}.{name}", field.name());
         places.insert(rule.clone(), reader.document.place(entry.position));
+        if let (named, own) = AssetKind::of(name)
+            && named == kind
+            && own != name
+        {
+            let noun = kind.noun();
+            reader.warn(
+                entry.position,
+                format!("{name:?} is the stream of a {noun}: to grant that {noun}, write {own}"),
+            );
+        }
         for (right, only) in rights(reader, name, entry) {
             let grant = Right::named(right).and_then(|right| {
                 let grant = AssetGrant {

@@ -6,7 +6,7 @@ use super::{Field, Placed, Reader, permissions, users};
 use crate::config::language::{Map, Position, Value};
 use crate::config::shown;
 use crate::model::{
-    OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, is_safe_for_keys,
+    OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, WebKeys, is_safe_for_keys,
 };
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -44,6 +44,8 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
         name_claim: "sub".to_owned(),
         ..OidcIssuer::default()
     };
+    let mut keys_file = None;
+    refuse_repeats(reader, map);
     for part in reader.parts("oidc", map) {
         match part.name() {
             "issuer" => part.text().clone_into(&mut provider.issuer),
@@ -53,7 +55,10 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
                 reader.fault(part.position(), "give keys_url or keys_file, not both");
             }
             "keys_url" => provider.keys = OidcKeys::Url(part.text().to_owned()),
-            "keys_file" => provider.keys = keys_file(reader, &part),
+            "keys_file" => {
+                provider.keys = OidcKeys::File(readable(reader, &part).into());
+                keys_file = Some(part);
+            }
             "ca_file" => provider.ca_file = Some(readable(reader, &part).into()),
             "token_file" => provider.token_file = Some(readable(reader, &part).into()),
             "name_claim" => part.text().clone_into(&mut issuer.name_claim),
@@ -66,6 +71,9 @@ fn issuer<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Oidc
             }
             _ => part.misshapen(),
         }
+    }
+    if let Some(field) = keys_file {
+        check_keys_file(reader, &field, &provider.algorithms);
     }
     let url = match &provider.keys {
         OidcKeys::Discovered => Some(&provider.issuer),
@@ -118,16 +126,24 @@ fn readable<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> &'a str {
     field.text()
 }
 
-fn keys_file<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> OidcKeys {
-    let path = readable(reader, field);
-    if let Ok(text) = reader.machine.text(path) {
-        let set = serde_json::from_str::<serde_json::Value>(text.trim_start_matches('\u{feff}'));
-        if !set.is_ok_and(|set| set["keys"][0].is_object()) {
-            let reason = format!("{path} is no JSON Web Key Set, such as {{\"keys\": [...]}}");
-            reader.fault(field.position(), reason);
-        }
+fn check_keys_file(reader: &mut Reader<'_>, field: &Field<'_>, algorithms: &[String]) {
+    if let Ok(text) = reader.machine.text(field.text())
+        && let Some(why) =
+            WebKeys::read(text.as_bytes(), algorithms).map_or_else(Some, |it| it.fault())
+    {
+        reader.fault(field.position(), format!("{} {why}", field.text()));
     }
-    OidcKeys::File(path.into())
+}
+
+/// Only the last value of a key counts, so a repeated one would drop a condition.
+fn refuse_repeats(reader: &mut Reader<'_>, map: &Map) {
+    for (name, entry) in map.in_order().into_iter().filter(|it| it.1.is_repeated) {
+        let reason = format!(
+            "{} is given twice: write it once, with all its values",
+            shown(name)
+        );
+        reader.fault(entry.position, reason);
+    }
 }
 
 fn rule<'a>(reader: &mut Reader<'a>, map: Placed<&'a Map>) -> OidcRule {
@@ -136,6 +152,7 @@ fn rule<'a>(reader: &mut Reader<'a>, map: Placed<&'a Map>) -> OidcRule {
         position: map.position,
         value: GLOBAL.to_owned(),
     };
+    refuse_repeats(reader, map.value);
     for part in reader.parts("oidc_rule", map.value) {
         match part.name() {
             "claims" => rule.claims = claims(reader, part.map()),
@@ -151,7 +168,12 @@ fn rule<'a>(reader: &mut Reader<'a>, map: Placed<&'a Map>) -> OidcRule {
 
 fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
     let mut claims = Vec::new();
+    refuse_repeats(reader, map);
     for (name, entry) in map.in_order() {
+        if entry.is_respelled {
+            let why = "is read as a number or as true or false, and not as typed: put it in quotes";
+            reader.fault(entry.position, format!("a value of {} {why}", shown(name)));
+        }
         let values: Vec<&Value> = match &entry.value {
             Value::List(list) => list.elements.iter().map(|(_, value)| value).collect(),
             value => vec![value],

@@ -13,6 +13,7 @@ mod console;
 mod crossings;
 mod edges;
 mod jetstream;
+mod restrictions;
 mod streaming;
 mod tls;
 

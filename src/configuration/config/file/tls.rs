@@ -89,6 +89,15 @@ fn read_parts<'a>(
                 certs = Some((part.position(), certificates(reader, &part)));
             }
             "ca_file" => tls.ca_file = placed(&part).map(|file| file.value.into()),
+            "crl_file" if part.text().is_empty() => {
+                reader.fault(part.position(), "crl_file is empty, so no certificate would be revoked: name a file, or leave it out");
+            }
+            "crl_file" if part.entry.is_repeated => {
+                reader.fault(
+                    part.position(),
+                    "crl_file is given twice: put all lists into one file",
+                );
+            }
             "crl_file" => tls.crl_file = placed(&part).map(|file| file.value.into()),
             "watch_files" => tls.watches_files = part.switch(),
             "verify" => tls.verify |= part.switch(),

@@ -73,6 +73,11 @@ impl<'a> Lexer<'a> {
         mistake_at(self.position(), reason)
     }
 
+    /// The bytes that are not read yet.
+    pub(super) fn unread(&self) -> &'a [u8] {
+        self.bytes.get(self.at..).unwrap_or_default()
+    }
+
     pub(super) fn peek(&self) -> Option<u8> {
         self.bytes.get(self.at).copied()
     }

@@ -120,6 +120,8 @@ struct Parser<'a, 'b> {
     open: Vec<Open>,
     /// The number of open braces around the whole file. They make no map of their own.
     braces: usize,
+    /// For [`MapEntry::is_respelled`] of the next entry that ends.
+    is_respelled: bool,
 }
 
 struct Open {
@@ -153,6 +155,7 @@ impl<'a, 'b> Parser<'a, 'b> {
             reading,
             open: vec![root],
             braces: 0,
+            is_respelled: false,
         }
     }
 
@@ -253,8 +256,13 @@ impl<'a, 'b> Parser<'a, 'b> {
             Some(b'{') => Container::Map(BTreeMap::new()),
             Some(b'[') => Container::List(Vec::new()),
             _ => {
+                let before = self.lexer.unread();
                 let value = match self.lexer.scalar()? {
-                    Scalar::Value(value) => value,
+                    Scalar::Value(value) => {
+                        let typed = &before[..before.len() - self.lexer.unread().len()];
+                        self.is_respelled |= value.is_respelling_of(typed.trim_ascii());
+                        value
+                    }
                     Scalar::Variable(name) => {
                         let value = self.variable(&name, position)?;
                         self.note_if_empty(name, &value);
@@ -384,7 +392,7 @@ impl<'a, 'b> Parser<'a, 'b> {
 
     /// Stores a value whose parts have been counted.
     fn put_closed(&mut self, position: Position, value: Value) {
-        let order = self.reading.entries;
+        let (order, is_respelled) = (self.reading.entries, self.is_respelled);
         let open = self.innermost();
         open.weight = open.weight.saturating_add(value.weight());
         open.depth = open.depth.max(value.depth() + 1);
@@ -398,11 +406,14 @@ impl<'a, 'b> Parser<'a, 'b> {
                 let entry = MapEntry {
                     position,
                     value,
+                    is_repeated: entries.contains_key(&key),
+                    is_respelled,
                     order,
                     is_referred_to: Cell::new(false),
                 };
                 entries.insert(key, entry);
                 self.reading.entries += 1;
+                self.is_respelled = false;
             }
         }
     }

@@ -322,8 +322,8 @@ const SOUNDS_SECRET: &[&str] = &[
 ];
 /// Our own texts have only short numbers: lines and limits.
 const OWN_NUMBERS_MAX: usize = 4;
-/// Keys of maps from subjects to subjects.
-const MAPPINGS: &[&str] = &["mappings", "maps"];
+/// Keys of maps with nothing but names, subjects and rights: mappings and grants.
+const MAPPINGS: &[&str] = &["mappings", "maps", "streams", "buckets", "object_stores"];
 
 #[cfg(test)]
 mod tests {

@@ -47,6 +47,11 @@ pub struct MapEntry {
     /// Where the key stands.
     pub position: Position,
     pub value: Value,
+    /// It has replaced an earlier entry with the same key.
+    pub is_repeated: bool,
+    /// Its value, or an element of it, is a number or a boolean that is typed in an unusual way,
+    /// such as `007`, `5k` or `NO`.
+    pub is_respelled: bool,
     /// When it was written, among all entries of the document.
     pub(super) order: usize,
     /// Whether a `$NAME` refers to it. Such a key need not be an option.
@@ -89,6 +94,16 @@ impl Value {
             Value::List(_) => "a list",
             Value::Map(_) => "a map",
         }
+    }
+
+    /// Whether it is a number or a boolean whose usual text is not `typed`.
+    pub(super) fn is_respelling_of(&self, typed: &[u8]) -> bool {
+        let usual = match self {
+            Value::Boolean(is_set) => is_set.to_string(),
+            Value::Integer(number) => number.to_string(),
+            _ => return false,
+        };
+        !usual.as_bytes().eq_ignore_ascii_case(typed)
     }
 
     /// What it would take if every variable in it were written out.

@@ -172,6 +172,7 @@ impl<'a> ConsumerRequests<'a> {
         }
         let mut config = wanted.config;
         if !config.is_worker() {
+            self.core.server.owners.check(&self.core.config, &config)?;
             self.fit_feeding(request, &mut config)?;
         }
         self.look_for_clients(&config.name, interest);

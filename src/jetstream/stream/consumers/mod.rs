@@ -228,6 +228,19 @@ impl Consumers {
         }
     }
 
+    /// The grants of users may have changed. Returns whether a stopped consumer needs a turn.
+    pub(super) fn forget_owner_verdicts(&mut self) -> bool {
+        let mut has_stopped = false;
+        for key in self.names.values() {
+            let entry = &mut self.entries[*key];
+            if matches!(entry.consumer.owner_verdict.take(), Some(Err(_))) {
+                entry.make_ready(*key, &mut self.ready);
+                has_stopped = true;
+            }
+        }
+        has_stopped
+    }
+
     pub(super) fn follow_clock(&mut self, time: Moment) {
         for key in self.names.values() {
             let entry = &mut self.entries[*key];

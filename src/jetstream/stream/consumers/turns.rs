@@ -68,6 +68,7 @@ impl Consumers {
         &mut self,
         log: &mut Log,
         terms: ConsumerContext,
+        check_owner: impl Fn(&ConsumerConfig) -> Result<(), Box<str>>,
         time: Moment,
         interest: &mut dyn Interest,
     ) -> Rest {
@@ -86,7 +87,11 @@ impl Consumers {
         let mut slice = Slice::new(log, self.ready.len().min(CONSUMERS_A_SLICE));
         while slice.goes_on(log) {
             let key = self.ready.pop_front().expect("they were counted");
-            self.entries[key].consumer.terms = terms;
+            let consumer = &mut self.entries[key].consumer;
+            consumer.terms = terms;
+            if consumer.owner_verdict.is_none() {
+                consumer.owner_verdict = Some(check_owner(consumer.config()));
+            }
             let own = self.run_one(key, log, time, interest);
             if own != consumer::Rest::Idle {
                 // One that waits is asked again when the log has done something.

@@ -41,10 +41,12 @@ impl<'a> Dispatcher<'a> {
         }
         self.core.time = time;
         let terms = self.core.consumer_context();
-        let rest = self
-            .core
-            .consumers
-            .run(&mut self.core.log, terms, time, interest);
+        let core = &mut *self.core;
+        let check_owner = |config: &_| {
+            let checked = core.server.owners.check(&core.config, config);
+            checked.map_err(|error| error.description.into())
+        };
+        let rest = (core.consumers).run(&mut core.log, terms, check_owner, time, interest);
         self.core.begin_releases();
         if !self.core.consumers.dead_letters.is_empty() {
             self.post_dead_letters();

@@ -10,6 +10,7 @@ use super::history::Mark;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
+use crate::owners::OWNER_KEY;
 use crate::stream::admission::Backlog;
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
@@ -139,6 +140,10 @@ impl Feed {
         config
             .metadata
             .extend(named.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())));
+        // The origin then checks the grants of that user.
+        if let Some(owner) = stream.config.metadata.get(OWNER_KEY) {
+            config.metadata.insert(OWNER_KEY.to_owned(), owner.clone());
+        }
 
         let (source, position) = (&self.source, self.position_in(stream));
         if position > 0 || source.opt_start_seq > 0 && self.since.is_none() {

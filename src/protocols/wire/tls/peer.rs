@@ -12,6 +12,7 @@
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
+use std::sync::Arc;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 use x509_parser::prelude::{FromDer, GeneralName, SubjectAlternativeName, X509Certificate};
@@ -33,9 +34,9 @@ pub struct PeerCertificate {
     pub key_sha256: [u8; 32],
     /// Seconds since 1970 after which it is no longer valid.
     pub not_after: i64,
-    /// Its own serial number. The first certificate of a chain also has those of the others,
-    /// because it is revoked with each of them.
-    pub serials: Vec<Serial>,
+    /// Its own serial number and bytes. The first certificate of a chain also has those of the
+    /// others, because it is revoked with each of them.
+    pub chain: Vec<(Serial, Arc<[u8]>)>,
 }
 
 /// Names a certificate as a revocation list does.
@@ -86,7 +87,7 @@ impl PeerCertificate {
             sha256: Sha256::digest(der).into(),
             key_sha256: Sha256::digest(certificate.public_key().raw).into(),
             not_after: certificate.validity().not_after.timestamp(),
-            serials: vec![Serial::of(&certificate)],
+            chain: vec![(Serial::of(&certificate), der.into())],
             ..PeerCertificate::default()
         };
         read.take_alternative_names(&certificate)?;
@@ -102,7 +103,7 @@ impl PeerCertificate {
         let mut all = all.collect::<Result<Vec<_>, _>>()?;
         if let Some((own, others)) = all.split_first_mut() {
             for other in others {
-                own.serials.extend_from_slice(&other.serials);
+                own.chain.extend_from_slice(&other.chain);
             }
         }
         Ok(all)
@@ -116,9 +117,11 @@ impl PeerCertificate {
         let attributes = self.subject.iter().flatten();
         let attributes =
             attributes.map(|one| size_of::<Attribute>() + one.oid.len() + one.value.len());
-        let serials = self.serials.iter();
-        let serials = serials.map(|one| size_of::<Serial>() + one.number.len());
-        size_of::<PeerCertificate>() + names.chain(attributes).chain(serials).sum::<usize>()
+        let chain = self
+            .chain
+            .iter()
+            .map(|(one, der)| size_of::<Serial>() + one.number.len() + der.len());
+        size_of::<PeerCertificate>() + names.chain(attributes).chain(chain).sum::<usize>()
     }
 
     fn take_alternative_names(&mut self, certificate: &X509Certificate<'_>) -> Result<(), String> {

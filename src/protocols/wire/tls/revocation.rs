@@ -14,8 +14,8 @@ use super::acceptor::World;
 use super::peer::{self, PeerCertificate, Serial, name_sha256};
 use super::{own, pem_file};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateRevocationListDer, SignatureVerificationAlgorithm};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +24,7 @@ use trunkline_configuration::config::language::as_utf8;
 use x509_parser::asn1_rs::{Any, ParseResult};
 use x509_parser::oid_registry::OID_X509_EXT_ISSUER_DISTRIBUTION_POINT;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+use x509_parser::x509::SubjectPublicKeyInfo;
 
 /// The log says this of a connection that is closed because of a new list.
 pub const DISCONNECTED: &str = "Disconnected because its certificate has been revoked";
@@ -32,12 +33,24 @@ pub const DISCONNECTED: &str = "Disconnected because its certificate has been re
 const SEQUENCE: u8 = 0x30;
 
 /// The certificates that the authorities of a `tls` block have revoked.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Revocations {
     serials: BTreeSet<Serial>,
-    /// The names of revoked authorities in `ca_file`. A peer need not show their certificates.
-    authorities: BTreeSet<[u8; 32]>,
+    /// The names and the keys of revoked authorities in `ca_file`. A peer need not show their
+    /// certificates. A successor may have the same name, so only a signature tells them apart.
+    authorities: BTreeSet<([u8; 32], Vec<u8>)>,
+    algorithms: Algorithms,
 }
+
+type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
+
+impl PartialEq for Revocations {
+    fn eq(&self, other: &Revocations) -> bool {
+        self.serials == other.serials && self.authorities == other.authorities
+    }
+}
+
+impl Eq for Revocations {}
 
 impl Revocations {
     /// Reads the `crl_file` of a block, if it has one.
@@ -64,7 +77,15 @@ impl Revocations {
         }
         let now = world.clock().current_time();
         let now = now.and_then(|now| i64::try_from(now.as_secs()).ok());
-        let (mut revocations, mut signers) = (Revocations::default(), BTreeSet::new());
+        let (algorithms, mut signers) = (
+            provider.signature_verification_algorithms.all,
+            BTreeSet::new(),
+        );
+        let mut revocations = Revocations {
+            serials: BTreeSet::new(),
+            authorities: BTreeSet::new(),
+            algorithms,
+        };
         for der in lists(path, world.read_binary(path)?)? {
             let list = parsed(&der)
                 .map_err(|why| format!("a revocation list in {file} cannot be read: {why}"))?;
@@ -72,7 +93,7 @@ impl Revocations {
             let what = format!("revocation list of \"{issuer}\" in {file}");
             let signed = authorities
                 .iter()
-                .filter(|one| has_signed(one, &list, provider));
+                .filter(|one| has_signed(one, &list, algorithms));
             let signed: Vec<_> = signed.map(|one| one.public_key().raw).collect();
             if signed.is_empty() {
                 return Err(format!(
@@ -105,7 +126,7 @@ impl Revocations {
             ));
         }
         while let Some(one) = revocations.next_revoked(&authorities) {
-            revocations.authorities.insert(name_sha256(one.subject()));
+            revocations.authorities.insert(name_and_key(one));
             warnings.push(format!(
                 "The authority \"{}\" in {ca_file} is revoked: what it has signed is refused",
                 one.subject()
@@ -116,22 +137,47 @@ impl Revocations {
 
     /// Whether a peer's own certificate is revoked, or another one of its chain.
     pub fn revokes(&self, own: &PeerCertificate) -> bool {
-        own.serials.iter().any(|serial| self.has(serial))
+        own.chain.iter().any(|(serial, der)| self.has(serial, der))
     }
 
-    fn has(&self, serial: &Serial) -> bool {
-        self.serials.contains(serial) || self.authorities.contains(&serial.issuer)
+    fn has(&self, serial: &Serial, der: &[u8]) -> bool {
+        let has_signed = |key: &[u8]| match (SubjectPublicKeyInfo::from_der(key), peer::parsed(der))
+        {
+            (Ok((_, key)), Ok(own)) => {
+                let parts = [der, own.tbs_certificate.as_ref(), &own.signature_value.data];
+                is_signed_by(&key, parts, self.algorithms)
+            }
+            _ => true,
+        };
+        self.serials.contains(serial)
+            || self
+                .authorities
+                .iter()
+                .any(|(name, key)| *name == serial.issuer && has_signed(key))
     }
 
-    /// A revoked authority that is not noted as one yet.
+    /// A revoked authority that is not noted as one yet. Its key stays valid if `ca_file` has
+    /// another certificate for it that is not revoked.
     fn next_revoked<'a, 'b>(
         &self,
         authorities: &'a [X509Certificate<'b>],
     ) -> Option<&'a X509Certificate<'b>> {
         authorities.iter().find(|one| {
-            self.has(&Serial::of(one)) && !self.authorities.contains(&name_sha256(one.subject()))
+            let own = name_and_key(one);
+            let mut twins = authorities
+                .iter()
+                .filter(|it| it.public_key().raw == own.1 && it.subject() == one.subject());
+            !self.authorities.contains(&own)
+                && twins.all(|it| self.has(&Serial::of(it), it.as_raw()))
         })
     }
+}
+
+fn name_and_key(authority: &X509Certificate<'_>) -> ([u8; 32], Vec<u8>) {
+    (
+        name_sha256(authority.subject()),
+        authority.public_key().raw.to_vec(),
+    )
 }
 
 /// The lists of a file: one in DER, or at least one in PEM.
@@ -146,6 +192,18 @@ fn lists(
     let text = as_utf8(bytes).map_err(|why| format!("{path}: {why}"))?;
     let damaged = |why: &str| format!("{path} is not in PEM format: {why}");
     let text = pem_file::complete(&text).map_err(damaged)?;
+    // The reader skips sections of other kinds, in which a list would be lost.
+    let mut labels = text
+        .split("-----BEGIN ")
+        .skip(1)
+        .filter_map(|it| it.split('-').next());
+    if let Some(label) =
+        labels.find(|it| !matches!(*it, "X509 CRL" | "CERTIFICATE") && !it.ends_with("KEY"))
+    {
+        return Err(format!(
+            "{path} has a section {label:?}: convert it to a list that begins with BEGIN X509 CRL"
+        ));
+    }
     let all: Result<Vec<_>, pem::Error> =
         CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).collect();
     let all = all.map_err(|error| damaged(pem_file::reason(&error)))?;
@@ -183,21 +241,31 @@ fn unknown_critical_extension(list: &CertificateRevocationList<'_>) -> Option<St
 fn has_signed(
     authority: &X509Certificate<'_>,
     list: &CertificateRevocationList<'_>,
-    provider: &CryptoProvider,
+    algorithms: Algorithms,
 ) -> bool {
     let usage = authority.key_usage();
     let may_sign = usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.crl_sign()));
     if !may_sign || authority.subject().as_raw() != list.issuer().as_raw() {
         return false;
     }
-    let key = authority.public_key();
-    let kinds = element(key.raw, 0).zip(element(list.as_raw(), 1));
-    let Some((key_kind, signature_kind)) = kinds else {
+    let parts = [
+        list.as_raw(),
+        list.tbs_cert_list.as_ref(),
+        &list.signature_value.data,
+    ];
+    is_signed_by(authority.public_key(), parts, algorithms)
+}
+
+/// Verifies a certificate or a list, given as a whole, its signed part, and its signature.
+fn is_signed_by(
+    key: &SubjectPublicKeyInfo<'_>,
+    [whole, signed, signature]: [&[u8]; 3],
+    algorithms: Algorithms,
+) -> bool {
+    let Some((key_kind, signature_kind)) = element(key.raw, 0).zip(element(whole, 1)) else {
         return false;
     };
-    let signed: &[u8] = list.tbs_cert_list.as_ref();
-    let (key, signature) = (&*key.subject_public_key.data, &*list.signature_value.data);
-    let algorithms = provider.signature_verification_algorithms.all;
+    let key = &*key.subject_public_key.data;
     algorithms.iter().any(|algorithm| {
         *algorithm.public_key_alg_id() == *key_kind
             && *algorithm.signature_alg_id() == *signature_kind

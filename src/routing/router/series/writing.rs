@@ -10,6 +10,7 @@ use crate::router::outbox::{Delivered, Lengths};
 use bytes::Bytes;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::SHARED_TAIL_BYTES;
+use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, delivery, writer};
@@ -89,7 +90,15 @@ impl Router {
         if (next.shown).is_some_and(|shown| self.interest.withholds(id, shown, next.tail.reply())) {
             return false;
         }
-        let subject = next.shown.unwrap_or(next.subject);
+        let unqualified;
+        let subject = match next.shown {
+            Some(shown) => shown,
+            None if user_inbox::is_qualified(next.subject) && self.interest.is_user_inbox(id) => {
+                unqualified = user_inbox::unqualified(next.subject);
+                unqualified.as_deref().unwrap_or(next.subject)
+            }
+            None => next.subject,
+        };
         let sid = self.interest.subscription(id).sid.as_slice();
         let lengths = Lengths {
             size: next.tail.size(),

@@ -54,6 +54,9 @@ impl Client {
         }
         self.user.hear_finding(inquiry, finding);
         self.intake.end_check();
+        if self.is_device_logging_in() {
+            self.admit_device(context)?;
+        }
         self.go_on(context)
     }
 }

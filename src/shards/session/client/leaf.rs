@@ -55,6 +55,7 @@ impl Client {
         );
         let mut client = Box::new(Client::new(id, facts.link.number, address, kind, context));
         client.user.profile.options.name = facts.server_name.as_str().into();
+        client.user.profile.is_remote = true;
         let identity = Identity {
             account,
             ..Identity::default()

@@ -108,7 +108,7 @@ impl Client {
             return Err(self.dismiss("a subscription is no longer allowed"));
         }
         let mut unseen = Vec::new();
-        if permissions.is_some() {
+        if permissions.is_some() || self.user.has_grants() {
             unseen.extend(self.user.member.subscriptions.ids());
         }
         if unseen.len() <= SORTED_MAX {
@@ -130,10 +130,10 @@ impl Client {
         let Some(mut revision) = self.revision.take() else {
             return true;
         };
+        let unlimited = || Arc::new(Permissions::new(&Default::default()));
+        let permissions = revision.permissions.clone().unwrap_or_else(unlimited);
         while let Some(id) = revision.unseen.pop() {
-            if let Some(permissions) = &revision.permissions {
-                revision.hides_shown |= self.user.end_if_forbidden(id, permissions, context);
-            }
+            revision.hides_shown |= self.user.end_if_forbidden(id, &permissions, context);
             if context.router.is_spent() && !revision.unseen.is_empty() {
                 self.revision = Some(revision);
                 self.intake.fall_behind();

@@ -153,7 +153,8 @@ impl ConnectedUser {
                 headers,
                 payload,
             };
-            self.inject(reply, content, context);
+            let inbox = self.qualified_reply(reply, context);
+            self.inject(inbox.as_deref().unwrap_or(reply), content, context);
         }
         true
     }

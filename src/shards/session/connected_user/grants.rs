@@ -5,15 +5,15 @@
 //! what its judgement will need. It is judged where all permissions are, after the mappings.
 
 use super::ConnectedUser;
-use crate::grants::{Attempt, Judge, Refusal, Ruling, Stop, api_of};
+use crate::grants::{Attempt, Judge, Outlet, Refusal, Ruling, Stop, api_of, without_domain};
 use crate::session::role::Context;
+use crate::session::settings::Settings;
 use bytes::Bytes;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Mapped;
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
-use trunkline_jetstream::json::UnknownFields;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
@@ -144,21 +144,19 @@ impl ConnectedUser {
         if is_read && attempt.body.len() > BODY_BYTES_MAX {
             return Err(Stop::Refuse(trunkline_jetstream::errors::BAD_REQUEST));
         }
-        let is_lenient = (context.settings.options.jetstream.as_ref()).is_some_and(|it| !it.strict);
+        let Settings {
+            accounts, options, ..
+        } = context.settings;
         let judge = Judge {
-            permissions,
-            grants,
-            account,
-            accounts: &context.settings.accounts,
-            unknown_fields: if is_lenient {
-                UnknownFields::Ignore
-            } else {
-                UnknownFields::Refuse
-            },
+            is_configured: self.profile.token_user().is_none(),
             asked: &state.asked,
             recent: Some((&context.requests.recent_facts, id, now)),
+            ..Judge::new(permissions, account, accounts, options).expect("it has grants")
         };
         let ruling = judge.judge(attempt)?;
+        if attempt.subject.starts_with(b"$JS.ACK.") || attempt.subject.starts_with(b"$JS.FC.") {
+            state.ack_route = judge.ack_route();
+        }
         let Ruling::Pass(pass, topic) = ruling else {
             return Ok(ruling);
         };
@@ -183,7 +181,7 @@ impl ConnectedUser {
         let granted = self.granted.as_deref().expect("it has grants");
         let are_alike = run.count == 1 || run.first.header_len.is_none();
         if are_alike && granted.has_pass(attempt) {
-            return false;
+            return self.publish_qualified::<TRACED>(run, context);
         } else if run.count > 1 {
             for (one, done) in run.singly().zip(1..) {
                 self.publish_unmapped::<false>(&one, shared, context);
@@ -194,12 +192,14 @@ impl ConnectedUser {
             return true;
         }
         match self.decide(attempt, context) {
-            Ok(Ruling::Route | Ruling::Pass(..)) => return false,
+            Ok(Ruling::Route | Ruling::Pass(..)) => {
+                return self.publish_qualified::<TRACED>(run, context);
+            }
             Ok(Ruling::Rewrite(body)) => {
-                let mut tail = Vec::new();
+                let (reply, mut tail) = (self.qualified_reply(attempt.reply, context), Vec::new());
                 let message = Message::write(
                     attempt.subject,
-                    attempt.reply,
+                    reply.as_deref().unwrap_or(attempt.reply),
                     attempt.headers,
                     &body,
                     &mut tail,
@@ -253,8 +253,30 @@ impl ConnectedUser {
         }
     }
 
+    /// Whether the user's grants, if it has any, let the server send trace events to a subject.
+    pub(super) fn grants_allow_trace(&self, destination: &[u8], context: &Context<'_>) -> bool {
+        let Settings {
+            accounts, options, ..
+        } = context.settings;
+        let judge = self.granted.as_ref().and_then(|granted| {
+            Judge::new(
+                granted.permissions(),
+                accounts.get(self.account())?,
+                accounts,
+                options,
+            )
+        });
+        judge.is_none_or(|it| {
+            it.check_outlet(Outlet::Reply, "the trace", destination)
+                .is_ok()
+        })
+    }
+
     /// Forgets the facts that this request may make untrue.
     fn forget_changed(&mut self, subject: &[u8], context: &mut Context<'_>) {
+        let account = context.settings.accounts.get(self.account());
+        let plain = account.and_then(|it| without_domain(subject, it));
+        let subject = plain.as_deref().unwrap_or(subject);
         let topic = match Call::of(subject).filter(|_| is_of_jetstream(subject)) {
             Some(call) if call.kind == Kind::ConsumerDelete => {
                 Topic::Consumer(call.stream.to_owned(), call.consumer.to_owned())
@@ -308,7 +330,12 @@ impl ConnectedUser {
         if reply.is_empty() || headers.is_empty() && body.is_empty() {
             return false;
         }
-        let Some(id) = context.router.subscription_for(self.account(), slot, reply) else {
+        let inbox = self.qualified_inbox(reply);
+        let subscribed = inbox.as_deref().unwrap_or(reply);
+        let Some(id) = context
+            .router
+            .subscription_for(self.account(), slot, subscribed)
+        else {
             return false;
         };
         let sid = context.router.interest().subscription(id).sid.clone();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
-use trunkline_base::subject::is_publishable;
+use trunkline_base::subject::{is_publishable, user_inbox};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
@@ -69,6 +69,16 @@ impl ConnectedUser {
                     self.publish_further::<false>(&Run::of_one(message), None, context);
                 }
                 Treatment::Traced(traced) => {
+                    let (mut one, mut shared, mut tail) = (one, shared, Vec::new());
+                    // Other servers read the destination from the header.
+                    if user_inbox::is_qualified(&traced.destination) {
+                        let block =
+                            headers::with(message.headers(), DESTINATION, &traced.destination);
+                        let (reply, payload) = (message.reply(), message.payload());
+                        let own =
+                            Message::write(message.subject, reply, &block, payload, &mut tail);
+                        (one, shared) = (Run::of_one(own), None);
+                    }
                     context.traces.begin(*traced, context.now);
                     self.publish_further::<true>(&one, shared, context);
                     context.traces.end(context.router);
@@ -188,7 +198,7 @@ impl ConnectedUser {
         }
         Treatment::Traced(Box::new(Traced {
             account,
-            destination,
+            destination: self.qualified_inbox(&destination).unwrap_or(destination),
             encoding: request.encoding(),
             headers: request.headers,
             size,
@@ -203,7 +213,9 @@ impl ConnectedUser {
     }
 
     fn may_publish_trace(&mut self, destination: &[u8], context: &Context<'_>) -> bool {
-        if self.is_server_subject(destination, context) {
+        if self.is_server_subject(destination, context)
+            || !self.grants_allow_trace(destination, context)
+        {
             return false;
         }
         let granted = self.granted.as_mut();

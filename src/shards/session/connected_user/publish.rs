@@ -9,7 +9,7 @@ use crate::session::endpoint::Endpoint;
 use crate::session::member::publisher;
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_base::subject::{self, Mapped};
+use trunkline_base::subject::{self, Mapped, user_inbox};
 use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
@@ -347,7 +347,8 @@ impl ConnectedUser {
         let sid = context.router.interest().subscription(id).sid.clone();
         let headers = reply::no_responders_headers(message.subject);
         context.router.outboxes.write(slot, |into| {
-            client::write_head(reply, sid.as_slice(), into);
+            let known = user_inbox::unqualified(reply);
+            client::write_head(known.as_deref().unwrap_or(reply), sid.as_slice(), into);
             write_tail(into, b"", &headers, b"");
         });
     }

@@ -6,7 +6,9 @@
 
 use super::ConnectedUser;
 use crate::session::role::Context;
+use crate::session::settings::Settings;
 use trunkline_base::budget::price;
+use trunkline_configuration::model::Auth;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::sender;
 
@@ -14,7 +16,7 @@ use trunkline_protocols::protocol::sender;
 /// and pulls so keep their short ways. Other subjects below `$JS.` can lead into a stream, as that
 /// of a key with a domain does.
 #[inline]
-pub(super) fn needs_no_stamp(message: &Message<'_>) -> bool {
+pub(in crate::session) fn needs_no_stamp(message: &Message<'_>) -> bool {
     const NEVER_STORED: [&[u8]; 4] = [b"$JS.ACK.", b"$JS.API.", b"$JS.FC.", b"$JS.SNAPSHOT."];
     let is_never_stored = |start: &&[u8]| message.subject.starts_with(start);
     message.header_len.is_none() && NEVER_STORED.iter().any(is_never_stored)
@@ -22,14 +24,32 @@ pub(super) fn needs_no_stamp(message: &Message<'_>) -> bool {
 
 impl ConnectedUser {
     /// Leaves room for the stamp in the rules that the user has just got.
-    pub(super) fn make_room_for_stamp(&mut self) {
+    pub(super) fn make_room_for_stamp(&mut self, settings: &Settings) {
+        let is_trusted = self.endpoint.kind.is_leaf() && self.is_meant_as_leaf(settings);
         let rules = &mut self.member.rules;
-        // A leaf node passes on the messages of other users.
-        rules.stamps_sender &= !self.endpoint.kind.is_leaf();
+        rules.stamps_sender &= !is_trusted;
         if rules.stamps_sender {
             let growth = sender::growth(self.profile.identity.verified_name());
             rules.payload_max = rules.payload_max.saturating_sub(growth);
         }
+    }
+
+    /// Whether the operator has said that this leaf node is one, and so may name other senders.
+    /// Any user can log in on a leaf node port that has no users of its own.
+    fn is_meant_as_leaf(&self, settings: &Settings) -> bool {
+        let own_users = settings
+            .options
+            .leafnodes
+            .as_ref()
+            .and_then(|it| it.auth.as_ref());
+        // A list of connection types has named this one, or the login would have failed.
+        let is_listed = match self.profile.token_user() {
+            Some(user) => user.has_connection_types,
+            None => (settings.directory(self.endpoint.kind))
+                .configured(self.profile.identity.verified_name())
+                .is_some_and(|(user, _)| user.connection_types.is_some()),
+        };
+        is_listed || self.profile.is_remote || own_users.is_some_and(|it| *it != Auth::None)
     }
 
     /// Adds the stamp to a block of headers, if the account wants it.

@@ -5,9 +5,11 @@ use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::subject;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
+use trunkline_configuration::model::Grants;
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::interest::SYSTEM_QUEUE;
+use trunkline_routing::auth::grants::user_inbox;
+use trunkline_routing::interest::{SYSTEM_QUEUE, SubscriptionId};
 
 impl ConnectedUser {
     pub(in crate::session) fn subscribe(
@@ -54,6 +56,7 @@ impl ConnectedUser {
         subscribe: Subscribe<'s>,
         context: &mut Context<'_>,
     ) -> Result<(), ErrorReply<'s>> {
+        let inbox = self.qualified_inbox(subscribe.subject);
         let member = &mut self.member;
         let (rules, subscriptions) = (&member.rules, &mut member.subscriptions);
         let subject = subscribe.subject;
@@ -70,7 +73,53 @@ impl ConnectedUser {
             return Err(ErrorReply::SubscriptionsExceeded);
         }
         let slot = self.endpoint.id.slot;
-        subscriptions.add(rules.account, slot, subscribe, context.router)
+        let subject = inbox.as_deref().unwrap_or(subject);
+        subscriptions.add(
+            rules.account,
+            slot,
+            Subscribe {
+                subject,
+                ..subscribe
+            },
+            context.router,
+        )
+    }
+
+    /// The user gets its first `grants`, or loses its last ones: moves a subscription to the name
+    /// that its inbox has from now on.
+    pub(super) fn rename_inbox(
+        &mut self,
+        id: SubscriptionId,
+        grants: Option<&Grants>,
+        context: &mut Context<'_>,
+    ) {
+        let interest = context.router.interest();
+        let (account, pattern) = interest.wish_of(id);
+        let renamed = match grants {
+            Some(grants) => user_inbox(grants).qualified(pattern),
+            None => subject::user_inbox::unqualified(pattern),
+        };
+        let Some(subject) = renamed.filter(|_| !interest.is_spent(id)) else {
+            return;
+        };
+        let (queue, sid) = (
+            interest.queue_of(id).to_vec(),
+            interest.subscription(id).sid.clone(),
+        );
+        let (left, subscriptions) = (interest.deliveries_left(id), &mut self.member.subscriptions);
+        let subscribe = Subscribe {
+            subject: &subject,
+            queue: &queue,
+            sid: sid.as_slice(),
+        };
+        subscriptions.end(id, None, context);
+        match subscriptions.add(account, self.endpoint.id.slot, subscribe, context.router) {
+            Ok(()) if left.is_some() => {
+                subscriptions.end_after(sid.as_slice(), left, None, context)
+            }
+            Ok(()) => {}
+            Err(error) => self.endpoint.send_error(&error, context),
+        }
     }
 
     #[cold]

@@ -18,8 +18,22 @@ use trunkline_routing::tracing::request::TraceRequest;
 impl ConnectedUser {
     /// Publishes the train that `bytes` begin with, if there is one. `subject` is that of its
     /// first message. The client is not verbose, and its operations are not logged.
-    #[inline(never)]
+    #[inline]
     pub(in crate::session) fn publish_train(
+        &mut self,
+        (bytes, subject): (&[u8], &[u8]),
+        limits: Limits,
+        context: &mut Context<'_>,
+    ) -> TrainTaken {
+        match self.has_grants() {
+            true => self.publish_qualified_train(bytes, limits, context),
+            false => self.route_train((bytes, subject), limits, context),
+        }
+    }
+
+    /// The user's grants, if it has any, allow all of `bytes`.
+    #[inline(never)]
+    pub(super) fn route_train(
         &mut self,
         (bytes, subject): (&[u8], &[u8]),
         limits: Limits,
@@ -30,7 +44,8 @@ impl ConnectedUser {
         let mappings = account
             .filter(|_| rules.has_mappings)
             .map(|it| &it.mappings);
-        let (is_pedantic, mut granted) = (options.pedantic, self.granted.as_deref_mut());
+        let mut granted = self.granted.as_deref_mut().filter(|it| it.grants.is_none());
+        let is_pedantic = options.pedantic;
         let has_rules =
             is_pedantic || mappings.is_some() || granted.is_some() || rules.stamps_sender;
         let mut keeps_rules = |message: &Message<'_>, budget: &mut Budget| {
@@ -40,9 +55,6 @@ impl ConnectedUser {
                 mappings.find(subject).is_some()
             });
             let is_allowed = granted.as_mut().is_none_or(|granted| {
-                if granted.grants.is_some() {
-                    return granted.has_pass(message.into());
-                }
                 let is_allowed = granted.may_always_publish(subject);
                 budget.charge(granted.take_steps());
                 is_allowed

@@ -7,6 +7,7 @@ use super::{Route, Stage};
 use crate::session::client::Client;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::ConnectedUser;
+use crate::session::connected_user::needs_no_stamp;
 use crate::session::description::Description;
 use crate::session::role::{Context, Ending, Handled};
 use crate::session::settings::Settings;
@@ -19,6 +20,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_base::subject::{Mapped, Pattern};
+use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 use trunkline_configuration::model::{self, SubjectRules};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::message::{Message, Run};
@@ -26,6 +28,7 @@ use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
 use trunkline_protocols::protocol::route::parser::RouteError;
 use trunkline_protocols::protocol::route::{Announced, Groups, marks};
+use trunkline_protocols::protocol::sender;
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::links::{LinkKind, LinkNews};
 use trunkline_routing::router::{
@@ -244,6 +247,65 @@ impl Route {
             self.failure = Some(self.refuse(&RouteError::PayloadTooLarge.to_string(), context));
             return 1;
         }
+        if self
+            .leaf
+            .as_ref()
+            .is_some_and(|it| it.user().member.rules.stamps_sender)
+        {
+            return self.stamp_and_publish(account, &run.first, groups, context);
+        }
+        self.publish_in_turn(account, run, shared, groups, context)
+    }
+
+    /// Publishes one message of a leaf node that may name no sender but its own user.
+    #[inline(never)]
+    fn stamp_and_publish(
+        &mut self,
+        account: AccountId,
+        message: &Message<'_>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        // These have whole messages in their payloads.
+        if message.subject.starts_with(PRIVATE_PREFIX.as_bytes()) {
+            let text = "A leaf node's request for MQTT sessions is dropped: with stamp_sender, its \
+                        user needs allowed_connection_types: [LEAFNODE]";
+            self.endpoint.log_seldom(text, context);
+            context.router.counters.dropped_no_interest += 1;
+            return 1;
+        }
+        let (mut headers, mut tail) = (message.headers().to_vec(), Vec::new());
+        let is_status = message.payload().is_empty() && sender::is_plain_status(&headers);
+        if let Some(leaf) = self
+            .leaf
+            .as_ref()
+            .filter(|_| !is_status && !needs_no_stamp(message))
+        {
+            leaf.user().stamp(&mut headers);
+        }
+        context
+            .router
+            .charge(headers.len() / price::HEADER_BYTES + message.size() / price::COPIED);
+        let stamped = Message::write(
+            message.subject,
+            message.reply(),
+            &headers,
+            message.payload(),
+            &mut tail,
+        );
+        self.publish_in_turn(account, &Run::of_one(stamped), None, groups, context)
+    }
+
+    /// Tells the router whether a request to JetStream is this server's to answer.
+    #[inline]
+    fn publish_in_turn(
+        &mut self,
+        account: AccountId,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
         let own_group = self.leaf.as_ref().map_or(&[][..], |leaf| &leaf.api_group);
         if own_group.is_empty() {
             return self.admit_and_map(account, run, shared, groups, context);

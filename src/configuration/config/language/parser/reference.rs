@@ -27,6 +27,7 @@ impl Parser<'_, '_> {
         for entries in maps {
             if let Some(entry) = entries.get(name) {
                 entry.is_referred_to.set(true);
+                self.is_respelled |= entry.is_respelled;
                 return Ok(entry.value.clone());
             }
         }
@@ -69,7 +70,10 @@ impl Parser<'_, '_> {
         self.reading.open_variables.pop();
         match parsed {
             Ok(mut map) => match map.entries.remove(VALUE_KEY) {
-                Some(entry) => Ok(entry.value),
+                Some(entry) => {
+                    self.is_respelled |= entry.is_respelled;
+                    Ok(entry.value)
+                }
                 None => Err(unusable("it is empty")),
             },
             // The value may be a secret, so the reason does not quote it. Names of other variables
@@ -117,11 +121,13 @@ impl Parser<'_, '_> {
             self.check_depth(position, entry.value.depth())?;
             self.innermost().key = Some((key.clone(), entry.position));
             let was_referred_to = entry.is_referred_to();
+            self.is_respelled = entry.is_respelled;
             self.put_closed(entry.position, entry.value);
-            if let Container::Map(entries) = &self.innermost().container
-                && let Some(entry) = entries.get(&key)
+            if let Container::Map(entries) = &mut self.innermost().container
+                && let Some(own) = entries.get_mut(&key)
             {
-                entry.is_referred_to.set(was_referred_to);
+                own.is_referred_to.set(was_referred_to);
+                own.is_repeated |= entry.is_repeated;
             }
         }
         Ok(Next::EndOfItem)

@@ -7,6 +7,7 @@ use super::cut_off::can_be_cut_off;
 use super::publish::{ALIASES_MAX, TOO_LARGE};
 use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, Stage, options_of};
+use crate::grants::Attempt;
 use crate::session::client::Client;
 use crate::session::client::mqtt::agent;
 use crate::session::role::{Context, Handled};
@@ -229,7 +230,15 @@ impl Client {
             <= self.user.member.rules.payload_max
     }
 
-    /// Claims the session of a device that has logged in.
+    /// Whether it is a device that has yet to claim its session.
+    pub(in crate::session::client) fn is_device_logging_in(&self) -> bool {
+        self.device
+            .as_ref()
+            .is_some_and(|it| it.stage == Stage::LoggingIn)
+    }
+
+    /// Claims the session of a device that has logged in. With grants, it may first have to ask
+    /// which stream would store its will.
     pub(in crate::session::client) fn admit_device(
         &mut self,
         context: &mut Context<'_>,
@@ -248,6 +257,15 @@ impl Client {
         {
             if !self.has_room_for(&will) {
                 return Err(self.fail(TOO_LARGE, context));
+            }
+            let attempt = Attempt {
+                subject: will.content.subject,
+                headers: will.content.headers,
+                ..Attempt::default()
+            };
+            if self.user.has_grants() && self.attempt_waits(attempt, context) {
+                self.device().will = written;
+                return Ok(());
             }
             let mut headers = will.content.headers.to_vec();
             let subject = self.user.admit(will.content.subject, context).ok();

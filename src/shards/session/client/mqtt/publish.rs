@@ -272,7 +272,9 @@ impl Client {
         let Some(correlation) = properties.bytes(kind::CORRELATION_DATA) else {
             let is_reserved =
                 is_reserved_reply(&response) || self.user.is_server_subject(&response, context);
-            return (!is_reserved).then_some(response);
+            let is_closed = self.user.has_grants()
+                && response.starts_with(trunkline_base::subject::INBOX_PREFIX);
+            return (!is_reserved && !is_closed).then_some(response);
         };
         self.may_get(&response, b"", context).then_some(())?;
         // The token is a secret, and this is not.

@@ -550,7 +550,7 @@ impl Client {
             context
                 .router
                 .charge(granted.permissions().price_of_subscribe());
-            granted.permissions().may_subscribe(subject, group)
+            granted.permissions().device_may_subscribe(subject, group)
         })
     }
 
@@ -566,7 +566,7 @@ impl Client {
             .any(|filter| {
                 let Subscription { group, pattern, .. } = filter.subscription();
                 context.router.charge(permissions.price_of_subscribe());
-                !permissions.may_subscribe(pattern, group)
+                !permissions.device_may_subscribe(pattern, group)
             })
     }
 

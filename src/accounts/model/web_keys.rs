@@ -1,0 +1,210 @@
+//! Picks the keys for signatures from a JSON Web Key Set (RFC 7517), and says what is wrong with
+//! the others. *Control path.* Pure.
+
+use super::OIDC_ALGORITHMS;
+use data_encoding::BASE64URL_NOPAD;
+use serde_json::{Value, json};
+
+/// The sizes of RSA keys (RFC 7518 §3.3), up to the largest that can be verified.
+const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
+
+/// A public key for signatures.
+#[derive(Clone, Debug)]
+pub struct WebKey {
+    pub id: Option<String>,
+    /// The names of the algorithms that it can be for.
+    pub algorithms: Vec<&'static str>,
+    /// Its type and its numbers, as the standard wants them.
+    pub public: Value,
+}
+
+/// The keys of a set that fit some algorithms.
+#[derive(Clone, Debug, Default)]
+pub struct WebKeys {
+    pub usable: Vec<WebKey>,
+    /// For each other key: why it is left out.
+    left_out: Vec<String>,
+}
+
+impl WebKeys {
+    /// # Errors
+    /// Why the bytes are no set, as the rest of a sentence about their file.
+    pub fn read(bytes: &[u8], algorithms: &[String]) -> Result<WebKeys, String> {
+        let bytes = bytes
+            .strip_prefix("\u{feff}".as_bytes())
+            .unwrap_or(bytes)
+            .trim_ascii();
+        let no_set = |why: &str| format!("is no JSON Web Key Set: {why}");
+        let set: Value = serde_json::from_slice(bytes).map_err(|why| match bytes {
+            [] => no_set("it is empty"),
+            [b'-', b'-', ..] => no_set("it is in PEM format"),
+            [b'<', ..] => no_set("it is HTML or XML"),
+            _ => no_set(&format!("its JSON is not valid ({why})")),
+        })?;
+        let keys = set["keys"].as_array().ok_or_else(|| {
+            no_set(match &set {
+                Value::Array(_) => {
+                    "it is a bare list, which belongs in an object with the field keys"
+                }
+                _ if set["kty"].is_string() => "it is one key, which belongs in a list named keys",
+                _ if set["jwks_uri"].is_string() => {
+                    "it is a discovery document, and the keys are at its jwks_uri"
+                }
+                _ => "it has no list named keys",
+            })
+        })?;
+        let mut all = WebKeys::default();
+        for (number, key) in (1..).zip(keys) {
+            match read_key(key, algorithms) {
+                Ok(key) => all.usable.push(key),
+                Err(why) => all.left_out.push(format!("key {number} {why}")),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Why no token can be valid, if so, as the rest of a sentence about the file.
+    pub fn fault(&self) -> Option<String> {
+        self.usable.is_empty().then(|| match self.left_out.len() {
+            0 => "has no keys".to_owned(),
+            count => format!(
+                "has no usable key: {}",
+                self.left_out[..count.min(4)].join("; ")
+            ),
+        })
+    }
+}
+
+fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
+    // Some issuers leave fields empty, use another kind of base64, or write the numbers of RSA with
+    // a zero in front.
+    let text = |name: &str| key[name].as_str().filter(|it| !it.is_empty());
+    let number = |name: &str| {
+        let text = text(name).ok_or_else(|| format!("lacks the field {name}"))?;
+        let text = text.replace('+', "-").replace('/', "_").replace('=', "");
+        BASE64URL_NOPAD
+            .decode(text.as_bytes())
+            .map_err(|_| format!("has no base64 in its field {name}"))
+    };
+    let unpadded = |name| {
+        Ok::<Vec<u8>, String>(
+            number(name)?
+                .into_iter()
+                .skip_while(|it| *it == 0)
+                .collect(),
+        )
+    };
+    let point = |name, bytes| match number(name)? {
+        number if number.len() == bytes => Ok(BASE64URL_NOPAD.encode(&number)),
+        _ => Err(format!("has the wrong length in its field {name}")),
+    };
+    if let Some(other) = text("use").filter(|it| *it != "sig") {
+        return Err(format!(
+            "is not for signatures: its use is {:.32}",
+            other.escape_debug().to_string()
+        ));
+    }
+    let operations = &key["key_ops"];
+    if !operations.is_null()
+        && !operations
+            .as_array()
+            .is_some_and(|all| all.contains(&json!("verify")))
+    {
+        return Err("is not for signatures: its key_ops lack verify".to_owned());
+    }
+    let (kind, curve) = (text("kty").ok_or("lacks the field kty")?, text("crv"));
+    let ec = |bytes| {
+        Ok::<_, String>(
+            json!({"kty": kind, "crv": curve, "x": point("x", bytes)?, "y": point("y", bytes)?}),
+        )
+    };
+    let (family, public): (&[&str], _) = match (kind, curve) {
+        ("RSA", _) => {
+            let [n, e] = [unpadded("n")?, unpadded("e")?];
+            if !RSA_BITS.contains(&(n.len() * 8)) {
+                return Err(format!(
+                    "has {} bits, and RSA needs 2048 to 8192",
+                    n.len() * 8
+                ));
+            }
+            let [n, e] = [n, e].map(|it| BASE64URL_NOPAD.encode(&it));
+            (&["RS", "PS"], json!({"kty": kind, "n": n, "e": e}))
+        }
+        ("EC", Some("P-256")) => (&["ES256"], ec(32)?),
+        ("EC", Some("P-384")) => (&["ES384"], ec(48)?),
+        ("OKP", Some("Ed25519")) => (
+            &["EdDSA"],
+            json!({"kty": kind, "crv": curve, "x": point("x", 32)?}),
+        ),
+        ("EC" | "OKP", _) => {
+            return Err("is on another curve than P-256, P-384 or Ed25519".to_owned());
+        }
+        ("oct", _) => return Err("is a shared secret, not a public key".to_owned()),
+        _ => return Err("has another kty than RSA, EC or OKP".to_owned()),
+    };
+    let mut algorithms = OIDC_ALGORITHMS.to_vec();
+    algorithms.retain(|name| {
+        family.iter().any(|it| name.starts_with(it)) && text("alg").is_none_or(|only| only == *name)
+    });
+    let first = *algorithms
+        .first()
+        .ok_or("is not for signatures: its alg is none that this type of key signs with")?;
+    algorithms.retain(|name| allowed.iter().any(|it| it == name));
+    match algorithms.is_empty() {
+        true => Err(format!("is for {first}, which is not in algorithms")),
+        false => Ok(WebKey {
+            id: text("kid").map(str::to_owned),
+            algorithms,
+            public,
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<WebKey, String> {
+        let mut keys = WebKeys::read(text.as_bytes(), &["RS256".to_owned()])?;
+        keys.fault().map_or_else(|| Ok(keys.usable.remove(0)), Err)
+    }
+
+    fn rsa_with(name: &str, value: Value) -> String {
+        let mut key = json!({"kty": "RSA", "n": format!("AAAA{}", "+/+/".repeat(86)), "e": "AQ=="});
+        key[name] = value;
+        json!({"keys": [key]}).to_string()
+    }
+
+    #[test]
+    fn keys_are_read_as_issuers_write_them() {
+        let key = read(&rsa_with("alg", json!(""))).expect("it is usable");
+        assert_eq!(
+            key.public,
+            json!({"kty": "RSA", "n": "-_-_".repeat(86), "e": "AQ"})
+        );
+    }
+
+    #[test]
+    fn each_mistake_is_named() {
+        for (text, reason) in [
+            ("\n".to_owned(), "empty"),
+            ("-----BEGIN PUBLIC KEY-----".to_owned(), "PEM"),
+            ("<html>".to_owned(), "HTML"),
+            ("{\"keys\": [".to_owned(), "JSON is not valid"),
+            ("[]".to_owned(), "bare list"),
+            (r#"{"kty":"RSA"}"#.to_owned(), "one key"),
+            (r#"{"jwks_uri":"x"}"#.to_owned(), "discovery"),
+            (r#"{"keys":[]}"#.to_owned(), "no keys"),
+            (rsa_with("alg", json!("RSA-OAEP")), "its alg"),
+            (rsa_with("alg", json!("PS256")), "not in algorithms"),
+            (rsa_with("key_ops", json!(["encrypt"])), "key_ops"),
+            (rsa_with("use", json!("enc")), "its use is enc"),
+            (rsa_with("n", json!("AQAB")), "24 bits"),
+            (rsa_with("e", Value::Null), "lacks the field e"),
+            (rsa_with("kty", json!("oct")), "shared secret"),
+        ] {
+            let found = read(&text).expect_err(reason);
+            assert!(found.contains(reason), "{found}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Which JetStream the grants of an account are about, and the spellings of its subjects.
+//! *Control path.*
+//!
+//! Another domain or account may have streams and consumers of the same names. So a subject counts
+//! by the JetStream that it reaches.
+
+use super::{Judge, Judged, refuse};
+use trunkline_base::subject::Mapped;
+use trunkline_jetstream::consumer::{ConsumerAddress, read_ack, read_flow_control};
+use trunkline_protocols::events::server_hash;
+use trunkline_routing::account::Account;
+
+const API: &str = "$JS.API.";
+
+/// How an ack without a domain is kept from the consumers of other domains and accounts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum AckRoute {
+    /// There are no others in reach.
+    #[default]
+    AsItIs,
+    /// It gets these two tokens, the domain and the hash of the account.
+    WithOrigin(Box<[u8]>),
+    /// The hash is not known here. But a `+NXT` becomes a pull below this prefix of the API.
+    Remote(String),
+}
+
+/// The beginning of the API subjects of an account's JetStream, after its mappings.
+pub fn api_of(account: &Account) -> String {
+    let info = b"$JS.API.INFO";
+    let mapping = account.mappings.find(info).filter(|it| !it.is_random());
+    let mapped = match mapping.map(|it| it.map(info, &mut |_| 0)) {
+        Some(Mapped::To(subject)) => String::from_utf8(subject).unwrap_or_default(),
+        _ => String::new(),
+    };
+    let has_domain = |api: &&str| api.starts_with("$JS.") && api.ends_with(".API.");
+    let api = mapped.strip_suffix("INFO").filter(has_domain);
+    api.unwrap_or(API).to_owned()
+}
+
+/// The subject without the account's default domain, if it has that.
+pub fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
+    let may_have_one = subject.starts_with(b"$JS.") && !subject.starts_with(API.as_bytes());
+    let api = may_have_one.then(|| api_of(account))?;
+    let rest = subject.strip_prefix(api.as_bytes())?;
+    Some(match rest.starts_with(b"$KV.") {
+        true => rest.to_vec(),
+        false => [API.as_bytes(), rest].concat(),
+    })
+}
+
+/// The consumer that an ack or an answer to flow control names.
+pub(super) fn address_in(subject: &[u8]) -> Option<ConsumerAddress<'_>> {
+    let of_ack = read_ack(subject).map(|it| it.0);
+    of_ack.or_else(|| Some(read_flow_control(subject)?.0))
+}
+
+impl Judge<'_> {
+    /// Whether the account's streams are on this server, or in its cluster.
+    pub(super) fn has_local_jetstream(&self) -> bool {
+        self.options.jetstream.is_some()
+            && self.account.jetstream.is_some()
+            && api_of(self.account) == API
+    }
+
+    /// Whether the account has no JetStream but one that it imports under the usual subjects.
+    pub(super) fn may_import_jetstream(&self) -> bool {
+        self.account.jetstream.is_none() && api_of(self.account) == API
+    }
+
+    /// The domain of the account's streams. Empty without one, or if this server does not know it.
+    fn domain(&self) -> String {
+        let api = api_of(self.account);
+        let named = api["$JS.".len()..].strip_suffix(".API.");
+        let own = self.options.jetstream.as_ref().map(|it| &*it.domain);
+        named.or(own).unwrap_or_default().to_owned()
+    }
+
+    pub fn ack_route(&self) -> AckRoute {
+        if !self.has_local_jetstream() {
+            AckRoute::Remote(api_of(self.account))
+        } else if self.options.has_peers() || self.may_be_imported(b"$JS.>") {
+            let (domain, hash) = (self.domain(), server_hash(&self.account.name));
+            let domain = if domain.is_empty() { "_" } else { &domain };
+            AckRoute::WithOrigin(format!("{domain}.{hash}.").into_bytes().into())
+        } else {
+            AckRoute::AsItIs
+        }
+    }
+
+    /// Refuses an ack that names another JetStream, or that must name one and does not.
+    pub(super) fn check_address(&self, address: &ConsumerAddress<'_>) -> Judged<()> {
+        let is_local = self.has_local_jetstream();
+        let is_own = match address.account_hash {
+            None => is_local || !self.options.writes_v2_acks,
+            Some(hash) => {
+                address.domain.unwrap_or_default() == self.domain().as_bytes()
+                    && (!is_local || hash == server_hash(&self.account.name).as_bytes())
+            }
+        };
+        match is_own {
+            true => Ok(()),
+            false => Err(refuse(
+                "the ack does not name the account's own JetStream domain",
+            )),
+        }
+    }
+
+    /// The other way to write a subject that has no default domain: a request with its domain, or
+    /// an ack without one. `publish.deny` may have either.
+    pub(super) fn other_spelling(&self, subject: &[u8]) -> Option<Vec<u8>> {
+        if let Some(address) = address_in(subject) {
+            address.account_hash?;
+            let parts: Vec<&[u8]> = subject.splitn(5, |byte| *byte == b'.').collect();
+            return Some([parts[0], parts[1], parts[4]].join(&b'.'));
+        }
+        let key = subject.starts_with(b"$KV.").then_some(subject);
+        let rest = key.or_else(|| subject.strip_prefix(API.as_bytes()))?;
+        let domain = Some(self.domain()).filter(|it| !it.is_empty())?;
+        Some([format!("$JS.{domain}.API.").as_bytes(), rest].concat())
+    }
+}

@@ -1,0 +1,183 @@
+//! Gives the allowed messages of a user with grants subjects that lead only where they were judged
+//! to lead: an inbox gets the user's name, and an ack gets its domain and account. *Hot path* of
+//! such users.
+
+use super::ConnectedUser;
+use crate::grants::AckRoute;
+use crate::session::role::Context;
+use trunkline_base::budget::price;
+use trunkline_base::bytes::count_dots;
+use trunkline_jetstream::consumer::read_ack;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::parser::Limits;
+use trunkline_protocols::protocol::train::{OfClient, TrainReader, offsets};
+use trunkline_routing::router::TrainTaken;
+
+const ACK: &[u8] = b"$JS.ACK.";
+const NEXT: &[u8] = b"+NXT";
+/// The bytes that are copied for one train. The router may take only a few of its messages.
+const TRAIN_BYTES: usize = 8 << 10;
+
+/// The place in the subject of an ack, or of an answer to flow control, where it lacks its domain
+/// and account.
+#[inline]
+fn origin_missing_at(subject: &[u8]) -> Option<usize> {
+    let is_short = |(prefix, dots): &(&[u8], usize)| {
+        subject.starts_with(prefix) && count_dots(subject) == *dots
+    };
+    [(ACK, 8), (b"$JS.FC.", 4)]
+        .into_iter()
+        .find(is_short)
+        .map(|(prefix, _)| prefix.len())
+}
+
+fn asks_for_next(message: &Message<'_>) -> bool {
+    message.subject.starts_with(ACK) && message.payload().starts_with(NEXT)
+}
+
+impl ConnectedUser {
+    /// The servers' name for an inbox of this user. `None` for a subject that stays as it is.
+    pub(super) fn qualified_inbox(&self, subject: &[u8]) -> Option<Vec<u8>> {
+        self.granted
+            .as_ref()?
+            .grants
+            .as_ref()?
+            .inbox
+            .qualified(subject)
+    }
+
+    /// [`ConnectedUser::qualified_inbox`] for a reply subject. A service may pass a request on with
+    /// the inbox of its caller, if it could answer there itself.
+    pub(super) fn qualified_reply(
+        &mut self,
+        reply: &[u8],
+        context: &mut Context<'_>,
+    ) -> Option<Vec<u8>> {
+        let own = self.qualified_inbox(reply)?;
+        let (account, slot) = (self.account(), self.endpoint.id.slot);
+        let granted = self.granted.as_deref_mut()?;
+        if !granted.grants.as_ref()?.is_own_inbox(reply) {
+            context
+                .router
+                .charge(granted.permissions().price_of_publish());
+            if granted.may_answer(reply)
+                && context
+                    .router
+                    .subscription_for(account, slot, &own)
+                    .is_none()
+            {
+                return None;
+            }
+            granted.grants.as_mut()?.note_own_inbox(reply);
+        }
+        Some(own)
+    }
+
+    /// Publishes allowed messages if they need other subjects. Returns whether it has.
+    #[inline]
+    pub(super) fn publish_qualified<const TRACED: bool>(
+        &mut self,
+        run: &Run<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let message = &run.first;
+        let reply = self.qualified_reply(message.reply(), context);
+        let state = self.granted.as_ref().and_then(|it| it.grants.as_ref());
+        let (subject, mut pull) = (message.subject, None);
+        let with_origin = match (
+            origin_missing_at(subject),
+            &state.expect("it has grants").ack_route,
+        ) {
+            (Some(at), AckRoute::WithOrigin(origin)) => {
+                Some([&subject[..at], origin, &subject[at..]].concat())
+            }
+            (Some(_), AckRoute::Remote(api)) if asks_for_next(message) && message.reply_len > 0 => {
+                pull = read_ack(subject).map(|(of, _)| {
+                    [
+                        api.as_bytes(),
+                        b"CONSUMER.MSG.NEXT.",
+                        of.stream,
+                        b".",
+                        of.consumer,
+                    ]
+                    .concat()
+                });
+                None
+            }
+            _ => None,
+        };
+        let subject = with_origin.as_deref().unwrap_or(subject);
+        if reply.is_none() && pull.is_none() {
+            if with_origin.is_some() {
+                let run = run.with_first(Message {
+                    subject,
+                    ..*message
+                });
+                self.publish_allowed::<TRACED>(&run, None, context);
+            }
+            return with_origin.is_some();
+        }
+        let (mut payload, mut tail) = (message.payload(), Vec::new());
+        if pull.is_some() {
+            let ack = Message::write(subject, b"", b"", b"+ACK", &mut tail);
+            self.route(&Run::of_one(ack), None, context);
+            payload = payload[NEXT.len()..].trim_ascii();
+            tail.clear();
+        }
+        context.router.charge(message.size() / price::COPIED);
+        let subject = pull.as_deref().unwrap_or(subject);
+        let reply = reply.as_deref().unwrap_or_else(|| message.reply());
+        let message = Message::write(subject, reply, message.headers(), payload, &mut tail);
+        self.publish_allowed::<TRACED>(&Run::of_one(message), None, context);
+        true
+    }
+
+    /// Publishes a copy of the train that `bytes` begin with, as far as its messages have passes.
+    pub(super) fn publish_qualified_train(
+        &mut self,
+        bytes: &[u8],
+        limits: Limits,
+        context: &mut Context<'_>,
+    ) -> TrainTaken {
+        let granted = self.granted.as_deref().expect("it has grants");
+        let state = granted.grants.as_deref().expect("it has grants");
+        let (mut copy, mut ends, mut start) = (Vec::with_capacity(2 * TRAIN_BYTES), Vec::new(), 0);
+        for (message, place) in TrainReader::new(bytes, OfClient, limits) {
+            let inbox = state.inbox.parts(message.reply());
+            if copy.len() > TRAIN_BYTES
+                || !granted.has_pass((&message).into())
+                || asks_for_next(&message)
+                || inbox.is_some() && !state.is_own_inbox(message.reply())
+            {
+                break;
+            }
+            let [subject, tail, reply_end, .., payload_end] = offsets(&place).map(|it| it as usize);
+            if let AckRoute::WithOrigin(origin) = &state.ack_route
+                && let Some(at) = origin_missing_at(message.subject)
+            {
+                copy.extend_from_slice(&bytes[start..subject + at]);
+                copy.extend_from_slice(origin);
+                start = subject + at;
+            }
+            if let Some([prefix, rest]) = inbox {
+                copy.extend_from_slice(&bytes[start..tail]);
+                copy.extend_from_slice(prefix);
+                start = reply_end - rest.len();
+            }
+            let end = payload_end + "\r\n".len();
+            copy.extend_from_slice(&bytes[start..end]);
+            ends.push((copy.len(), end));
+            start = end;
+        }
+        context.router.charge(copy.len() / price::COPIED);
+        let Some((first, _)) = TrainReader::new(&copy, OfClient, limits).next() else {
+            return TrainTaken::default();
+        };
+        let taken = self.route_train((&copy, first.subject), limits, context);
+        let last = ends.iter().rfind(|(in_copy, _)| *in_copy == taken.len);
+        TrainTaken {
+            len: last.map_or(0, |(_, end)| *end),
+            ..taken
+        }
+    }
+}
