@@ -175,6 +175,21 @@ fn keys_count_in_a_mirror_and_for_a_name_with_a_dot() {
 }
 
 #[test]
+fn a_reader_does_not_draw_the_deliveries_of_another_consumer() {
+    let (mut node, mut admin, ann) = start(&config("streams { T: read }"));
+    admin.store("s.1", b"kept");
+    let mut ann = subscribed(ann, &["_INBOX.pushed"]);
+    admin.add_consumer("S", "c", r#""deliver_subject":"_INBOX.pushed""#);
+    let info = admin.consumer("S", "c");
+    assert!(
+        info["push_bound"].is_null() && info["num_pending"] == 1,
+        "{info}"
+    );
+    node.reload(&config("streams { S: consume }"));
+    assert_eq!(ann.next().payload(), b"kept");
+}
+
+#[test]
 fn the_name_of_an_inbox_opens_nothing() {
     let (node, mut admin, ann) = start(&config(
         r#"subscribe: last, streams { S: { read: "s.{{name}}" } }"#,

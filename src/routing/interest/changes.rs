@@ -326,6 +326,7 @@ impl Interest {
         }
         if let Some(alias) = user_inbox::unqualified(wish.pattern.as_bytes())
             && let Some(pattern) = Pattern::new(&alias).filter(|it| it.is_literal())
+            && self.own.sights.may_share_consumers(wish.slot)
         {
             let shadow = self.add(
                 self.patterns.key(Layer::own(wish.account), pattern),

@@ -240,6 +240,11 @@ impl Interest {
         self.own.sights.set(slot, permissions);
     }
 
+    /// Whether the literal inboxes of a client with grants get aliases.
+    pub fn gives_aliases(&self, slot: Slot) -> bool {
+        self.own.sights.may_share_consumers(slot)
+    }
+
     /// Charges the work of [`Subscribers::is_shown_hidden`].
     #[inline]
     pub fn pay_for_hiding(&mut self) {

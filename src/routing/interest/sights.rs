@@ -23,6 +23,13 @@ struct Sight {
 }
 
 impl Sights {
+    /// Whether a client may use any consumer that another user has made.
+    pub(super) fn may_share_consumers(&self, slot: Slot) -> bool {
+        let sight = self.0.get(slot.index()).and_then(Option::as_deref);
+        let grants = sight.and_then(|it| it.permissions.grants());
+        grants.is_none_or(|all| all.entries.iter().any(|it| it.right == Right::Consume))
+    }
+
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -207,7 +207,13 @@ impl ConnectedUser {
             .cloned();
         let may_respond = granted.is_some_and(|granted| granted.responses().is_some());
         let with_grants = granted.filter(|granted| granted.grants().is_some());
+        let had_aliases = context.router.interest().gives_aliases(slot);
         context.router.limit_sight(slot, with_grants.cloned());
+        if with_grants.is_some() && context.router.interest().gives_aliases(slot) != had_aliases {
+            for id in self.member.subscriptions.ids() {
+                context.router.renew(id);
+            }
+        }
         context.router.hide(slot, hidden);
         context.router.watch_replies(slot, may_respond);
     }
