@@ -29,6 +29,11 @@ groups:
         for: 5m
         annotations:
           summary: "The clock of {{ $labels.server_name }} differs from those of its cluster"
+      - alert: TrunklineMisconfigured
+        expr: trunkline_trouble{kind=~"metadata|shared_domain"}
+        for: 5m
+        annotations:
+          summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
       - alert: TrunklineLeftOut
         expr: trunkline_trouble{kind=~"stream_left_out|catalog"}
         for: 1m

@@ -68,6 +68,7 @@ mod cases {
     mod operators;
     mod own_subjects;
     mod placement;
+    mod planned_changes;
     mod publisher;
     mod repeats;
     mod replica_links;

@@ -238,6 +238,11 @@ impl Group {
         self.is_leader() || self.leaders_commit.is_some_and(has_all)
     }
 
+    /// The last entry that it knows to be committed. It may not have that entry yet.
+    pub fn known_commit(&self) -> u64 {
+        self.committed().max(self.leaders_commit.unwrap_or(0))
+    }
+
     /// Whether a new member on this server asks to join.
     pub fn is_joining(&self, peer: Peer) -> bool {
         self.joining.iter().any(|(other, _)| *other == peer)

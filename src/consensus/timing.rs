@@ -17,6 +17,7 @@ use trunkline_base::rng::Rng;
 pub(super) struct Timing {
     pub(super) rng: Rng,
     pub(super) is_resting: bool,
+    woken_at: Now,
     tick_at: Now,
     /// Ticks of a leader since something has happened.
     quiet_ticks: u32,
@@ -46,6 +47,7 @@ impl Timing {
         Timing {
             rng: Rng::from_seed(seed),
             is_resting: false,
+            woken_at: Now::ZERO,
             tick_at: Now::ZERO,
             quiet_ticks: 0,
             attempt: None,
@@ -85,10 +87,16 @@ impl Group {
         self.timing.ever_had_leader
     }
 
+    /// The time since it has last rested.
+    pub fn awake_for(&self, now: Now) -> Duration {
+        now.since(self.timing.woken_at)
+    }
+
     /// Something has happened, so the timers run.
     pub fn wake(&mut self, now: Now) {
         self.timing.quiet_ticks = 0;
         if std::mem::take(&mut self.timing.is_resting) {
+            self.timing.woken_at = now;
             self.timing.tick_at = now.after(TICK);
         }
     }

@@ -12,6 +12,7 @@
 use super::config::Storage;
 use super::room::{Rooms, signed};
 use std::cell::Cell;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use trunkline_consensus::{Budget, SignsOfLife};
@@ -39,6 +40,24 @@ pub struct Capacity {
     pub tuning: OnceLock<Tuning>,
     /// The links of all shards note here what they hear of the other servers of a cluster.
     pub signs: SignsOfLife,
+    pub domain: DomainFacts,
+}
+
+/// The facts by which a leaf node decides whether it gives way to the JetStream of its hub.
+#[derive(Debug, Default)]
+pub struct DomainFacts {
+    /// A link of the system account has led to a hub with this server's domain.
+    pub is_that_of_hub: AtomicBool,
+    /// This server or its cluster has had a stream since the start.
+    pub has_streams: AtomicBool,
+    pub knows_catalog: AtomicBool,
+}
+
+impl DomainFacts {
+    pub fn note_stream(&self) {
+        self.has_streams
+            .store(true, std::sync::atomic::Ordering::Relaxed);
+    }
 }
 
 /// Makes small logs behave as large ones do. For simulations.
@@ -195,6 +214,7 @@ impl Capacity {
             fast_batches: OpenBatches::default(),
             tuning: OnceLock::new(),
             signs: SignsOfLife::default(),
+            domain: DomainFacts::default(),
         }
     }
 

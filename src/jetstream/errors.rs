@@ -271,8 +271,8 @@ errors! {
     STREAM_RECONFIGURATION_IN_PROGRESS: 10226, 400, "stream reconfiguration already in progress";
     MESSAGE_SOURCE_HDR_NOT_ALLOWED: 10227, 400, "message stream source header is not allowed";
     SOURCE_FLOW_CONTROL_STALLED: 10228, 500, "stream source consumer stalled on flow control";
-    CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS: 10229, 400, "consumer max ack pending per subject requires explicit ack policy: {setting}";
-    CONSUMER_KEY_ORDER_INVALID: 10230, 400, "consumer max ack pending per subject is invalid: {err}";
+    CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS: 10229, 400, "order by key requires explicit ack policy: {setting}";
+    CONSUMER_KEY_ORDER_INVALID: 10230, 400, "order by key is invalid: {err}";
     NOT_GRANTED: 19001, 403, "permissions violation: {reason}";
 }
 

@@ -9,8 +9,7 @@ use crate::errors::ApiError;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// The key in the metadata of a consumer, or of a stream with sources, for the name of its owner.
-pub const OWNER_KEY: &str = "trunkline.owner";
+pub use crate::config::extensions::OWNER_KEY;
 
 /// The users of the server's configuration.
 pub trait Owners: Debug + Send + Sync {

@@ -43,6 +43,7 @@ use trunkline_disk::directory::{self, StoreDirectory};
 use trunkline_disk::offline::copying::{EachMessage, Failure, Tally, failure, random};
 use trunkline_disk::offline::staging::{self, Fingerprint, STORE, Staging};
 use trunkline_disk::streaming_files::{self, is_streaming_store};
+use trunkline_jetstream::config::extensions::{KEEP_LAST_KEY, is_on};
 use trunkline_jetstream::config::{CONSISTENT_READS_KEY, consistent_reads};
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence};
@@ -488,6 +489,12 @@ impl Transfer {
             findings.notes.push(format!(
                 "WARNING: nats-server ignores {CONSISTENT_READS_KEY}. Its replicas and mirrors may \
                  answer direct gets with old values"
+            ));
+        }
+        if self.is_export && is_on(&stream.config.metadata, KEEP_LAST_KEY) {
+            findings.notes.push(format!(
+                "WARNING: nats-server ignores {KEEP_LAST_KEY}, and removes all messages that are \
+                 older than max_age"
             ));
         }
         let mut writer: Option<Box<dyn Writer>> = match target {

@@ -214,7 +214,7 @@ impl SessionStore {
             | Request::Received { token, .. }
             | Request::Done { token, .. }
             | Request::Resume { token }
-            | Request::Drained { token } => token,
+            | Request::Drained { token, .. } => token,
         };
         // Any other connection has been told that it is dismissed.
         let Some(key) = self.held_by(token) else {
@@ -245,6 +245,10 @@ impl SessionStore {
             Request::Received { id, .. } => return self.note_received(key, id, io),
             Request::Done { id, .. } => return self.note_done(key, id, io),
             Request::Resume { .. } => return self.resume(key),
+            Request::Drained { in_flight_max, .. } if in_flight_max.0 > 0 => {
+                self.sessions[key].terms.in_flight_max = in_flight_max.0;
+                return self.wake(key);
+            }
             _ => return self.note_drained(key),
         };
         self.answer(key, reason);

@@ -438,8 +438,8 @@ record! {
         /// `PUBREC` has come for a delivery.
         Received = 6 { token: u64, id: u16 },
         Done = 7 { token: u64, id: u16 },
-        /// The answer to [`News::Mark`].
-        Drained = 8 { token: u64 },
+        /// The connection has room: after a [`News::Mark`], or by a new limit unless that is 0.
+        Drained = 8 { token: u64, in_flight_max: Added<u16> },
         /// A NATS client wants the session store to store and to publish a message. `is_unheard`:
         /// it has no subscriber, and the client wants "no responders" unless it is stored.
         Inject = 9 {

@@ -93,9 +93,12 @@ fn advisory_2026_22() {
     let config = config("stream_replicas: 1", &cluster("c", &nodes));
     nodes.iter_mut().for_each(|node| node.run(&config));
     let mut watcher = nodes[1].subscriber(&["injected", "last"]);
-    let topic = "a\r\nRMSG $G injected 0\r\n\r\nRS- $G b";
+    let lines = "a\r\nRMSG $G injected 0\r\n\r\nRS- $G b";
+    let topic = &*lines.replace("\r\n", "\x0b");
     let mut device = Hello::clean("d").at(&nodes[0]).subscribed(topic, 0);
-    assert_eq!(device.subscribe_with("$share/q\r\nPING/a", 0, &[]), 0x80);
+    for filter in [lines, "$share/q\r\nPING/a"] {
+        assert_eq!(device.subscribe_with(filter, 0, &[]), 0x80);
+    }
     settle_all(&nodes.each_ref());
     Hello::clean("p").at(&nodes[1]).publish(0, topic, "x");
     assert_eq!(device.take().topic, topic);

@@ -17,7 +17,8 @@ pub(crate) enum Part {
     Consumer,
 }
 
-/// The name of a choice, and the JSON fields that it sets.
+/// The name of a choice, and the JSON fields that it sets. Two of them turn Trunkline's own
+/// settings off by name, which must change nothing.
 type Choice = (&'static str, &'static str);
 
 #[rustfmt::skip]
@@ -68,7 +69,8 @@ const SETTINGS: &[(Part, &[Choice])] = &[
         ("atomic", r#""allow_atomic":true"#),
         ("transform", r#""subject_transform":{"src":"s.c.*","dest":"s.{{wildcard(1)}}"}"#),
         ("republish", r#""republish":{"src":"s.>","dest":"again.>"}"#),
-        ("first_seq", r#""first_seq":100"#),
+        ("first_seq", r#""first_seq":100,
+            "metadata":{"trunkline.keep_last":"false","trunkline.renew_ttl":"false"}"#),
         ("consumer limits", r#""max_consumers":2,"consumer_limits":{"max_ack_pending":4}"#),
     ]),
     (Part::Consumer, &[
@@ -109,7 +111,8 @@ const SETTINGS: &[(Part, &[Choice])] = &[
     (Part::Consumer, &[("any pending", ""), ("2 pending", r#""max_ack_pending":2"#)]),
     (Part::Consumer, &[
         ("durable", ""),
-        ("headers only", r#""headers_only":true"#),
+        ("headers only", r#""headers_only":true,
+            "metadata":{"trunkline.nak_backoff":"false","trunkline.redeliver_on_disconnect":"false"}"#),
         ("state in memory", r#""mem_storage":true"#),
         ("ephemeral", r#""durable_name":null,"inactive_threshold":"$long""#),
     ]),

@@ -203,7 +203,10 @@ impl Pair {
             },
             6 => Request::Received { token, id },
             7 => Request::Done { token, id },
-            8 => Request::Drained { token },
+            8 => Request::Drained {
+                token,
+                in_flight_max: Added(id),
+            },
             9 => Request::Inject {
                 reply: group,
                 content: content(input)?,

@@ -9,6 +9,7 @@ the program runs in that folder first. Only the ports differ from what is printe
 
 import argparse
 import difflib
+import os
 import re
 import shlex
 import shutil
@@ -34,6 +35,7 @@ PAGES = [
     "docs/building/requests.md",
     "docs/building/work-queues.md",
     "docs/building/order-by-key.md",
+    "docs/building/testing.md",
     "docs/building/key-value.md",
     "docs/building/consistent-reads.md",
     "docs/building/exactly-once.md",
@@ -43,6 +45,8 @@ PAGES = [
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 RUN_COMMAND = re.compile(r"^ *cargo run .*? -- ([^#\n]*)", re.MULTILINE)
 READY = r"Listening for client connections on 127\.0\.0\.1:(\d+).*Server is ready"
+# A program with this starts a broker itself.
+OWN_BROKER = '["trunkline", '
 PRINTED_ADDRESS = "nats://127.0.0.1:4222"
 PRINTED_CONSOLE_PORT = "8280"
 # nats-server ignores the metadata that begins with this, so a program that has it would fail there.
@@ -81,7 +85,7 @@ def programs_of(page: str) -> list[Program]:
             if not following or following[1] != "text":
                 raise Failure(f"no `text` block with the output follows the program in line {line}")
             # It would reach the library's default address, and not the broker of this test.
-            if PRINTED_ADDRESS not in block[2]:
+            if PRINTED_ADDRESS not in block[2] and OWN_BROKER not in block[2]:
                 raise Failure(f"the program in line {line} does not connect to {PRINTED_ADDRESS}")
             programs.append(Program(f"{page}:{line}", block[2], following[2], flags, settings, preparation))
     if not programs:
@@ -96,6 +100,7 @@ def faults_of(program: Program, binary: str) -> list[str]:
         del flags[at : at + 2]
     with tempfile.TemporaryDirectory(prefix="guides-") as folder:
         command = [binary, *flags, "-a", "127.0.0.1", "-p", "-1"]
+        (Path(folder) / "trunkline").symlink_to(Path(shutil.which(binary) or binary).resolve())
         # nats-server refuses a file without any setting.
         settings = program.settings or "server_name: guides\n"
         broker = Broker(command, Path(folder) / "broker", settings, READY)
@@ -106,6 +111,7 @@ def faults_of(program: Program, binary: str) -> list[str]:
             (broker.folder / "program.py").write_text(code, encoding="utf-8")
             result = subprocess.run(
                 [sys.executable, "-I", "program.py"],
+                env={**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"},
                 cwd=broker.folder,
                 capture_output=True,
                 text=True,
@@ -150,7 +156,7 @@ def main() -> int:
             continue
         for program in programs:
             is_own = ONLY_TRUNKLINE in program.code or ONLY_TRUNKLINE_SETTING in program.settings
-            if binary.name.startswith("nats-server") and is_own:
+            if binary.name.startswith("nats-server") and (is_own or OWN_BROKER in program.code):
                 print(f"skip {program.place}: nats-server lacks what it shows")
             else:
                 results.append(report(program.place, faults_of(program, str(binary))))

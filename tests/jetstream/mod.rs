@@ -7,5 +7,6 @@ pub(crate) mod consumers;
 pub(crate) mod copies;
 mod dialogue;
 mod disks;
+mod extensions;
 mod store;
 mod streams;

@@ -40,13 +40,7 @@ fn topics_that_nats_server_refuses_arrive_unchanged() {
     let node = plain(OURS[1]);
     let mut subscriber = Hello::persistent("s").at(&node).subscribed("#", 1);
     let mut publisher = Hello::clean("p").at(&node);
-    for topic in [
-        "living room/lamp 1",
-        "a\tb\r\nc",
-        "a/*/>",
-        "/_/ /.",
-        "$share",
-    ] {
+    for topic in ["living room/lamp 1", "a/*/>", "/_/ /.", "$share"] {
         for flags in [0, QOS_1] {
             publisher.publish(flags, topic, "x");
             assert!(topic.starts_with('$') || subscriber.take().topic == topic);
@@ -264,5 +258,29 @@ fn a_birth_of_sparkplug_is_retained_as_a_certificate() {
             [message.topic, message.payload],
             ["$sparkplug/certificates/spBv1.0/g/NBIRTH/n", "born"]
         );
+    });
+}
+
+#[test]
+fn a_tab_is_refused_in_filters_and_topics() {
+    each(&BOTH, |brand| {
+        let node = plain(brand);
+        let mut device = Hello::clean("d").at(&node);
+        assert_eq!(device.subscribe_with("a\tb", 0, b""), 0x80);
+        device.publish(0, "a\tb", "x");
+        assert_eq!(device.await_end(), None);
+    });
+}
+
+#[test]
+fn a_live_certificate_of_sparkplug_has_the_retain_flag() {
+    each(&BOTH, |brand| {
+        let node = plain(brand);
+        let mut host = Hello::clean("h")
+            .at(&node)
+            .subscribed("$sparkplug/certificates/#", 0);
+        let mut device = Hello::clean("d").at(&node);
+        device.publish(0, "spBv1.0/group/NBIRTH/edge", "x");
+        assert_eq!(host.take().flags & RETAIN, RETAIN);
     });
 }

@@ -18,6 +18,7 @@ mod missing_copies;
 mod narrow_links;
 mod passed_on;
 mod refusals;
+mod reloads;
 mod resuming;
 mod servers;
 mod sessions;

@@ -62,7 +62,7 @@ fn kill_all_but(cluster: &mut Cluster, lone: usize) {
     }
 }
 
-fn reload(member: &Member, old: &str, new: &str) {
+pub(super) fn reload(member: &Member, old: &str, new: &str) {
     let file = member.server().folder().join("server.conf");
     let config = std::fs::read_to_string(file).expect("a file");
     assert!(config.contains(old), "{config}");
@@ -352,4 +352,27 @@ fn only_true_and_false_are_taken_and_the_confirmation_is_never_stored() {
     assert!(!is_in_force(&client.must("STREAM.UPDATE.S", config)));
     let listed = client.must("STREAM.LIST", EMPTY)["streams"][0].take();
     assert!(listed["config"]["name"] == "S" && !is_in_force(&listed));
+}
+
+#[test]
+fn the_mirror_of_a_deleted_stream_does_not_answer_for_a_consistent_successor() {
+    let cluster = Cluster::start(crate::trunkline(), 3);
+    let mut client = cluster.client();
+    client.add_stream("S", json!({"allow_direct": true}));
+    client.store("S.k", &[], "old");
+    let mirror = json!({"mirror": {"name": "S"}, "mirror_direct": true, "subjects": []});
+    client.add_stream("M", mirror);
+    client.await_messages("M", 1);
+    client.must("STREAM.DELETE.S", EMPTY);
+    await_value(&mut client, &format!("{GET}.S.k"), "old");
+    let mut config = setting("true");
+    config["allow_direct"] = json!(true);
+    client.add_stream("S", config);
+    client.store("S.k", &[], "new");
+    for _ in 0..40 {
+        assert_ne!(
+            get(&mut client, &format!("{GET}.S.k"), "").payload(),
+            b"old"
+        );
+    }
 }

@@ -67,7 +67,8 @@ fn an_account_limit_counts_each_replica(launch: Launch) {
 }
 
 /// In operator mode, across a failover. The other servers load the account without a client.
-fn a_tier_counts_a_stream_once(launch: Launch) {
+/// A cluster whose account has these tiers, and the login of a user.
+fn with_tiers(launch: Launch, tiers: serde_json::Value) -> (Cluster, serde_json::Value) {
     let operator = KeyPair::new_operator();
     let [system, account] = [(); 2].map(|()| KeyPair::new_account());
     let mut limits = unlimited();
@@ -78,8 +79,7 @@ fn a_tier_counts_a_stream_once(launch: Launch) {
         json!({"limits": limits}),
         json!({}),
     );
-    let tier = |bytes: u64| json!({"disk_storage": bytes, "streams": 1, "consumer": -1});
-    limits["tiered_limits"] = json!({"R1": tier(100_000), "R3": tier(25_000)});
+    limits["tiered_limits"] = tiers;
     let of_account = token(
         &operator,
         &account,
@@ -89,7 +89,7 @@ fn a_tier_counts_a_stream_once(launch: Launch) {
     );
     let root = token(&operator, &operator, "operator", json!({}), json!({}));
     let (system_key, account_key) = (system.public_key(), account.public_key());
-    let mut cluster = Cluster::start_with(launch, 3, |_, member| {
+    let cluster = Cluster::start_with(launch, 3, |_, member| {
         member.accounts = format!(
             "operator: {root}\nsystem_account: {system_key}\nresolver: MEMORY\n\
              resolver_preload {{\n{system_key}: {of_system}\n{account_key}: {of_account}\n}}"
@@ -98,6 +98,30 @@ fn a_tier_counts_a_stream_once(launch: Launch) {
     let mut claims = free();
     claims["bearer_token"] = json!(true);
     let login = json!({"jwt": token(&account, &KeyPair::new_user(), "user", claims, json!({}))});
+    (cluster, login)
+}
+
+#[test]
+fn a_stream_or_consumer_needs_room_in_the_tier_of_its_own_replicas() {
+    let tiers = json!({
+        "R1": {"disk_storage": 100_000, "mem_storage": 100_000, "streams": -1, "consumer": 5},
+        "R3": {"disk_storage": 0, "mem_storage": 100_000, "streams": -1, "consumer": 1},
+    });
+    let (cluster, login) = with_tiers(crate::trunkline(), tiers);
+    let mut client = cluster[0].login(login);
+    client.add_stream("S", json!({"storage": "memory"}));
+    for (name, replicas) in [("a", 1), ("b", 1), ("c", 3)] {
+        client.add_consumer("S", name, json!({"num_replicas": replicas}));
+    }
+    let request = super::client::consumer_request("S", "d", json!({}));
+    client.refused("CONSUMER.CREATE.S.d", request, 10026);
+    client.add_stream("T", json!({"num_replicas": 1}));
+    client.refused("STREAM.UPDATE.T", stream_config("T", json!({})), 10047);
+}
+
+fn a_tier_counts_a_stream_once(launch: Launch) {
+    let tier = |bytes: u64| json!({"disk_storage": bytes, "streams": 1, "consumer": -1});
+    let (mut cluster, login) = with_tiers(launch, json!({"R1": tier(100_000), "R3": tier(25_000)}));
     let mut client = cluster[0].login(login.clone());
 
     client.add_stream("S", json!({}));

@@ -84,12 +84,6 @@ fn consumers_are_missing_without_the_leader(launch: Launch, replicas: usize) {
         client.add_consumer("S", name, json!({}));
     }
     client.must("CONSUMER.DELETE.S.B", EMPTY);
-    // A stream in files does not wait for the catalog, but each update goes from there to the
-    // stream's leader and back. The first follows the definitions that are on their way, the second
-    // follows their confirmation, which lets the removal leave, and the third follows the removal.
-    for round in ["first", "second", "third"] {
-        client.update("S", json!({"description": round}));
-    }
     let home = cluster.leader("S");
     let _repeats = Repeats::allow();
     cluster[home].stop("INT");

@@ -5,10 +5,11 @@
 //! in a token, so `foo*` is literal. White space cannot occur, because the parser splits control
 //! lines at it.
 //!
-//! `transform` rewrites subjects, and `mappings` chooses the transform. `strays` names some
-//! subjects of the system account, and `leaders` those that tell of streams. Nothing here knows
-//! permissions.
+//! `transform` rewrites subjects, and `mappings` chooses the transform. `strays` and `handovers`
+//! name some subjects of the system account, and `leaders` those that tell of streams. Nothing here
+//! knows permissions.
 
+pub mod handovers;
 pub mod leaders;
 mod mappings;
 mod pattern_set;

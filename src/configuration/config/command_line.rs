@@ -217,6 +217,7 @@ fn action(
             has_streaming,
             path,
             check_only: requests.check,
+            uses_jetstream_of_hub: false,
             flags: Flags(flags),
         })));
     }

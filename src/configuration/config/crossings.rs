@@ -394,11 +394,11 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
         return Err("invalid subject".to_owned());
     }
     if subjects::is_literal(remote) {
-        // A stream's subject must not lose its wildcards. All requests to a service may go to one
-        // subject.
+        // All requests to a service may go to one subject.
         return match wanted.kind {
             ImportKind::Stream { .. } if !subjects::is_literal(&local) => {
-                Err("invalid subject".to_owned())
+                let local = filled_in(&local, remote).ok_or("invalid subject")?;
+                Ok((Some(local.clone()), local))
             }
             _ => Ok((Some(local.clone()), local)),
         };
@@ -417,6 +417,20 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     }
     let pattern = unnumbered(&local);
     Ok((Some(local), pattern))
+}
+
+/// Replaces each wildcard of a pattern by what a subject has in its place.
+fn filled_in(pattern: &str, subject: &str) -> Option<String> {
+    let given: Vec<&str> = subject.split('.').collect();
+    let filled = pattern
+        .split('.')
+        .enumerate()
+        .map(|(at, token)| match token {
+            "*" => given.get(at).map(|it| (*it).to_owned()),
+            ">" => given.get(at).map(|_| given[at..].join(".")),
+            _ => Some(token.to_owned()),
+        });
+    Some(filled.collect::<Option<Vec<_>>>()?.join("."))
 }
 
 const TOO_MANY: &str = "there are too many exports with wildcards to compare";

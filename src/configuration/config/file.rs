@@ -71,6 +71,8 @@ pub struct FileRequest {
     pub path: String,
     /// Only check whether the file is valid.
     pub check_only: bool,
+    /// The server has turned its own JetStream off, whatever the file says.
+    pub uses_jetstream_of_hub: bool,
     pub(super) flags: Flags,
     /// A flag or the name of the program has turned streaming on.
     pub(super) has_streaming: bool,
@@ -92,6 +94,7 @@ impl FileRequest {
         FileRequest {
             path: path.to_owned(),
             check_only: false,
+            uses_jetstream_of_hub: false,
             flags: Flags::default(),
             has_streaming: false,
             streaming_path: None,
@@ -135,6 +138,7 @@ impl FileRequest {
         reader.draft.streaming.read_key_variable(surroundings);
         reader.note_missing_jetstream();
         reader.note_unused_directory();
+        reader.draft.jetstream_on &= !self.uses_jetstream_of_hub;
         let finished = std::mem::take(&mut reader.draft).finish();
         if reader.faults.is_empty()
             && let Err(contradiction) = &finished

@@ -241,11 +241,29 @@ fn map_domain(options: &mut Options) {
     let Some(jetstream) = &options.jetstream else {
         return;
     };
-    for account in &mut options.accounts {
+    for (index, account) in options.accounts.iter_mut().enumerate() {
         match account.jetstream {
             Some(_) => account.mappings.extend(jetstream.mappings_of_domain()),
+            None if index == options.system_account.index() => {
+                jetstream.map_domain_for_operators(account)
+            }
             None => jetstream.map_domain_for_imports(account),
         }
+    }
+}
+
+impl Options {
+    /// Whether the server has JetStream, and would use that of a hub if it were turned off.
+    pub fn may_join_domain(&self) -> bool {
+        let own = self.jetstream.as_ref();
+        own.is_some_and(|it| !it.domain.is_empty() && !it.never_extends)
+            && self.streaming.is_none()
+            && shares_system_account(self)
+    }
+
+    /// Whether its links must be fit for replicas. They stay so while JetStream is turned off.
+    pub fn has_replicas(&self) -> bool {
+        self.is_replicated() || self.was_replicated
     }
 }
 

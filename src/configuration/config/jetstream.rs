@@ -37,6 +37,8 @@ pub struct Jetstream {
     pub domain: String,
     /// `extension_hint` is `will_extend`.
     pub will_extend: bool,
+    /// Whether `extension_hint` is `no_extend`.
+    pub never_extends: bool,
     /// Always [`SyncInterval::Always`] in a cluster.
     pub sync_interval: SyncInterval,
     /// The server is in a cluster, and its configuration asks for an interval.
@@ -192,6 +194,16 @@ impl Jetstream {
         })
     }
 
+    /// Lets the system account ask about the catalog, servers and accounts by the domain.
+    pub fn map_domain_for_operators(&self, system: &mut Account) {
+        for mapping in self.mappings_of_domain() {
+            let ends = ["META.>", "SERVER.>", "ACCOUNT.>"];
+            if ends.iter().any(|end| mapping.source.ends_with(end)) {
+                add_unless_mapped(system, mapping);
+            }
+        }
+    }
+
     /// Gives an account without JetStream those of [`Jetstream::mappings_of_domain`] that lead to
     /// its service imports. Only with a domain can a leaf node ask them.
     pub fn map_domain_for_imports(&self, account: &mut Account) {
@@ -301,6 +313,7 @@ impl Default for Jetstream {
             has_empty_key: false,
             domain: String::new(),
             will_extend: false,
+            never_extends: false,
             sync_interval: SyncInterval::Always,
             ignores_sync_interval: false,
             unique_tag: String::new(),

@@ -86,6 +86,8 @@ options! {
         /// A server without JetStream and without a domain has `extension_hint: will_extend`. It
         /// sends the requests of its clients to a hub, through the system account.
         pub asks_hub: bool,
+        /// A reload has turned JetStream off in a cluster.
+        pub was_replicated: bool,
         /// `memory_limit`, or what the server has found at its start.
         pub memory: MemoryBudget,
     }

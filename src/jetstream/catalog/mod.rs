@@ -475,7 +475,7 @@ pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamC
     if config.mirror_direct && config.mirror.is_none() {
         return refuse("stream has no mirror but does have mirror direct");
     }
-    config::check_consistent_reads(None, &config)?;
+    config::check_switches(None, &config)?;
     Ok(config)
 }
 

@@ -45,3 +45,7 @@ pub(crate) fn storage_index(storage: Storage) -> usize {
 pub(crate) fn is_for_stream(call: &Call<'_>) -> bool {
     call.handler() == Handler::Host || call.is_stepdown()
 }
+
+/// Takes the place of the opening brace in the definition of a consumer that was deleted while its
+/// stream was offline. The stream deletes the consumer when it is back.
+pub(crate) const DELETED_MARK: &[u8] = br#"{"deleted":true,"#;

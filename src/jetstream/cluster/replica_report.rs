@@ -83,6 +83,7 @@ impl ReplicaView<'_> {
             .unwrap_or_default();
         let silence = match is_up && (group.is_resting() || !group.is_leader()) {
             true => silence.min(crate::cluster::BEAT_EVERY),
+            false if is_up => silence.min(crate::cluster::BEAT_EVERY + group.awake_for(now)),
             false => silence,
         };
         let has_answered =

@@ -2,10 +2,8 @@
 //! client can set. *Control path.*
 
 use super::StreamConfig;
-use crate::errors::{ApiError, STREAM_INVALID_CONFIG};
+use super::extensions::{CONSISTENT_READS_KEY, switch};
 use std::collections::BTreeMap;
-
-pub const CONSISTENT_READS_KEY: &str = "trunkline.consistent_reads";
 
 /// Answers have this while the setting is in force. Tools leave keys that begin with `_nats.` out
 /// of the configurations that they compare and copy.
@@ -13,24 +11,7 @@ pub(super) const IN_FORCE_KEY: &str = "_nats.trunkline.consistent_reads";
 
 /// `None` without the setting, or with a value that an earlier release has stored unchecked.
 pub fn consistent_reads(config: &StreamConfig) -> Option<bool> {
-    config.metadata.get(CONSISTENT_READS_KEY)?.parse().ok()
-}
-
-/// Refuses a value that a request brings anew. The one that `old` has may stay, and so may that of
-/// a backup or of a migrated store.
-pub fn check_consistent_reads(
-    old: Option<&StreamConfig>,
-    new: &StreamConfig,
-) -> Result<(), ApiError> {
-    let value = new.metadata.get(CONSISTENT_READS_KEY);
-    let is_new =
-        value.is_some() && value != old.and_then(|it| it.metadata.get(CONSISTENT_READS_KEY));
-    match is_new && consistent_reads(new).is_none() {
-        true => Err(STREAM_INVALID_CONFIG.with(format_args!(
-            "{CONSISTENT_READS_KEY} must be \"true\" or \"false\""
-        ))),
-        false => Ok(()),
-    }
+    switch(&config.metadata, CONSISTENT_READS_KEY)
 }
 
 /// Makes the metadata of an answer say whether the server honours the setting.
@@ -43,6 +24,7 @@ pub fn show_consistent_reads(metadata: &mut BTreeMap<String, String>, is_in_forc
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::check_switches;
 
     fn with(value: &str) -> StreamConfig {
         StreamConfig {
@@ -55,14 +37,14 @@ mod tests {
     fn only_true_and_false_are_taken_but_a_stored_value_may_stay() {
         for (value, setting) in [("true", Some(true)), ("false", Some(false))] {
             assert_eq!(consistent_reads(&with(value)), setting);
-            assert_eq!(check_consistent_reads(None, &with(value)), Ok(()));
+            assert_eq!(check_switches(None, &with(value)), Ok(()));
         }
         for value in ["", "True", "1", "yes", "true "] {
             let config = with(value);
             assert_eq!(consistent_reads(&config), None);
-            assert!(check_consistent_reads(None, &config).is_err());
-            assert!(check_consistent_reads(Some(&with("true")), &config).is_err());
-            assert_eq!(check_consistent_reads(Some(&config), &config), Ok(()));
+            assert!(check_switches(None, &config).is_err());
+            assert!(check_switches(Some(&with("true")), &config).is_err());
+            assert_eq!(check_switches(Some(&config), &config), Ok(()));
         }
     }
 }

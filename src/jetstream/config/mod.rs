@@ -14,6 +14,7 @@
 //! | `transforms` | how a stream changes subjects, to store a message or to publish it again |
 //! | `metadata` | the metadata that the server itself keeps, under `_nats.*` |
 //! | `channel` | the mark of a stream that is a channel of NATS Streaming |
+//! | `extensions` | Trunkline's own settings in the metadata, under `trunkline.*` |
 //! | `consistent_reads` | the setting in the metadata that makes direct gets consistent |
 //! | `memory` | the memory that a configuration takes |
 
@@ -21,6 +22,7 @@ pub mod channel;
 mod checks;
 mod consistent_reads;
 mod defaults;
+pub mod extensions;
 mod limits;
 mod memory;
 mod metadata;
@@ -34,15 +36,14 @@ use std::collections::BTreeMap;
 use trunkline_log::Storage as Store;
 
 pub use checks::{check, is_asset_name, overlap};
-pub use consistent_reads::{
-    CONSISTENT_READS_KEY, check_consistent_reads, consistent_reads, show_consistent_reads,
-};
+pub use consistent_reads::{consistent_reads, show_consistent_reads};
+pub use extensions::CONSISTENT_READS_KEY;
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::memory_of;
 pub use metadata::{API_LEVEL, add_key_order, add_server, set_required_level};
 pub use sources::{External, StreamSource, check_origins};
 pub use transforms::{Republish, SubjectTransform};
-pub use update::{is_same, update};
+pub use update::{check_switches, is_same, update};
 
 /// One field for each of nats-server's `StreamConfig`, in its order.
 

@@ -1,6 +1,7 @@
 //! What may change later, and when two configurations are the same.
 
-use super::{Discard, Retention, StreamConfig, check_consistent_reads, metadata};
+use super::extensions::{OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
+use super::{Discard, Retention, StreamConfig, metadata};
 use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 
@@ -58,7 +59,7 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
     {
         return Err(STREAM_INVALID_CONFIG.with(text));
     }
-    check_consistent_reads(Some(old), &new)?;
+    check_switches(Some(old), &new)?;
     // Without its mirror, it is promoted to an ordinary stream.
     if new.mirror.is_some() && new.mirror != old.mirror {
         return Err(MIRROR_NOT_UPDATABLE);
@@ -69,16 +70,40 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
         (new.deny_delete, new.deny_purge) = (true, true);
         new.allow_rollup = false;
     }
+    let is_change = as_asked_for(old) != as_asked_for(&new);
+    OF_STREAMS.note_dropped(&old.metadata, &mut new.metadata, is_change);
     Ok(new)
 }
 
-/// Whether a create request asks for the stream that exists. The server's own metadata does not
-/// count.
+/// Refuses a wrong value of a setting in the metadata that a request brings anew. The one that
+/// `old` has may stay, and so may that of a backup or of a migrated store.
+pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<(), ApiError> {
+    for &key in OF_STREAMS.keys {
+        let value = new.metadata.get(key);
+        let is_new = value.is_some() && value != old.and_then(|it| it.metadata.get(key));
+        if is_new && switch(&new.metadata, key).is_none() {
+            let text = format_args!("{key} must be \"true\" or \"false\"");
+            return Err(STREAM_INVALID_CONFIG.with(text));
+        } else if is_new && key == RENEW_TTL_KEY && is_on(&new.metadata, key) && !new.allow_msg_ttl
+        {
+            let text = format_args!("{key} needs allow_msg_ttl, which a marker TTL gives a bucket");
+            return Err(STREAM_INVALID_CONFIG.with(text));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a create request asks for the stream that exists.
 pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
-    let without_own = |config: &StreamConfig| {
-        let mut config = config.clone();
-        metadata::remove_own(&mut config.metadata);
-        config
-    };
-    without_own(existing) == without_own(requested)
+    let mut requested = as_asked_for(requested);
+    OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
+    as_asked_for(existing) == requested
+}
+
+/// A configuration without the metadata that the server adds.
+fn as_asked_for(config: &StreamConfig) -> StreamConfig {
+    let mut config = config.clone();
+    metadata::remove_own(&mut config.metadata);
+    config.metadata.remove(OWNER_KEY);
+    config
 }

@@ -4,6 +4,7 @@ use crate::json::{Nanos, UnknownFields, read};
 use serde::Deserialize;
 use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
+use trunkline_protocols::protocol::route::delivery::DISCONNECTED;
 
 /// The body of an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub(super) enum Ack<'a> {
     Next(&'a [u8]),
     /// Never deliver it again, with a reason.
     Terminate(&'a [u8]),
+    /// The worker's server says that the connection has ended.
+    Disconnected,
     /// nats-server ignores other bodies, but answers them.
     Other,
 }
@@ -32,6 +35,7 @@ impl<'a> Ack<'a> {
         match body {
             _ if Ack::is_plain(body) => Ack::Done,
             b"+WPI" => Ack::Progress,
+            DISCONNECTED => Ack::Disconnected,
             _ => {
                 if let Some(request) = body.strip_prefix(b"+NXT") {
                     Ack::Next(request)

@@ -29,10 +29,13 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         let is_explicit = self.config.ack_policy == AckPolicy::Explicit;
+        let may_be_superseded = self.orders_keys() && self.pending.redelivered() > 0;
         let mut range: Option<Acked> = None;
         for ack in acks {
             let sequence = ack.sequence;
-            let is_usual = is_explicit && self.early_acks.is_empty();
+            let is_usual = is_explicit
+                && self.early_acks.is_empty()
+                && !(may_be_superseded && self.is_superseded(&ack.numbers()));
             let Some(entry) = is_usual.then(|| self.pending.remove(sequence)).flatten() else {
                 self.settle_last_range(range.take(), time.now, outputs);
                 let ack = ClientAck {

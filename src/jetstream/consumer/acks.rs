@@ -1,7 +1,7 @@
 //! Acks of all kinds. *Hot path.*
 //!
 //! A message is found by its sequence in the stream. The other numbers in an ack subject come back
-//! from the client, and decide about no message.
+//! from the client. Only the count of deliveries matters, which shows an answer that has come late.
 
 use super::ack::Ack;
 use super::bulk::Bulk;
@@ -10,6 +10,7 @@ use super::dead_letters::Cause;
 use super::output::{Event, Output};
 use super::pending::Unacked;
 use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, Progress, say};
+use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
@@ -39,8 +40,12 @@ impl Consumer {
         if matches!(ack, Ack::Done | Ack::Next(_) | Ack::Terminate(_)) {
             self.activity.acked(time.now);
         }
-        self.answer_for_lingering(sequence, &ack, time.now);
+        self.answer_for_lingering(numbers, &ack, time.now);
         match ack {
+            // The worker that has the later delivery decides about the key.
+            Ack::Again(_) | Ack::Progress | Ack::Terminate(_)
+                if self.orders_keys() && self.is_superseded(numbers) => {}
+            Ack::Disconnected => self.take_back(numbers, time.now),
             Ack::Done => self.settle(numbers, true, time.now, outputs),
             Ack::Next(request) => {
                 self.settle(numbers, true, time.now, outputs);
@@ -57,7 +62,7 @@ impl Consumer {
                             deliveries: numbers.deliveries,
                         }),
                     );
-                    match delay {
+                    match delay.or_else(|| self.backoff_after_nak(sequence)) {
                         Some(delay) => {
                             self.pending.delay(sequence, time.now.after(delay));
                             self.progress_log.changed(time.now);
@@ -104,6 +109,33 @@ impl Consumer {
         }
     }
 
+    /// Whether a pending message has been delivered again since the delivery with these numbers.
+    pub(super) fn is_superseded(&self, numbers: &DeliveryNumbers) -> bool {
+        let entry = self.pending.get(numbers.stream_sequence);
+        entry.is_some_and(|it| u64::from(it.deliveries) > numbers.deliveries)
+    }
+
+    /// `None` after the last delivery, as there is nothing to wait for.
+    fn backoff_after_nak(&self, sequence: Sequence) -> Option<Duration> {
+        let deliveries = self.pending.get(sequence)?.deliveries;
+        let waits = self.redelivery.has_nak_backoff && deliveries < self.deliveries_max();
+        self.waits.after(deliveries).filter(|_| waits)
+    }
+
+    /// Shortens the ack wait of a delivery whose connection has ended.
+    fn take_back(&mut self, numbers: &DeliveryNumbers, now: Now) {
+        let sequence = numbers.stream_sequence;
+        if let Some(until) = self.redelivery.grace.map(|grace| now.after(grace))
+            && let Some(entry) = self.pending.get(sequence)
+            && entry.ack_deadline(&self.waits) > Some(until)
+            && !self.is_superseded(numbers)
+            && !self.is_dead(sequence)
+        {
+            self.pending.delay(sequence, until);
+            self.progress_log.changed(now);
+        }
+    }
+
     /// A message needs no further delivery, because its client says so.
     pub(super) fn settle(
         &mut self,
@@ -132,6 +164,9 @@ impl Consumer {
         if let Some(entry) = &settled {
             if may_sample {
                 self.sample(entry, now, outputs);
+            }
+            if u64::from(entry.deliveries) > numbers.deliveries {
+                self.hold_key_for_worker(entry, now);
             }
             self.removed_from_pending(entry, now);
         }

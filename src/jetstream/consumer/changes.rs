@@ -90,13 +90,7 @@ impl Consumer {
         let Some(entry) = self.pending.remove(sequence) else {
             return;
         };
-        if let Some(keys) = &mut self.keys
-            && let Some(ends_at) = entry.ack_deadline(&self.waits)
-        {
-            keys.linger(sequence, ends_at);
-            // Without the message, a restart cannot find out which key it holds.
-            self.progress_log.changed_urgently(time.now);
-        }
+        self.hold_key_for_worker(&entry, time.now);
         self.removed_from_pending(&entry, time.now);
         if !entry.is_due() && !self.config.is_push() {
             // A client has worked on it until now.
@@ -154,7 +148,7 @@ impl Consumer {
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
             if let Some(keys) = &mut self.keys {
-                keys.begin_count();
+                keys.follow_filter();
             }
             // No record has the messages that the old filter has passed over.
             self.progress_log.changed(time.now);
@@ -197,6 +191,7 @@ impl Consumer {
             usual: config.ack_wait.duration(),
             steps: config.backoff.iter().map(|wait| wait.duration()).collect(),
         };
+        self.redelivery = config::Redelivery::of(&config);
         self.sampling.0 = config::sampling(&config.sample_frequency).unwrap_or(0);
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());

@@ -17,6 +17,7 @@ use std::ops::AddAssign;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Lookup, Sequence};
+use trunkline_protocols::protocol::route::delivery::tracked_len;
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,6 +89,7 @@ struct Candidate {
 #[derive(Clone, Copy)]
 pub(super) struct Manner {
     pub(super) headers_only: bool,
+    pub(super) is_tracked: bool,
     pub(super) releases: bool,
 }
 
@@ -95,7 +97,10 @@ impl Manner {
     /// Subject, headers and payload as the client gets them.
     #[inline]
     pub(super) fn shown_size(self, parts: [&[u8]; 3]) -> usize {
-        let [subject, headers, payload] = parts.map(<[u8]>::len);
+        let [subject, mut headers, payload] = parts.map(<[u8]>::len);
+        if self.is_tracked {
+            headers = tracked_len(headers);
+        }
         let shown = match self.headers_only {
             true => headers_with_size(headers, payload),
             false => headers + payload,
@@ -115,6 +120,7 @@ impl Manner {
             numbers: message.numbers,
             sequences: Sequences::only(message.numbers.stream_sequence),
             headers_only: self.headers_only,
+            is_tracked: self.is_tracked,
             pin,
             releases: self.releases,
             copy: message.copy.clone(),
@@ -266,6 +272,7 @@ impl Consumer {
     pub(super) fn manner(&self) -> Manner {
         Manner {
             headers_only: self.config.headers_only,
+            is_tracked: self.redelivery.grace.is_some(),
             releases: self.terms.releases && !self.awaits_acks(),
         }
     }

@@ -18,6 +18,8 @@ pub struct Delivery {
     pub sequences: Sequences,
     /// Send the headers only, and the size of the payload as one of them.
     pub headers_only: bool,
+    /// The worker's server must tell when the connection ends.
+    pub is_tracked: bool,
     /// The pin that the client shall name in its next request.
     pub pin: Option<Arc<str>>,
     /// The only message, if it is no longer in the log.

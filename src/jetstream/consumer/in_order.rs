@@ -14,9 +14,10 @@ use super::config::KeyRule;
 use super::cursor::Ahead;
 use super::deliver::Stop;
 use super::keys::{Keys, Turn};
+use super::pending::Unacked;
 use super::runs::Source;
 use super::state::ConsumerState;
-use super::{Consumer, Moment, Progress, Rest};
+use super::{Consumer, DeliveryNumbers, Moment, Progress, Rest};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
@@ -306,13 +307,38 @@ impl Consumer {
         }
     }
 
-    /// An ack may be for a message that the stream has removed, and that still holds its key.
+    /// A message has left the pending ones, but the worker that has it may not know.
+    pub(super) fn hold_key_for_worker(&mut self, entry: &Unacked, now: Now) {
+        if let Some(keys) = &mut self.keys
+            && let Some(ends_at) = entry.ack_deadline(&self.waits)
+        {
+            keys.linger(entry.sequence, entry.deliveries, ends_at);
+            // Without the message, a restart cannot find out which key it holds.
+            self.progress_log.changed_urgently(now);
+        }
+    }
+
+    /// An ack may be for such a message. Only the answer to its last delivery counts.
     #[inline]
-    pub(super) fn answer_for_lingering(&mut self, sequence: Sequence, ack: &Ack<'_>, now: Now) {
-        let Some(keys) = self.keys.as_mut().filter(|_| !matches!(ack, Ack::Other)) else {
+    pub(super) fn answer_for_lingering(
+        &mut self,
+        numbers: &DeliveryNumbers,
+        ack: &Ack<'_>,
+        now: Now,
+    ) {
+        let Some(keys) = &mut self.keys else {
             return;
         };
-        let ends_at = matches!(ack, Ack::Progress).then(|| now.after(self.waits.usual));
+        let sequence = numbers.stream_sequence;
+        let is_last = |(deliveries, _): &(u32, Now)| numbers.deliveries >= u64::from(*deliveries);
+        let ends_at = match (keys.lingering(sequence).filter(is_last), ack) {
+            (None, _) | (_, Ack::Other) => return,
+            (Some((_, before)), Ack::Progress) => Some(before.max(now.after(self.waits.usual))),
+            (Some((_, before)), Ack::Disconnected) => {
+                Some((self.redelivery.grace).map_or(before, |it| before.min(now.after(it))))
+            }
+            _ => None,
+        };
         if keys.answered(sequence, ends_at) {
             self.progress_log.changed(now);
         }

@@ -78,8 +78,9 @@ struct Key {
 struct Flight {
     sequence: Sequence,
     key: u32,
-    /// If the stream has removed it: the end of its ack wait.
+    /// If it lingers: the end of its ack wait, and its deliveries. A restart forgets the latter.
     ends_at: Option<Now>,
+    deliveries: u32,
 }
 
 /// What a message finds that the consumer looks at for the first time.
@@ -276,6 +277,7 @@ impl Keys {
             sequence,
             key,
             ends_at,
+            deliveries: 0,
         });
         (self.by_sequence).insert(self.hasher.hash_one(sequence), flight);
     }
@@ -327,9 +329,9 @@ impl Keys {
         }
     }
 
-    /// The stream removes a pending message that a client works on. It holds its key until the
-    /// client answers, or until `ends_at`.
-    pub(super) fn linger(&mut self, sequence: Sequence, ends_at: Now) {
+    /// A message that a client works on leaves the pending ones. It holds its key until that client
+    /// answers, or until `ends_at`.
+    pub(super) fn linger(&mut self, sequence: Sequence, deliveries: u32, ends_at: Now) {
         let Some(flight) = self.flight_of(sequence) else {
             return;
         };
@@ -339,6 +341,7 @@ impl Keys {
         if backlog.lingering == 0 {
             backlog.lingering = sequence;
             key.pending -= 1;
+            self.flights[flight].deliveries = deliveries;
             self.flights[flight].ends_at = Some(ends_at);
             self.removed.insert((ends_at, sequence));
             self.review(slot);
@@ -363,6 +366,14 @@ impl Keys {
             None => self.end_flight(flight),
         }
         true
+    }
+
+    /// The deliveries of a lingering message, and the end of its ack wait.
+    #[inline]
+    pub(super) fn lingering(&self, sequence: Sequence) -> Option<(u32, Now)> {
+        self.removed.first()?;
+        let flight = &self.flights[self.flight_of(sequence)?];
+        Some((flight.deliveries, flight.ends_at?))
     }
 
     /// The lingering message whose ack wait ends first, with that time.

@@ -219,6 +219,7 @@ pub struct Consumer {
     pub terms: ConsumerContext,
     message_bytes_max: u64,
     waits: AckWaits,
+    redelivery: config::Redelivery,
     /// Sampled acks in percent, and how far the next one is.
     sampling: (u32, u32),
     cursor: Cursor,
@@ -353,6 +354,7 @@ impl Consumer {
             terms: ConsumerContext::default(),
             message_bytes_max: stream.message_bytes_max,
             waits: AckWaits::default(),
+            redelivery: config::Redelivery::default(),
             sampling: (0, 0),
             cursor,
             delivered: Progress::default(),

@@ -189,7 +189,7 @@ impl Unacked {
 
 impl AckWaits {
     /// The wait after a delivery with this number. `None`: for ever.
-    fn after(&self, deliveries: u32) -> Option<Duration> {
+    pub(super) fn after(&self, deliveries: u32) -> Option<Duration> {
         if self.usual.is_zero() {
             return None;
         }

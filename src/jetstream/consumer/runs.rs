@@ -207,6 +207,7 @@ impl Consumer {
                 numbers: run.numbers,
                 sequences: run.sequences,
                 headers_only: manner.headers_only,
+                is_tracked: manner.is_tracked,
                 pin,
                 copy: None,
                 removed: Vec::new(),

@@ -99,6 +99,7 @@ use removals::Removals;
 use requests::{Forwarder, WaitingRequests};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use stream_moves::StreamMoves;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
@@ -133,8 +134,11 @@ const BEATS: InterestId = InterestId(1);
 const PRESENCE: InterestId = InterestId(2);
 const OPERATORS: InterestId = InterestId(3);
 const RESCUE: InterestId = InterestId(4);
+/// The first of three by which a hub picks one server for a request to the domain. The request
+/// itself is mapped, and comes to [`OPERATORS`].
+const OF_DOMAIN: InterestId = InterestId(5);
 /// Each cluster that the server has been in since its start has a further one.
-const FIRST_INBOX: InterestId = InterestId(5);
+const FIRST_INBOX: InterestId = InterestId(8);
 
 impl Coordinator {
     /// `found` has the directories of the store, and `replay` its members. `seed` is another one
@@ -162,6 +166,16 @@ impl Coordinator {
             },
         ] {
             context.outbox.change_interest(change);
+        }
+        let domain = &context.setup.server.domain;
+        let kinds = ["META", "SERVER", "ACCOUNT"]
+            .iter()
+            .filter(|_| !domain.is_empty());
+        for (id, kind) in (OF_DOMAIN.0..).map(InterestId).zip(kinds) {
+            let pattern = format!("$JS.{domain}.API.{kind}.>").into();
+            context
+                .outbox
+                .change_interest(InterestChange::AddShared { id, pattern });
         }
         let (own, streams): (Vec<_>, _) =
             (found.into_iter()).partition(|(directory, _)| directory.account == RAFT_ACCOUNT);
@@ -228,7 +242,7 @@ impl Coordinator {
         let bytes = message.payload;
         match id {
             OPERATORS | RESCUE => self.handle_operator_message(message, id == RESCUE),
-            _ if is_from_client || id == PRESENCE => {}
+            _ if is_from_client || id == PRESENCE || (OF_DOMAIN..FIRST_INBOX).contains(&id) => {}
             BEATS => self.handle_beat(bytes),
             _ if messages::is_control(bytes) => match messages::read(bytes) {
                 Some(control) => self.handle_control(control),
@@ -436,8 +450,14 @@ impl Coordinator {
         self.send_updates();
         self.run_requests(network);
         self.run_leader(network);
+        let is_current = self.is_catalog_current();
         let (context, catalog) = (&mut self.context, self.membership.catalog());
         self.usage.run(catalog, context);
+        let domain = &context.setup.server.capacity.domain;
+        if catalog.is_some_and(|it| !it.streams.is_empty()) {
+            domain.note_stream();
+        }
+        domain.knows_catalog.store(is_current, Relaxed);
         self.balancer
             .run(catalog, &self.usage, &self.detector, context);
         self.membership.finish_run(context);

@@ -6,6 +6,7 @@ use super::definitions;
 use crate::api::{self, Call, Kind, NamesRequest, Page, Server};
 use crate::catalog::{NAMES_SHOWN, read};
 use crate::cluster::Assignment;
+use crate::cluster::DELETED_MARK;
 use crate::json;
 use serde::Serialize;
 
@@ -31,12 +32,13 @@ pub(super) fn list(
         return None;
     }
     let log = &catalog.log;
-    let all = || definitions::of_stream(log, stream.number).map(|(name, _)| name);
-    let total = all().count();
     // An earlier version or a full catalog leaves no definitions, and neither do ephemerals.
-    if total == 0 {
-        return None;
-    }
+    definitions::of_stream(log, stream.number).next()?;
+    let all = || {
+        let all = definitions::of_stream(log, stream.number);
+        all.filter_map(|(name, it)| (!it.starts_with(DELETED_MARK)).then_some(name))
+    };
+    let total = all().count();
     let mut options = NamesRequest::default();
     if json::has_options(body) {
         options = read(body, server).ok()?;

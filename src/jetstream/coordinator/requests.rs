@@ -12,9 +12,10 @@
 use super::catalog::Catalog;
 use super::context::Context;
 use super::decision_queue::{DecisionQueue, QUEUED_BYTES_MAX};
-use super::offline_consumers;
 use super::setup::Network;
+use super::{definitions, offline_consumers};
 use crate::api::{Call, Kind};
+use crate::cluster::DELETED_MARK;
 use crate::cluster::messages::{self, ClientRequest, ControlMessage, ToReplica};
 use crate::cluster::{is_for_stream, subjects};
 use crate::errors;
@@ -194,6 +195,15 @@ impl Forwarder<'_> {
             .filter(|it| self.context.known_peers.is_up(**it));
         let has_majority = running.count() >= majority(stream.active.len());
         let call = call.filter(|_| (is_offline || !has_majority) && self.is_catalog_current);
+        let definition = self.catalog.zip(call).and_then(|(catalog, call)| {
+            definitions::get(&catalog.log, stream.number, call.consumer)
+        });
+        if kind != Kind::ConsumerCreate
+            && kind != Kind::DurableCreate
+            && definition.is_some_and(|it| it.starts_with(DELETED_MARK))
+        {
+            return self.context.refuse(asked, errors::CONSUMER_NOT_FOUND);
+        }
         let listed = self.catalog.zip(call).and_then(|(catalog, call)| {
             offline_consumers::list(
                 catalog,

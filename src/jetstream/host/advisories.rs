@@ -2,8 +2,8 @@
 //! advisories.*
 
 use super::view::StreamView;
-use crate::advisory::Advisory;
-use crate::consumer::Interest;
+use crate::advisory::{Advisory, ClusterEvent};
+use crate::consumer::{Event, Interest};
 
 impl StreamView<'_> {
     /// Tells of the atomic batches that a stream has given up.
@@ -31,6 +31,16 @@ impl StreamView<'_> {
             let stream = open.stream.config().name.clone();
             let consumer = open.stream.consumers().get(&name);
             let pause_until = consumer.and_then(|consumer| consumer.config().pause_until);
+            let is_new = matches!(event, Event::Created) && self.context.cluster.is_some();
+            if is_new && let Some(cluster) = &open.stream.replicas_of_consumer(&name) {
+                let elected = ClusterEvent::Leader {
+                    stream: &stream,
+                    consumer: Some(&name),
+                    cluster,
+                    is_lost: false,
+                };
+                self.context.announce(&elected, clients);
+            }
             let advisory = Advisory::OfConsumer {
                 stream: &stream,
                 name: &name,

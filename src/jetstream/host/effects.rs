@@ -46,6 +46,8 @@ impl StreamView<'_> {
                 self.context.scheduler.busy.add(self.key);
                 return;
             }
+        } else if subscription == StreamSubscription::ConsistentOrigin {
+            open.stream.feeds().hear_of_consistent_origin(time);
         } else if subscription == StreamSubscription::DeadLetters {
             open.stream
                 .dispatcher()

@@ -338,7 +338,9 @@ impl JetStreamAccount {
                 Role::Messages
                 | Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::DeadLetters),
             ) => true,
-            Some(Role::Requested(StreamSubscription::FeedAnswers(_))) => true,
+            Some(Role::Requested(
+                StreamSubscription::FeedAnswers(_) | StreamSubscription::ConsistentOrigin,
+            )) => true,
             Some(Role::Requested(StreamSubscription::Service(it))) => it.traffic.is_from_streams(),
             _ => id == OF_FOUNDER,
         }

@@ -10,6 +10,8 @@ pub enum StreamSubscription {
     /// The deliveries of a feed, and the answers to its requests.
     Feed(FeedId),
     FeedAnswers(FeedId),
+    /// A mirror that answers direct gets hears here of a new origin with consistent reads.
+    ConsistentOrigin,
     /// The acks of the snapshot with this number.
     Snapshot(u8),
     Restore,

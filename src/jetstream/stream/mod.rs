@@ -70,8 +70,9 @@ mod update;
 
 use self::core::Core;
 use crate::answers::Answers;
-use crate::api::Server;
+use crate::api::{Cluster, Server};
 use crate::capacity::Shortages;
+use crate::config::extensions::OF_STREAMS;
 use crate::config::{AccountLimits, StreamConfig};
 use crate::consumer::{Consumer, Moment, Output, ReplySubject};
 use crate::json::Time;
@@ -148,6 +149,8 @@ impl Stream {
         seed: u64,
     ) -> Stream {
         let mut stream = Stream::with_log(server, config, created, log, seed);
+        let warning = OF_STREAMS.warning(&stream.core.config.metadata);
+        stream.core.warnings.extend(warning);
         stream.save(saved::STREAM);
         stream.feeds().follow_origins();
         stream
@@ -233,7 +236,7 @@ impl Stream {
         let was_consistent = self.core.has_consistent_reads;
         self.core.account = limits;
         self.core.server = server;
-        self.core.review_reads();
+        self.core.review_settings();
         self.core.consumers.forget_owner_verdicts()
             || self.service().is_some()
             || self.core.has_consistent_reads != was_consistent
@@ -243,6 +246,13 @@ impl Stream {
     #[inline]
     pub fn has_consistent_reads(&self) -> bool {
         self.core.has_consistent_reads
+    }
+
+    /// The servers of a consumer, if nats-server would give it several.
+    pub fn replicas_of_consumer(&self, name: &str) -> Option<Cluster> {
+        let info = self.core.consumer_info(name)?;
+        let is_replicated = info.config.is_durable() || info.config.num_replicas > 1;
+        (info.cluster).filter(|it| is_replicated && !it.replicas.is_empty())
     }
 
     pub fn config(&self) -> &StreamConfig {

@@ -79,6 +79,7 @@ impl Stream {
             || self.backups.is_some()
             || self.service.is_some()
             || self.letter_inbox.is_some()
+            || !self.core.warnings.is_empty()
     }
 
     pub fn poll_effect(&mut self) -> Option<StreamEffect> {
@@ -90,6 +91,7 @@ impl Stream {
             .or_else(|| self.backups.as_mut()?.effects.pop_front())
             .or_else(|| self.service.as_mut()?.poll_effect())
             .or_else(|| self.dispatcher().poll_effect())
+            .or_else(|| self.core.warnings.pop().map(StreamEffect::Warn))
     }
 
     /// Whether it has subscribed for the acknowledgements of dead letters.

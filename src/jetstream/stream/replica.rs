@@ -7,7 +7,7 @@ use super::admission::MessageIds;
 use super::follower::{Activity, Follower, copy_ids};
 use super::jobs::{Job, Jobs};
 use super::recovery::Recovery;
-use super::retention::{Ageing, TrimSubjects};
+use super::retention::TrimSubjects;
 use super::saved::{self, STREAM};
 use super::sourcing::POSITIONS;
 use super::{Consumers, Role, Stream};
@@ -162,7 +162,7 @@ impl Stream {
 
     /// Learns what a log that was filled as a follower's does not tell, and applies the limits.
     pub(super) fn resume_leading(&mut self) {
-        self.ageing = Ageing::default();
+        self.ageing.restart(&mut self.core);
         let recovery = Recovery::of_takeover(&mut self.core, &mut self.admission);
         self.jobs.push(&mut self.core, Job::Recover(recovery));
         self.core.is_recovering = true;

@@ -8,6 +8,7 @@ use super::core::AtomicJob;
 use super::jobs::Job;
 use super::retention::TrimSubjects;
 use super::saved::STREAM;
+use crate::config::extensions::OF_STREAMS;
 use crate::config::{StreamConfig, memory_of};
 use crate::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
 use std::collections::BTreeMap;
@@ -31,6 +32,8 @@ impl Stream {
             .check_growth(self.core.config_bytes, config_bytes)?;
         self.core.config_bytes = config_bytes;
         let old = std::mem::replace(&mut self.core.config, config);
+        let warning = OF_STREAMS.new_warning(&old.metadata, &self.core.config.metadata);
+        self.core.warnings.extend(warning);
         self.confirm_config();
         self.save(STREAM);
         self.follow_update(&old);
@@ -50,7 +53,10 @@ impl Stream {
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
     pub(super) fn follow_update(&mut self, old: &StreamConfig) {
         self.core.pin_index();
-        self.core.review_reads();
+        self.core.review_settings();
+        if !self.core.keeps_last || self.core.config.max_age != old.max_age {
+            self.ageing.restart(&mut self.core);
+        }
         self.feeds().follow_origins();
         self.feeds().review_added_sources(old);
         let new = &self.core.config;

@@ -11,6 +11,7 @@ use crate::dials;
 use crate::go_json::Time;
 use crate::reply::Refusal;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::cluster::report::{CatalogReport, StrandedReport};
@@ -37,6 +38,12 @@ pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, R
         all.extend(of_catalog(catalog, own));
         // A server that is shut out for its name cannot tell whether the others have a leader.
         all.extend(leaderless(catalog).filter(|_| !has_namesake));
+    }
+    let state = &context.server_state;
+    if state.options.jetstream.is_some() && state.capacity.domain.is_that_of_hub.load(Relaxed) {
+        let text = "has the JetStream domain of its hub, but streams of its own. Give it another \
+                    domain, or move its streams to the hub and turn its JetStream off";
+        all.push(Trouble::critical("shared_domain", text).about(format!("Server {own}")));
     }
     let faults = mesh.route_faults.iter();
     all.extend(faults.filter(|one| !one.is_namesake).map(of_route));

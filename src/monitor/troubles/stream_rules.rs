@@ -6,6 +6,7 @@ use crate::go_json::uptime;
 use std::time::Duration;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::extensions::{OF_CONSUMERS, OF_STREAMS};
 use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
 use trunkline_jetstream::json::Time;
@@ -50,6 +51,7 @@ pub(crate) fn of_stream(
         degraded(info),
         cut_off(info),
         by_age.min_by_key(|trouble| trouble.level),
+        OF_STREAMS.warning(&info.config.metadata).map(of_metadata),
     ];
     let mut found: Vec<Trouble> = found.into_iter().flatten().collect();
     found.sort_by_key(|trouble| trouble.level);
@@ -187,13 +189,20 @@ fn overtaking_by_size(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<T
     })
 }
 
+fn of_metadata(text: String) -> Trouble {
+    Trouble::warning("metadata", text)
+}
+
 fn messages(count: u64) -> String {
     some(count, "message")
 }
 
 pub(crate) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
     let (left, unacked) = (info.num_pending, info.num_ack_pending);
-    let trouble = match info.stall.as_ref()? {
+    let Some(stall) = &info.stall else {
+        return OF_CONSUMERS.warning(&info.config.metadata).map(of_metadata);
+    };
+    let trouble = match stall {
         Stall::Paused => {
             Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
         }

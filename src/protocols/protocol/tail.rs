@@ -16,6 +16,8 @@ pub trait Tail {
 
     fn header_len(&self) -> Option<u32>;
 
+    fn headers(&self) -> &[u8];
+
     /// The bytes of the headers and the payload.
     fn size(&self) -> usize;
 
@@ -61,6 +63,11 @@ pub struct Parts<'a> {
 
 impl Tail for Parts<'_> {
     #[inline(always)]
+    fn headers(&self) -> &[u8] {
+        self.headers
+    }
+
+    #[inline(always)]
     fn reply(&self) -> &[u8] {
         self.reply
     }
@@ -91,6 +98,11 @@ impl Tail for Parts<'_> {
 }
 
 impl Tail for Message<'_> {
+    #[inline(always)]
+    fn headers(&self) -> &[u8] {
+        Message::headers(self)
+    }
+
     #[inline(always)]
     fn reply(&self) -> &[u8] {
         Message::reply(self)

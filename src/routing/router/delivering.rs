@@ -6,7 +6,7 @@
 //!
 //! Invariant: a delivery is counted once, whether it is observed or not.
 
-use super::observed::Observed;
+use super::observed::{Asked, Observed};
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
 use super::picking::{Among, Far};
 use super::relay::{NotedTail, imports_copy};
@@ -26,6 +26,7 @@ use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::mqtt::window::Taken;
+use trunkline_protocols::protocol::route::delivery;
 
 /// Messages with what recipients, and other shards, must know of them.
 #[derive(Clone, Copy, Debug)]
@@ -112,6 +113,8 @@ pub(super) struct Scratch {
     shown_head: Vec<u8>,
     /// A recipient is denied the subject that the message shows.
     pub(super) has_withheld: bool,
+    /// Tracked deliveries of which their sessions have yet to hear.
+    pub(super) tracked: Vec<Asked>,
     pub(super) shares: Shares,
     /// A run as several recipients get it.
     text: Vec<u8>,
@@ -298,6 +301,14 @@ impl<W: Watch> Delivering<'_, W> {
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         self.subscribers.write_shown_head(id, shown, &mut head);
         let is_taken = self.deliver_with(copy, slot, id, &head);
+        let message = &copy.run.first;
+        if is_taken && delivery::is_tracked(message.headers(), message.reply()) {
+            self.scratch.tracked.push(Asked {
+                slot,
+                reply: message.reply().into(),
+                is_tracked: true,
+            });
+        }
         self.scratch.shown_head = head;
         is_taken
     }

@@ -22,7 +22,9 @@ use super::picking::{Among, Far};
 use super::watch::{Onward, Shown, Unwatched, Watch};
 use super::{API_GROUP_PREFIX, Publisher, Router};
 use super::{OpenLink, Oversized};
-use crate::interest::{Answer, Fanout, FarStream, GroupFanout, Known, Memo, Recipients, Scope};
+use crate::interest::{
+    Answer, Fanout, FarStream, GroupFanout, Known, Memo, Recipients, Scope, is_for_replicas,
+};
 use crate::lanes::{Carried, Routing};
 use bytes::Bytes;
 use trunkline_base::budget::{Budget, price};
@@ -363,6 +365,11 @@ impl<W: Watch> Delivering<'_, W> {
         let hops = copy.routing.hops;
         let has_copy = hops >= HANDED_ON && fanout.links.contains(&slot);
         let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
+        // The subscriptions of a server that hangs last until its route is given up.
+        if self.links.awaited.is_down(slot) && is_for_replicas(copy.run.first.subject, &group.name)
+        {
+            return None;
+        }
         self.links.get(slot).filter(|link| {
             (link.is_trunkline || suits_nats_server)
                 && !self.is_served_elsewhere(slot)

@@ -333,7 +333,9 @@ impl Router {
     /// The messages since the last call that clients may answer.
     pub fn take_asked(&mut self) -> Vec<Asked> {
         let observed = self.observed.as_mut();
-        observed.map(Observed::take_asked).unwrap_or_default()
+        let mut asked = observed.map(Observed::take_asked).unwrap_or_default();
+        asked.append(&mut self.scratch.tracked);
+        asked
     }
 
     /// Whether there is something for [`Router::take_traced`] or [`Router::take_asked`].
@@ -342,6 +344,7 @@ impl Router {
         self.observed
             .as_ref()
             .is_some_and(|observed| !observed.is_empty())
+            || !self.scratch.tracked.is_empty()
     }
 
     /// Sets whether [`Router::next_changed_account`] names an account.

@@ -32,6 +32,8 @@ pub struct Asked {
     /// Of the client's connection.
     pub slot: Slot,
     pub reply: Box<[u8]>,
+    /// Its consumer must be told if the connection ends before the answer.
+    pub is_tracked: bool,
 }
 
 impl Observed {
@@ -89,6 +91,7 @@ impl Observed {
             self.asked.push(Asked {
                 slot,
                 reply: reply.into(),
+                is_tracked: false,
             });
         }
     }
@@ -154,6 +157,7 @@ mod tests {
             all.note_reply(Slot(slot), reply.as_bytes());
         }
         let asked = Asked {
+            is_tracked: false,
             slot: Slot(3),
             reply: b"r"[..].into(),
         };

@@ -116,7 +116,7 @@ pub(super) fn first_topology(options: &Options, ports: &Ports) -> Result<Topolog
         Some(cluster) => cluster.name.clone(),
         None => (options.cluster_name_without_port.clone()).or_else(|| Some(String::new())),
     };
-    let cluster = options.cluster.iter().filter(|_| options.is_replicated());
+    let cluster = options.cluster.iter().filter(|_| options.has_replicas());
     let routes = cluster.flat_map(|cluster| &cluster.routes);
     Ok(Topology {
         routed: Routed {

@@ -17,11 +17,17 @@ impl Broker<'_> {
             self.advance_certificates();
             self.advance_accounts();
             self.advance_topology();
+            self.advance_hub_domain();
             if let Some(kept) = self.kept.pop_front() {
                 return Ok(kept);
             }
             let cores_in = self.pinning.as_ref().map(|one| one.wait(self.clock.now()));
-            let waits = [cores_in, self.accounts_due_in(), self.certificates_due_in()];
+            let waits = [
+                cores_in,
+                self.accounts_due_in(),
+                self.certificates_due_in(),
+                self.hub_domain_due_in(),
+            ];
             let Some(wait) = waits.into_iter().flatten().min() else {
                 return self.messages.recv();
             };

@@ -23,6 +23,7 @@
 //! | `file_watch`, `watchers`, `renewal` | notice changed certificate files, read and use them |
 //! | `accounts` | drives the account loader, in operator mode |
 //! | `cluster` | has the ports for routes and gateways, and the thread that makes links |
+//! | `hub_domain` | gives way to the JetStream of a hub that has the same domain |
 //! | `introductions` | makes the description of this server for other servers |
 //! | `pinning` | decides whether the shards are pinned to their cores |
 //! | `service_manager` | reports the broker's state to systemd |
@@ -37,6 +38,7 @@ pub mod accounts;
 mod cluster;
 pub mod config_file;
 mod file_watch;
+mod hub_domain;
 mod introductions;
 mod lame_duck;
 pub mod listening;
@@ -73,6 +75,7 @@ use signals::Inbox;
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
+use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{FileRequest, Identity, Options};
@@ -164,6 +167,7 @@ struct Broker<'a> {
     /// `None` if the shards are not pinned, or must stay on their cores.
     pinning: Option<Pinning>,
     lame_duck: LameDuck,
+    has_hub_domain_since: Option<Now>,
 }
 
 /// Messages to the main thread.

@@ -124,6 +124,9 @@ impl<'a> Broker<'a> {
             Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
         tuning::apply(&settings.capacity);
         let store = OpenStore::open(&resolved, logger)?;
+        if store.iter().flat_map(OpenStore::accounts).next().is_some() {
+            settings.capacity.domain.note_stream();
+        }
         let with_streams = store.iter().flat_map(OpenStore::accounts);
         let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;
         let settings = Arc::new(settings.with_revocations(tls.revocations()));
@@ -190,6 +193,7 @@ impl<'a> Broker<'a> {
             clock,
             pinning: None,
             lame_duck: LameDuck::default(),
+            has_hub_domain_since: None,
         };
         broker.plan_lookups(keys, lookup_jobs, sender.clone())?;
         let threads = broker.wait_until_ready()?;

@@ -84,9 +84,6 @@ impl Broker<'_> {
     /// Lets the streams answer the pull requests that wait. Returns when the answers are on their
     /// way to the shards of the clients, which are closed after this.
     fn stop_streams(&self) {
-        if self.running.store.is_none() {
-            return;
-        }
         let (sender, reports) = std::sync::mpsc::channel();
         self.send_to_all(|| Directive::StopStreams(sender.clone()));
         drop(sender);

@@ -140,6 +140,7 @@ pub(super) fn keep(
     opened: Option<&Jetstream>,
 ) -> Result<(), String> {
     options.memory = old.memory;
+    options.was_replicated = old.has_replicas() && !options.is_replicated();
     match (&mut options.jetstream, opened) {
         (None, _) => Ok(()),
         // The comparison of the options refuses this by the name of streaming.

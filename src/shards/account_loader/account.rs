@@ -67,6 +67,10 @@ impl Maker<'_> {
                 .iter()
                 .flat_map(Jetstream::mappings_of_domain);
             self.account().mappings.extend(of_domain);
+        } else if let Some(jetstream) = &options.jetstream
+            && self.id == options.system_account
+        {
+            jetstream.map_domain_for_operators(self.account());
         }
         let joined = options.joined_domain.as_ref();
         let joined = joined.filter(|_| self.id != options.system_account);

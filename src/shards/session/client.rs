@@ -11,6 +11,7 @@
 
 mod callout;
 mod flow;
+mod handovers;
 mod info;
 mod inquiries;
 mod leaf;
@@ -19,6 +20,7 @@ pub(crate) mod mqtt;
 mod reload;
 mod role;
 mod trace;
+mod unacked;
 
 use super::carry::{self, Carry, Ingest};
 use super::close::CloseReason;
@@ -73,6 +75,9 @@ pub struct Client {
     throttle: Option<Box<Throttle>>,
     /// It has had a policy that drops messages, which keeps it on its shard.
     may_lose: bool,
+    unacked: Option<Box<unacked::Unacked>>,
+    /// Its next message waits for the new leader of a stream.
+    awaits_leader_since: Option<Now>,
 }
 
 impl Client {
@@ -103,6 +108,8 @@ impl Client {
             device: kind.is_mqtt().then(|| mqtt::Device::new(now)),
             throttle: None,
             may_lose: false,
+            unacked: None,
+            awaits_leader_since: None,
         };
         if kind.as_named() != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_beginning(context);
@@ -157,6 +164,7 @@ impl Client {
         let mut tries = TrainTries::default();
         let mut taken = 0;
         let mut takes_runs = whole.is_none() && self.takes_runs(context);
+        let sees_each = self.must_see_each(context);
         self.user.expire_passes(context);
         while taken < bytes.len() {
             let left = &bytes[taken..];
@@ -168,7 +176,7 @@ impl Client {
                 limits = self.parse_limits(context);
             }
             if let Some((run, len)) = parser::next_run(left, &limits, &mut memo, takes_runs) {
-                if tries.is_due(&run, (taken, len, bytes.len())) && takes_runs {
+                if tries.is_due(&run, (taken, len, bytes.len())) && takes_runs && !sees_each {
                     let start = (left, run.first.subject);
                     let train = self.user.publish_train(start, limits, context);
                     tries.note(&train, (taken, len));
@@ -180,7 +188,9 @@ impl Client {
                         _ => continue,
                     }
                 }
-                if self.user.has_grants() && self.waits_for_jetstream(&run.first, context) {
+                if (sees_each || self.user.has_grants())
+                    && self.waits_for_jetstream(&run.first, sees_each, context)
+                {
                     break;
                 }
                 let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
@@ -204,7 +214,9 @@ impl Client {
             }
             match parser::parse_other(left, &limits) {
                 Ok(Step::Op(Op::Connect(_), _)) if self.must_end_first(context) => break,
-                Ok(Step::Op(op, _)) if self.user.has_grants() && self.op_waits(&op, context) => {
+                Ok(Step::Op(op, _))
+                    if (sees_each || self.user.has_grants()) && self.op_waits(&op, context) =>
+                {
                     break;
                 }
                 Ok(Step::Op(op, len)) => {

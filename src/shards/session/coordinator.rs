@@ -137,6 +137,11 @@ impl ClusterCoordinator {
     }
 
     fn work(&mut self, context: &mut Context<'_>) {
+        // Without its subscriptions and beats, the other servers count this one as down.
+        if context.settings.options.jetstream.is_none() {
+            return self.port.rest(context);
+        }
+        self.port.go_on(context);
         let mut has_more = self.port.read(&mut self.coordinator, context);
         context.router.charge(price::STREAM_REQUEST);
         let time = moment(context);

@@ -75,7 +75,7 @@ enum Kind {
 struct Ended {
     sid: Box<[u8]>,
     pattern: Box<[u8]>,
-    is_shared: bool,
+    kind: Kind,
 }
 
 /// A message that a subscription of a port has got.
@@ -288,31 +288,28 @@ impl Port {
             return;
         }
         let interest = context.router.interest();
-        let known = self.subscriptions.ids().map(|id| Ended {
-            sid: interest.subscription(id).sid.as_slice().into(),
-            pattern: interest.wish_of(id).1.into(),
-            is_shared: self
-                .shared
-                .contains(interest.subscription(id).sid.as_slice()),
+        let own = self.subscriptions.ids().map(|id| (id, Kind::Own));
+        let all = own.chain(self.in_system.ids().map(|id| (id, Kind::InSystem)));
+        let known = all.map(|(id, kind)| {
+            let sid = interest.subscription(id).sid.as_slice();
+            Ended {
+                sid: sid.into(),
+                pattern: interest.wish_of(id).1.into(),
+                kind: if self.shared.contains(sid) {
+                    Kind::Shared
+                } else {
+                    kind
+                },
+            }
         });
         self.resting = Some(known.collect());
-        while !self.subscriptions.end_some(None, context) {}
+        while !self.end_some(context) {}
     }
 
     /// Begins the subscriptions again that [`Port::rest`] has ended.
     pub(super) fn go_on(&mut self, context: &mut Context<'_>) {
-        for Ended {
-            sid,
-            pattern,
-            is_shared,
-        } in self.resting.take().unwrap_or_default()
-        {
-            self.subscribe(
-                &sid,
-                &pattern,
-                if is_shared { Kind::Shared } else { Kind::Own },
-                context,
-            );
+        for Ended { sid, pattern, kind } in self.resting.take().unwrap_or_default() {
+            self.subscribe(&sid, &pattern, kind, context);
         }
     }
 

@@ -33,6 +33,7 @@ use trunkline_routing::account::Change;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkNews;
+use trunkline_routing::router::Asked;
 use trunkline_routing::router::{Delivery, Router};
 use trunkline_routing::services::Services;
 use trunkline_routing::tracing::Traces;
@@ -155,7 +156,7 @@ pub trait Role {
     }
 
     /// A message with this reply subject was delivered to the peer: it may answer.
-    fn note_request(&mut self, _reply: &[u8], _context: &mut Context<'_>) {}
+    fn note_request(&mut self, _asked: &Asked, _context: &mut Context<'_>) {}
 
     /// Writes a delivered message to the log. Called with trace logging only.
     fn trace_delivery(&self, _delivery: &Delivery, _context: &mut Context<'_>) {}

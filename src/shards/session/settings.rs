@@ -88,7 +88,7 @@ impl RouteSettings {
         RouteSettings {
             terms: LinkTerms {
                 permissions: permissions.map(Arc::new),
-                replicates_in: options.is_replicated().then_some(options.system_account),
+                replicates_in: options.has_replicas().then_some(options.system_account),
                 pending_max: cluster.max_pending,
                 border: None,
             },

@@ -197,11 +197,22 @@ impl Shard {
         }
         let jetstream_accounts = &sessions.members.jetstream_accounts;
         let mut all = jetstream_accounts.all_from(AccountId::default(), &sessions.slots);
-        all.any(|(_, jetstream)| jetstream.has_to_hand_over(sessions.now))
+        sessions.settings.options.jetstream.is_some()
+            && all.any(|(_, jetstream)| jetstream.has_to_hand_over(sessions.now))
     }
 
     /// The server is about to stop: JetStream sessions answer the pull requests that wait.
     pub fn shut_down_streams(&mut self) {
+        // When the clients are closed, the streams and links of other shards may have ended.
+        let clients = self.sessions.slots.clients().map(|client| client.id());
+        for id in clients.collect::<Vec<_>>() {
+            self.sessions.step(id, |session, context| {
+                if let Session::Client(client) = session {
+                    client.give_back_deliveries(context);
+                }
+                Ok(())
+            });
+        }
         self.sessions.members.jetstream_accounts.is_closing = true;
         let jetstream_accounts = self.sessions.members.jetstream_accounts.by_account.values();
         for jetstream in jetstream_accounts.copied().collect::<Vec<_>>() {

@@ -49,6 +49,7 @@ use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{SubscriptionId, Wish};
 use trunkline_routing::lanes::Move;
+use trunkline_routing::router::Asked;
 use trunkline_routing::router::{Delivery, LinkRest, MovedLink, MovedOutbox};
 
 /// Connections that are between this shard and another one.
@@ -84,7 +85,7 @@ struct Arrived {
 #[derive(Debug, Default)]
 pub(super) struct News {
     /// Reply subjects.
-    pub(super) requests: Vec<Box<[u8]>>,
+    pub(super) requests: Vec<Asked>,
     /// For the log.
     pub(super) traced: Vec<Delivery>,
 }
@@ -484,8 +485,8 @@ impl Sessions {
         self.router.add_rest(id.slot, rest.outbox);
         let (news, link) = (rest.news, rest.link);
         self.step(id, |session, context| {
-            for reply in &news.requests {
-                session.note_request(reply, context);
+            for asked in &news.requests {
+                session.note_request(asked, context);
             }
             for delivery in &news.traced {
                 session.trace_delivery(delivery, context);

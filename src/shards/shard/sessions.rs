@@ -376,11 +376,11 @@ impl Sessions {
             self.router
                 .charge(price::LOOK_UP + bytes / price::SUBJECT_BYTES);
             if let Some(news) = self.news_for(asked.slot) {
-                news.requests.push(asked.reply);
+                news.requests.push(asked);
                 continue;
             }
             self.step(self.slots.id_of(asked.slot), |session, context| {
-                session.note_request(&asked.reply, context);
+                session.note_request(&asked, context);
                 Ok(())
             });
         }

@@ -384,7 +384,54 @@ def consistent_reads(single):
 
 
 # These use what nats-server does not have, so they check their output themselves.
-ONLY_TRUNKLINE = [order_by_key, consistent_reads]
+def a_healthy_cluster_passes_all_checks(side):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        seed = free.getsockname()[1]
+    members = []
+    try:
+        for number in range(3):
+            cluster = f'name: C, listen: "127.0.0.1:{-1 if number else seed}", routes: ["nats://127.0.0.1:{seed}"]'
+            settings = CONFIGURATION.replace("name: one", f"name: n{number}") + f"cluster {{ {cluster} }}"
+            members.append(Side(side.command, f"{side.folder}-{number}", settings))
+        one = members[0]
+
+        def fault_of(user, command):
+            process = one.start(user, *command.split())
+            output = process.communicate(timeout=3 * COMMAND_SECONDS_MAX)
+            return f"nats {command}: {output}" if process.returncode else ""
+
+        meta = "server check meta --expect 3 --lag-critical 10 --seen-critical 5s"
+        eventually("the cluster has formed", lambda: not fault_of("sys", meta))
+        one.app("kv", "add", "b", "--replicas", "3")
+        one.app("kv", "put", "b", "k", "v")
+        one.app("consumer", "add", "KV_b", "c", "--pull", "--defaults")
+        time.sleep(6)  # The checks count a replica that is silent for five seconds as a fault.
+        archive = os.path.join(one.folder, "audit.zip")
+        for user, command in [
+            ("app", "server check jetstream"),
+            ("app", "server check connection --connect-warn 9s --connect-critical 9s --rtt-warn 9s"),
+            ("app", "server check stream --stream KV_b --peer-expect 3 --peer-seen-critical 5s"),
+            ("app", "server check consumer --stream KV_b --consumer c"),
+            ("app", "server check message --stream KV_b --subject $KV.b.k --content v"),
+            ("app", "server check kv --bucket b --key k"),
+            ("app", "server check request --subject $JS.API.INFO"),
+            ("sys", "server check server --name n0 --js-required"),
+            ("sys", meta),
+            ("sys", f"audit gather --output {archive}"),
+            ("sys", f"audit analyze {archive} --save {archive}.json"),
+        ]:
+            if fault := fault_of(user, command):
+                raise Failure(fault)
+        with open(f"{archive}.json") as file:
+            failed = [it for it in json.load(file)["checks"] if it["outcome_string"] == "FAIL"]
+        if failed:
+            raise Failure(f"nats audit: {failed}")
+    finally:
+        for member in members:
+            member.close()
+
+
+ONLY_TRUNKLINE = [a_healthy_cluster_passes_all_checks, order_by_key, consistent_reads]
 
 # The numbers of messages and bytes are compared as long as the servers have sent nothing of their
 # own, and as long as nothing was traced: nats-server also counts messages that it only traces.

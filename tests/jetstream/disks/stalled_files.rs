@@ -82,13 +82,14 @@ fn a_stalled_keys_file_is_reported() {
     with_mount(|is_stalled| {
         let folder = Folder::create().expect("a folder");
         let keys = folder.path().join(MOUNT);
-        // The log tells when the first fetch is over, because this key is of no use.
-        fs::write(&keys, r#"{"keys":[{}]}"#).expect("a file");
+        // The log tells when the first fetch is over, because it warns of so many keys.
+        let key = json!({"kty": "RSA", "n": "_".repeat(344), "e": "AQAB"});
+        fs::write(&keys, json!({"keys": vec![key; 65]}).to_string()).expect("a file");
         let server = start(&format!(
             "authorization {{ timeout: 60, oidc: [{{ issuer: {ISSUER:?}, audience: broker, \
              keys_file: {keys:?}, rules: [{{ claims {{ sub: ann }} }}] }}] }}"
         ));
-        expect_log(&server, "the keys cannot be fetched");
+        expect_log(&server, "has 65 keys");
         is_stalled.store(true, SeqCst);
 
         // A token with an unknown key causes the next fetch.

@@ -12,8 +12,6 @@ use std::time::Duration;
 const EMPTY_KEY: &str = "the encryption key of jetstream is empty, so it does NOT encrypt the \
                          store. If it comes from a variable, set that variable";
 
-const NEVER_EXTENDS: &str = "JetStream here never extends that of a hub; give each side a `domain`";
-
 /// The server's block. A file without `enabled` in the block means that JetStream is on.
 pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let is_on = match field.value() {
@@ -61,7 +59,7 @@ fn switch<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
 
 fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
     let mut settings = Jetstream::default();
-    let (mut is_on, mut place_of_hint) = (true, None);
+    let mut is_on = true;
     for part in reader.parts("jetstream", map) {
         match part.name() {
             "enabled" => is_on = part.switch(),
@@ -77,7 +75,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "domain" => settings.domain = domain(reader, &part),
             "extension_hint" => {
                 settings.will_extend = part.text().eq_ignore_ascii_case("will_extend");
-                place_of_hint = Some(part.position());
+                settings.never_extends = part.text().eq_ignore_ascii_case("no_extend");
             }
             "sync_interval" => settings.sync_interval = sync_interval(reader, &part),
             "unique_tag" => settings.unique_tag = part.text().trim().to_lowercase(),
@@ -102,9 +100,6 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             | "info_queue_limit" => {}
             _ => part.misshapen(),
         }
-    }
-    if let Some(position) = place_of_hint.filter(|_| is_on) {
-        reader.note_no_effect(position, "extension_hint", NEVER_EXTENDS);
     }
     (settings, is_on)
 }

@@ -206,7 +206,7 @@ fn no_line_shows_a_secret() {
 }
 
 #[test]
-fn replication_cannot_begin_or_end() {
+fn replication_ends_only_with_jetstream_and_cannot_begin() {
     let cluster = "cluster { name: C, port: 6222, routes: ['nats://b:6222'] }";
     let [single, routed, both] = [
         "jetstream {}",
@@ -214,7 +214,8 @@ fn replication_cannot_begin_or_end() {
         &format!("jetstream {{}}, {cluster}"),
     ]
     .map(|text| format!("server_name: a, {text}"));
-    for (old, new) in [(&single, &both), (&both, &single), (&both, &routed)] {
+    between(&both, &routed).expect("a server of a cluster may turn JetStream off");
+    for (old, new) in [(&single, &both), (&both, &single)] {
         let why = between(old, new).expect_err("a refusal");
         assert!(why.contains("cannot be turned"), "{why}");
     }

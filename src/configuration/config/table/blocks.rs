@@ -368,7 +368,7 @@ pub static BLOCKS: &[Row] = &[
         "When written data goes to stable storage: before it is acknowledged (`always`), or at this interval. A cluster uses `always`").default("always").refused(),
     part(JETSTREAM, &["jetstream.domain"], TEXT, "Name of this server's JetStream: clients also reach it at `$JS.<domain>.API`").refused(),
     part(JETSTREAM, &["jetstream.extension_hint"], TEXT,
-        "`will_extend` lets a leaf node without JetStream and without a domain ask its hub through the system account").refused(),
+        "`will_extend` lets a leaf node without JetStream and without a domain ask its hub through the system account. `no_extend` lets a leaf node keep its JetStream although the hub has its domain").refused(),
     part(JETSTREAM, &["jetstream.unique_tag"], TEXT,
         "In a cluster: the replicas of a stream go to servers that differ in the tag with this prefix, such as `az:`").refused(),
     part(JETSTREAM, &["jetstream.peer_timeout"], SECONDS,

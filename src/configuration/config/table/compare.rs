@@ -81,10 +81,6 @@ pub(super) fn fast_producer_stall(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
-    if old.is_replicated() && new.jetstream.is_none() {
-        let why = "config reload not supported for JetStream: it cannot be turned off in a cluster";
-        return Err(why.to_owned());
-    }
     let has_hint = |options: &Options| options.jetstream.as_ref().map(|own| own.will_extend);
     let hints = has_hint(old).zip(has_hint(new));
     if old.asks_hub != new.asks_hub || hints.is_some_and(|(old, new)| old != new) {

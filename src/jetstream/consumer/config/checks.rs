@@ -46,6 +46,7 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
     check_filters(config)?;
     check_start(config)?;
     super::dead_letters::check(config, around.stream)?;
+    super::redelivery::check(config)?;
     check_sampling(&config.sample_frequency)?;
     refuse_if(
         config.flow_control && config.idle_heartbeat == Nanos::ZERO,

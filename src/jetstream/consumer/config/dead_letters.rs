@@ -6,7 +6,7 @@ use crate::config::StreamConfig;
 use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
 use trunkline_base::subject::{self, Pattern};
 
-pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
+pub use crate::config::extensions::DEAD_LETTER_KEY;
 
 /// Bytes of the subject, so that its messages fit any control line.
 const SUBJECT_BYTES_MAX: usize = 1024;

@@ -8,7 +8,7 @@ use crate::errors::{ApiError, CONSUMER_KEY_ORDER_INVALID, CONSUMER_KEY_ORDER_NEE
 use std::fmt::Display;
 use trunkline_base::subject::{Pattern, tokens};
 
-pub const ORDER_KEY: &str = "trunkline.order_by";
+pub use crate::config::extensions::ORDER_KEY;
 
 /// The value that makes the whole subject the key.
 const WHOLE_SUBJECT: &str = "subject";

@@ -7,6 +7,7 @@ mod checks;
 mod dead_letters;
 mod defaults;
 mod key_order;
+mod redelivery;
 mod update;
 
 use crate::config::{AccountLimits, StreamConfig};
@@ -19,6 +20,7 @@ pub use checks::{check, check_work_queue};
 pub use dead_letters::{DEAD_LETTER_KEY, dead_letter_subject};
 pub use defaults::fill_in;
 pub use key_order::{KeyRule, ORDER_KEY, key_order_refusal};
+pub(super) use redelivery::Redelivery;
 pub use update::{is_same, update};
 
 /// One field for each of nats-server's `ConsumerConfig`, in its order.

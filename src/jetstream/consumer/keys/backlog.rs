@@ -129,9 +129,12 @@ impl Backlog {
     /// Forgets its messages, so that they are counted anew. Returns where that begins.
     pub(super) fn begin_count(&mut self) -> Option<Sequence> {
         let head = self.head();
-        (self.known, self.rest) = (VecDeque::new(), 0);
-        self.uncounted_from = head.unwrap_or(0);
+        self.count_from(head.unwrap_or(0));
         head
+    }
+
+    pub(super) fn count_from(&mut self, first: Sequence) {
+        (self.known, self.rest, self.uncounted_from) = (VecDeque::new(), 0, first);
     }
 
     pub(super) fn end_count(&mut self) {

@@ -60,8 +60,19 @@ impl Keys {
         (self.search.unkeyed, self.search.restored_at) = (pending, now);
     }
 
+    /// The consumer has another filter. A key defers all that match it behind its pending message.
+    pub(in crate::consumer) fn follow_filter(&mut self) {
+        let held = self.entries.iter().filter(|(_, key)| key.pending > 0);
+        for slot in held.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            let key = &mut self.entries[slot];
+            let backlog = key.backlog.get_or_insert_default();
+            backlog.count_from(key.blocker + 1);
+        }
+        self.begin_count();
+    }
+
     /// Lets [`Keys::prepare`] count the deferred messages anew.
-    pub(in crate::consumer) fn begin_count(&mut self) {
+    pub(super) fn begin_count(&mut self) {
         (self.deferred, self.known, self.search.count) = (0, 0, None);
         if let Some(refill) = self.search.refill.take() {
             self.search.ask_for(refill.slot);

@@ -250,7 +250,9 @@ impl Replicas {
         let revised = self[key].lead.revised.0;
         let is_unheard =
             !message.reply.is_empty() && waited < REPLY_WAIT_MAX && !clients.exists(message.reply);
-        if is_unheard || revised < asked.revision && waited < REVISION_WAIT_MAX {
+        // After a stepdown has been answered, the next leader takes all requests.
+        let is_leaving = self[key].lead.announced.is_some();
+        if is_leaving || is_unheard || revised < asked.revision && waited < REVISION_WAIT_MAX {
             return Some(asked);
         }
         let cluster = self[key].describe_for(&streams.view(key, context), asked.origin);

@@ -4,9 +4,10 @@
 //! differs until the catalog shows it. So it also corrects what a deposed leader has sent.
 //!
 //! Invariant: a stream takes definitions from the catalog only when it begins without any data.
-//! From then on, its own log decides.
+//! From then on, its own log decides, except about a consumer that was deleted in its absence.
 
 use super::{ClusterContext, NOTE_EVERY, StreamReplica};
+use crate::cluster::DELETED_MARK;
 use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
 use crate::host::context::HostContext;
 use crate::host::slot::StreamSlot;
@@ -83,6 +84,7 @@ impl HostContext {
         let defined = self.cluster().defined.get(&slot.id.0);
         if let Some((defined, stream)) = defined.zip(slot.recovered_stream()) {
             let all = defined.known.iter().map(|(name, it)| (&**name, &it.0[..]));
+            let all = all.filter(|(_, it)| !it.starts_with(DELETED_MARK));
             stream
                 .definitions()
                 .define_consumers(all, self.responder.time);
@@ -139,6 +141,11 @@ impl StreamReplica {
                     break;
                 }
                 let name = own.take_next();
+                if let Some(deleted) = known.get(&name).filter(|it| it.0.starts_with(DELETED_MARK))
+                {
+                    stream.definitions().remove_deleted(&name, &deleted.0);
+                    has_more = true;
+                }
                 let new = stream.definitions().definition(&name).map(Base64Bytes);
                 if new.as_ref() == known.get(&name)
                     || stream.definitions().is_offline_consumer(&name)

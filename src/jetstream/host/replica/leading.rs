@@ -162,12 +162,14 @@ impl StreamReplica {
         let group = &replica.group;
         let is_left_alone =
             group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
+        // Under load, the leader is always a little ahead. So the goal is fixed when it is near.
+        let is_near = !self.has_caught_up && ReplicaView(replica).trouble(applied).is_none();
+        let goal = self.catches_up_to.unwrap_or_else(|| group.known_commit());
+        self.catches_up_to = is_near.then_some(goal);
         self.has_caught_up = applied > 0
             && !replica.is_receiving()
             && !group.is_full()
-            && (self.has_caught_up
-                || is_left_alone
-                || ReplicaView(replica).trouble(applied).is_none());
+            && (self.has_caught_up || (is_left_alone || is_near) && applied >= goal);
         if !replica.group.can_propose() {
             return rest;
         }
@@ -232,6 +234,10 @@ impl StreamReplica {
                     .for_each(|it| it.group.transfer(next, now));
                 return Rest::More;
             }
+        } else if self.lead.announced.is_some() {
+            if self.follow_announcement(view) {
+                return Rest::More;
+            }
         } else {
             let wanted = &self.assignment.wanted;
             let shape = replica.group.reshape(wanted, known_peers, now);
@@ -290,20 +296,6 @@ impl StreamReplica {
         group.is_leader()
             && (self.lead.handover.is_some()
                 || group.successor(known_peers, now, is_wanted).is_some())
-    }
-
-    /// Takes no more messages, and hands over to a member when all so far is committed.
-    pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, member: u64) {
-        self.set_serving(view, false);
-        let stream = view.slot.recovered_stream().expect("it leads");
-        for (subject, reply, body) in stream.wind_down(view.context.responder.time) {
-            view.context
-                .relay()
-                .keep_pull(view.slot, subject, &reply, body);
-        }
-        let patience = view.context.known_peers().patience();
-        self.lead.handover = Some((member, view.context.responder.time.now.after(patience)));
-        view.touch();
     }
 
     /// Ceases to lead, if the stream does. One without a group only ceases to serve.

@@ -11,6 +11,7 @@
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `frames` | the frames of their groups, as they enter and leave the host |
 //! | `leading` | takes over, serves, hands over and rolls back |
+//! | `handover` | announces a planned change of leader, so that clients wait |
 //! | `doubts` | answers that wait for a commit which may never come |
 //! | `retiring` | answers what reaches a stream after it has ceased to serve |
 //! | `pulls` | lets the next leader end the pulls of one that is gone |
@@ -37,6 +38,7 @@ mod context;
 mod defining;
 mod doubts;
 mod frames;
+mod handover;
 mod leading;
 mod moving;
 mod pulls;
@@ -105,6 +107,8 @@ pub(super) struct StreamReplica {
     note_at: Now,
     /// It has been current, so it answers direct gets.
     has_caught_up: bool,
+    /// Until then: the entry that it must apply first.
+    catches_up_to: Option<u64>,
     reads: reading::Reads,
     /// `None` while no such get waits.
     consistent_gets: Option<Box<consistent::ConsistentGets>>,
@@ -143,6 +147,8 @@ struct Lead {
     refusal: Option<(u64, ApiError)>,
     /// The member that it hands over to, and until when it waits for its last commit.
     handover: Option<(u64, Now)>,
+    /// The step before that.
+    announced: Option<handover::Announced>,
     stall: Option<doubts::Stall>,
     /// Stands for its last report.
     reported: (u64, usize, bool, bool),
@@ -169,6 +175,7 @@ impl StreamReplica {
             leaderless: None,
             note_at: Now::ZERO,
             has_caught_up: false,
+            catches_up_to: None,
             reads: reading::Reads::default(),
             consistent_gets: None,
             held_frames: None,
@@ -273,6 +280,8 @@ impl StreamReplica {
             });
         }
 
+        let announced = self.lead.announced.map(|it| it.due_at());
+        wake = wake.min(announced.filter(|at| *at > now).unwrap_or(Now::NEVER));
         wake = wake.min(self.run_surveys(view));
         self.run_reads(view, clients);
         let slot = &mut *view.slot;

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::subject::{Subject, strays};
+use trunkline_base::subject::{Subject, handovers, strays};
 
 /// The streams of a host that have lately ceased to serve.
 #[derive(Debug, Default)]
@@ -60,6 +60,8 @@ struct Retirement {
     /// Pulls that are ended when the next leader serves, and when that is done at the latest.
     pulls: Vec<ReplySubject>,
     pulls_until: Now,
+    /// The servers hold back their clients until the next leader serves, or until then.
+    holds_until: Option<Now>,
 }
 
 /// How long an error waits for the answer that another leader may give.
@@ -92,7 +94,17 @@ impl Retirements {
 
     /// Whether errors or pulls wait, or more messages may be on their way.
     pub(super) fn are_busy(&self, now: Now) -> bool {
-        self.bytes > 0 || (self.all.values()).any(|it| now < it.heard_at.after(STOP_AFTER))
+        let is_busy =
+            |it: &Retirement| it.holds_until.is_some() || now < it.heard_at.after(STOP_AFTER);
+        self.bytes > 0 || self.all.values().any(is_busy)
+    }
+
+    /// The key for the stream with this subject of its leader.
+    fn key_for(&mut self, leader: &str) -> u32 {
+        *self.keys.entry(leader.to_owned()).or_insert_with(|| {
+            self.count = (self.count + 1) % (1 << 30);
+            u32::MAX - 1 - self.count
+        })
     }
 
     fn look_by(&mut self, at: Now) {
@@ -107,6 +119,30 @@ impl StreamReplica {
         let key = self.retirement.filter(|_| !context.scheduler.is_closing);
         let own = key.and_then(|key| context.cluster().retirements.all.get(&key));
         own.map_or(Now::ZERO, |it| it.heard_at.after(DRAINED_AFTER))
+    }
+
+    /// Asks all servers to hold back the publishes, pulls and acks for a stream that still serves.
+    pub(super) fn hold_clients(&mut self, view: &mut StreamView<'_>) {
+        let (context, stream) = (&mut *view.context, &self.assignment);
+        let (now, cluster) = (context.responder.time.now, context.known_peers().cluster);
+        let mut patterns = vec![handovers::UNDER_WAY.to_owned()];
+        for (_, role, pattern) in context.interests.described(view.key) {
+            if matches!(
+                role,
+                Role::Messages | Role::Pulls | Role::Acks | Role::NewerAcks
+            ) {
+                patterns.push(handovers::prefix(&stream.account) + pattern);
+            }
+        }
+        let leader = subjects::leader(cluster, &stream.account, stream.name());
+        let all = &mut context.cluster_mut().retirements;
+        let key = *self.retirement.insert(all.key_for(&leader));
+        let own = all.all.entry(key).or_default();
+        (own.leader, own.quiet) = (leader, (now.after(QUIET_PERIOD), 0));
+        own.alone_until = now.after(ALONE_MAX);
+        own.holds_until = Some(now.after(handovers::WAIT_MAX));
+        all.look_by(now.after(LOOK_EVERY));
+        (context.interests).set_in(InterestKind::System, (key, Role::Badges), &patterns);
     }
 
     /// Begins to listen for strays. The subscriptions of the stream are about to end.
@@ -135,10 +171,7 @@ impl StreamReplica {
             }
         }
         let all = &mut context.cluster_mut().retirements;
-        let key = *all.keys.entry(leader.clone()).or_insert_with(|| {
-            all.count = (all.count + 1) % (1 << 30);
-            u32::MAX - 1 - all.count
-        });
+        let key = all.key_for(&leader);
         self.retirement = Some(key);
         let is_alone = group.is_none_or(|it| it.is_leader() && it.term() == self.lead.term);
         let own = all.all.entry(key).or_default();
@@ -298,8 +331,18 @@ impl HostContext {
         }
         // Errors that are due one after the other share a look at the streams.
         next = next.max(now.after(LOOK_EVERY));
-        let (mut pulls, mut over) = (Vec::new(), Vec::new());
+        let (mut pulls, mut over, mut released) = (Vec::new(), Vec::new(), Vec::new());
         for (key, own) in &mut all.all {
+            if let Some(until) = own.holds_until {
+                let has_resigned = own.alone_until == Now::ZERO;
+                if until <= now
+                    || has_resigned && clients.has_system_receiver(own.leader.as_bytes())
+                {
+                    own.holds_until = None;
+                    released.push(*key);
+                }
+                next = next.min(now.after(LOOK_EVERY));
+            }
             if !own.pulls.is_empty() {
                 match own.pulls_until <= now || clients.has_system_receiver(own.leader.as_bytes()) {
                     true => pulls.append(&mut own.pulls),
@@ -324,6 +367,9 @@ impl HostContext {
             for id in own.ended {
                 all.ended.remove(&id);
             }
+        }
+        for key in released {
+            self.interests.set((key, Role::Badges), &[]);
         }
         for key in over {
             self.interests.set((key, Role::Strays), &[]);

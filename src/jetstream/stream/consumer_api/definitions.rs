@@ -1,7 +1,7 @@
 //! The definitions of consumers, of which the catalog of a cluster keeps a copy. *Control path.*
 //!
 //! A stream in memory loses its consumers with a restart. So it answers a request that changes one
-//! when the catalog has that change, unless the catalog is away.
+//! when the catalog has that change, unless the catalog is away. Any stream does so for a deletion.
 //!
 //! Invariant: a consumer that is added, updated or removed has that change in the log and in the
 //! [`Watch`] when the call returns.
@@ -10,7 +10,7 @@ use super::feeding::without_start;
 use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Event, Moment};
-use crate::json::Time;
+use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::Core;
 use crate::stream::replies::{error_in_place_of, outcome_unknown};
 use crate::stream::saved::{
@@ -128,6 +128,9 @@ impl Definitions<'_> {
     pub(in crate::stream) fn remove_consumer(&mut self, name: &str) -> bool {
         if self.core.consumers.get(name).is_some() || self.is_offline_consumer(name) {
             self.note_redefined(name);
+            if let Some(watch) = self.watch.as_mut().filter(|it| it.redefined.contains(name)) {
+                watch.unconfirmed.insert(name.to_owned());
+            }
         }
         if self.core.consumers.get(name).is_none() {
             return self.forget_offline_consumer(name);
@@ -196,6 +199,16 @@ impl Definitions<'_> {
     pub fn definition(&self, name: &str) -> Option<Vec<u8>> {
         let is_lasting = self.core.consumers.get(name)?.config().is_lasting();
         self.core.saved_config(name).filter(|_| is_lasting)
+    }
+
+    /// Removes a consumer that was deleted while its stream was offline, unless a later one has its
+    /// name. `definition` is what the catalog had of it.
+    pub fn remove_deleted(&mut self, name: &str, definition: &[u8]) {
+        let deleted = json::read::<Created<ConsumerConfig>>(definition, UnknownFields::Ignore);
+        let created = self.core.consumers.created(name);
+        if deleted.is_ok_and(|it| created.is_none_or(|created| created == it.created)) {
+            self.remove_consumer(name);
+        }
     }
 
     /// Whether damage has taken the records of a consumer.

@@ -8,6 +8,7 @@ use crate::api::{
     ResetRequest, Success, UnpinRequest,
 };
 use crate::config::channel::channel_of;
+use crate::config::extensions::OF_CONSUMERS;
 use crate::config::{Retention, memory_of, set_required_level};
 use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy};
 use crate::consumer::{Interest, OWN_BYTES};
@@ -184,6 +185,9 @@ impl<'a> ConsumerRequests<'a> {
         if let Some(existing) = &existing {
             // Only a request of its own changes a pause.
             config.pause_until = existing.pause_until;
+            if wanted.action == Action::Create {
+                OF_CONSUMERS.inherit(&existing.metadata, &mut config.metadata);
+            }
         }
         let level = required_level(&config);
         set_required_level(&mut config.metadata, level);
@@ -202,6 +206,16 @@ impl<'a> ConsumerRequests<'a> {
             // A single nats-server compares before it fills in this default.
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
+        let warning = match &existing {
+            Some(old) => {
+                let is_change = !config::is_same(old, &config);
+                OF_CONSUMERS.note_dropped(&old.metadata, &mut config.metadata, is_change);
+                OF_CONSUMERS.new_warning(&old.metadata, &config.metadata)
+            }
+            None => OF_CONSUMERS
+                .warning(&config.metadata)
+                .filter(|_| config.is_lasting()),
+        };
         match existing {
             Some(existing) => {
                 self.change_consumer(&existing, config.clone(), wanted.action)?;
@@ -224,6 +238,8 @@ impl<'a> ConsumerRequests<'a> {
                     .add_consumer(&config.name, config.clone());
             }
         }
+        let warning = warning.map(|it| format!("has a consumer {:?} that {it}", config.name));
+        self.core.warnings.extend(warning);
         let time = self.core.time;
         if let Some(consumer) = self.core.consumers.get_mut(&config.name) {
             consumer.look_for_receiver(time, interest);
@@ -272,18 +288,8 @@ impl<'a> ConsumerRequests<'a> {
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
         let all = self.core.consumers.iter().map(|consumer| consumer.config());
         let counted = all.filter(|other| other.is_worker());
-        let limits = [
-            self.core.config.max_consumers,
-            self.core.account.max_consumers,
-        ];
-        let max = limits.into_iter().filter(|limit| *limit > 0).min();
-        let default = Some(self.core.server.limits.default_max_consumers).filter(|max| *max > 0);
-        // A channel has the limit `max_subs` instead.
-        let max = max.or_else(|| default.filter(|_| channel_of(&self.core.config).is_none()));
-        let max = max.and_then(|max| usize::try_from(max).ok());
-        let is_full = |max| self.core.consumers.len() >= max && counted.clone().count() >= max;
         // The consumer of a mirror or a source does not count, so it needs no place either.
-        if new.is_worker() && max.is_some_and(is_full) {
+        if new.is_worker() && self.lacks_place_for(new) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
         self.core.check_key_order(new)?;
@@ -293,6 +299,36 @@ impl<'a> ConsumerRequests<'a> {
             Retention::WorkQueue => config::check_work_queue(new, counted, &self.core.log.meter),
             _ => Ok(()),
         }
+    }
+
+    /// The limit of a tier is for the consumers with its number of replicas.
+    fn lacks_place_for(&self, new: &ConsumerConfig) -> bool {
+        let (stream, account) = (&self.core.config, &self.core.account);
+        let replicas_of = |config: &ConsumerConfig| match config.num_replicas {
+            0 if !config.is_durable() && stream.retention == Retention::Limits => 1,
+            0 => stream.num_replicas,
+            asked => asked,
+        };
+        let tier = account
+            .of_replicas(replicas_of(new))
+            .filter(|it| it.is_tier);
+        let of_account = tier.as_ref().unwrap_or(account).max_consumers;
+        let of_stream = match stream.max_consumers {
+            // A channel has the limit `max_subs` instead.
+            ..=0 if of_account <= 0 && channel_of(stream).is_none() => {
+                self.core.server.limits.default_max_consumers
+            }
+            max => max,
+        };
+        let is_reached = |max: i64, is_of_tier: bool| {
+            let all = self.core.consumers.iter().map(|consumer| consumer.config());
+            let counted = all.filter(|it| {
+                it.is_worker() && (!is_of_tier || replicas_of(it) == replicas_of(new))
+            });
+            let max = usize::try_from(max).unwrap_or(0);
+            max > 0 && self.core.consumers.len() >= max && counted.count() >= max
+        };
+        is_reached(of_stream, false) || is_reached(of_account, tier.is_some())
     }
 
     fn pause(&mut self, request: &Request<'_>) -> Result<Paused, ApiError> {

@@ -5,6 +5,7 @@ use super::Watch;
 use super::definitions::awaits_catalog;
 use super::feeding::{expected_identity, identity_headers};
 use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
+use crate::config::extensions::OF_CONSUMERS;
 use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
@@ -229,5 +230,6 @@ pub(super) fn shown_consumer(stream: &Core, name: &str) -> Result<ConsumerInfo, 
         .consumer_info(name)
         .ok_or(errors::CONSUMER_NOT_FOUND)?;
     add_server(&mut info.config.metadata, &stream.server.version);
+    OF_CONSUMERS.show_warning(&mut info.config.metadata);
     Ok(info)
 }

@@ -7,6 +7,7 @@ use trunkline_base::bytes::write_decimal;
 use trunkline_log::buffers::KEPT_BYTES;
 use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::route::delivery::tracked;
 
 /// Why a delivery has stopped.
 #[derive(Debug)]
@@ -142,7 +143,7 @@ impl Sender<'_> {
         self.done += 1;
         let to = delivery.to.at(index);
         let numbers = delivery.numbers.in_run(index, sequence, time);
-        if delivery.headers_only || delivery.pin.is_some() {
+        if delivery.headers_only || delivery.is_tracked || delivery.pin.is_some() {
             headers = self.headers.changed(delivery, headers, payload.len());
             if delivery.headers_only {
                 payload = b"";
@@ -178,6 +179,10 @@ impl HeaderBuffers {
             }
             Some(pin) => headers::write_with(stored, PIN, pin.as_bytes(), &mut self.block),
             None => {}
+        }
+        if delivery.is_tracked {
+            let is_changed = delivery.headers_only || delivery.pin.is_some();
+            self.block = tracked(if is_changed { &self.block } else { stored });
         }
         &self.block
     }

@@ -90,7 +90,7 @@ impl Core {
         let stream = &self.config.name;
         let mut info = ConsumerInfo::new(stream, consumer, created, time);
         info.cluster = self.cluster.as_deref().cloned();
-        if self.config.max_age.0 > 0 {
+        if self.config.max_age.0 > 0 && !self.keeps_last {
             info.backlog_age = consumer.age_of_backlog(&self.log, time);
         }
         // All replicas of the stream have it. Clients look for the number that they have asked for.

@@ -38,6 +38,7 @@ use super::saved::Damage;
 use super::timers::{Lifetime, Timers};
 use crate::api::{self, Cluster, Server};
 use crate::capacity::{Shortage, Shortages};
+use crate::config::extensions::{KEEP_LAST_KEY, RENEW_TTL_KEY, is_on};
 use crate::config::{AccountLimits, StreamConfig, consistent_reads, memory_of};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
@@ -74,6 +75,14 @@ pub(super) struct Core {
     pub(super) config: StreamConfig,
     /// What the configuration, the account and the server say together about direct gets.
     pub(super) has_consistent_reads: bool,
+    /// Whether `max_age` spares the last message of each subject.
+    pub(super) keeps_last: bool,
+    /// Messages before this one are older than `max_age`. 0 unless it has spared one.
+    pub(super) spared_before: Sequence,
+    /// Whether a message without a TTL gets that of its predecessor.
+    pub(super) renews_ttl: bool,
+    /// The rests of sentences about the stream, for the log.
+    pub(super) warnings: Vec<String>,
     /// What stands for it in the subjects of acks.
     pub(super) ack_tokens: Box<str>,
     /// The memory that it takes.
@@ -112,6 +121,7 @@ impl Core {
         log: Log,
         seed: u64,
     ) -> Core {
+        server.capacity.domain.note_stream();
         let mut core = Core {
             ack_tokens: server.ack_form.stream_tokens(&config.name),
             server,
@@ -121,6 +131,10 @@ impl Core {
             allowance: u64::MAX,
             config,
             has_consistent_reads: false,
+            keeps_last: false,
+            spared_before: 0,
+            renews_ttl: false,
+            warnings: Vec::new(),
             created,
             log,
             role: Role::Leading,
@@ -141,14 +155,16 @@ impl Core {
             shortages: Shortages::default(),
         };
         core.pin_index();
-        core.review_reads();
+        core.review_settings();
         core
     }
 
     /// Follows a change of the configuration, or of the defaults of the account and the server.
-    pub(super) fn review_reads(&mut self) {
+    pub(super) fn review_settings(&mut self) {
         let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
         self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
+        self.keeps_last = is_on(&self.config.metadata, KEEP_LAST_KEY);
+        self.renews_ttl = is_on(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
     }
 
     /// Stores a message, and tells timers and consumers. [`Core::make_room`] must follow.

@@ -102,6 +102,6 @@ impl<'a> Follower<'a> {
         self.admission.update(&old, &self.core.config);
         self.core.timers.follow_update(&old, &self.core.config);
         self.core.pin_index();
-        self.core.review_reads();
+        self.core.review_settings();
     }
 }

@@ -59,7 +59,7 @@ impl Intake<'_> {
 }
 
 /// Whether a message says that its subject has ended. It needs no marker when it ends itself.
-fn is_marker(block: &[u8]) -> bool {
+pub(super) fn is_marker(block: &[u8]) -> bool {
     headers::iter(block).any(|(name, value)| match name {
         b"Nats-Marker-Reason" => !value.is_empty(),
         b"KV-Operation" => value == b"PURGE",

@@ -3,7 +3,7 @@
 //!
 //! Most publishes are stored by `runs`. Any other goes through [`Intake::publish_checked`],
 //! `publish_now`, `accept` and `store` to `Core::append`, and ends in `acknowledge`. The other
-//! files have the side ways: `batches`, `traced`, `scheduled` and `markers`.
+//! files have the side ways: `batches`, `traced`, `scheduled`, `markers` and `successors`.
 //!
 //! Invariant: messages are stored in the order in which they come. While one waits for a read, the
 //! later ones wait behind it.
@@ -12,6 +12,7 @@ mod batches;
 mod markers;
 mod runs;
 mod scheduled;
+mod successors;
 mod traced;
 
 use super::admission::{
@@ -205,6 +206,19 @@ impl Intake<'_> {
         if self.core.config.allow_msg_counter {
             self.admission.counters.load(&mut self.core.log, subject)?;
         }
+        if self.core.renews_ttl
+            && origin.is_client()
+            && let Some(headers) = &self.with_renewed_ttl(message)?
+        {
+            return self.accept_transformed(
+                &Publication {
+                    headers,
+                    ..*message
+                },
+                quota,
+                origin,
+            );
+        }
         let publish_headers = match message.headers {
             [] => &PublishHeaders::NONE,
             block => &PublishHeaders::of(block),
@@ -262,6 +276,9 @@ impl Intake<'_> {
         let (subject, publish_headers) = (new.subject.as_bytes(), checked.publish_headers);
         let (copy, sequence) = match checked.is_wanted {
             true => {
+                if self.core.spared_before > 0 {
+                    self.end_spared(subject);
+                }
                 let rewrites = &self.admission.rewrites;
                 let copy = rewrites.republished(new.subject, &mut self.core.random, &self.core.log);
                 (copy, self.core.append(&new, checked.lifetime))

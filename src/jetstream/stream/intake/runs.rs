@@ -82,6 +82,8 @@ impl Intake<'_> {
             || core.atomic.awaits_read()
             || !admission.rewrites.is_empty()
             || !core.timers.schedules.is_empty()
+            || core.renews_ttl
+            || core.spared_before > 0
         {
             return None;
         }

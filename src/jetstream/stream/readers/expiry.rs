@@ -27,7 +27,9 @@ impl Expiry {
             Role::Leading => Expiry::default(),
             Role::Leaving | Role::Following => Expiry {
                 now: stream.time.wall,
-                age_max: Limits::of(&stream.config, &stream.damage).age(),
+                age_max: Limits::of(&stream.config, &stream.damage)
+                    .age()
+                    .filter(|_| !stream.keeps_last),
                 has_lifetimes: stream.config.allow_msg_ttl,
             },
         }

@@ -2,6 +2,7 @@
 
 use super::get::filter;
 use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState};
+use crate::config::extensions::OF_STREAMS;
 use crate::config::{add_server, show_consistent_reads};
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
@@ -217,6 +218,7 @@ impl Show {
 /// Adds what answers about one stream have, and lists do not.
 fn add_own_metadata(info: &mut StreamInfo, stream: &Core) {
     add_server(&mut info.config.metadata, &stream.server.version);
+    OF_STREAMS.show_warning(&mut info.config.metadata);
     let are_all_able = (stream.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
     let is_in_force = stream.has_consistent_reads && are_all_able;
     show_consistent_reads(&mut info.config.metadata, is_in_force);

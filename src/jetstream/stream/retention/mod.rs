@@ -18,7 +18,7 @@ pub(super) use jobs::{Delete, TrimSubjects, purge_for};
 /// How far the age limit has come.
 #[derive(Debug, Default)]
 pub(super) struct Ageing {
-    /// All messages before this one are endless.
+    /// All messages before this one are endless or spared.
     from: Sequence,
     /// The first message from there on, with its time, when it was last looked at. So its entry of
     /// the index need not stay in memory.
@@ -28,6 +28,11 @@ pub(super) struct Ageing {
 }
 
 impl Ageing {
+    /// Looks at all messages again.
+    pub(super) fn restart(&mut self, core: &mut Core) {
+        (*self, core.spared_before) = (Ageing::default(), 0);
+    }
+
     /// Removes messages that are too many, too large or too old.
     pub(super) fn trim(&mut self, intake: &mut Intake<'_>) -> Rest {
         match intake.core.trim_totals() {
@@ -79,6 +84,7 @@ impl Ageing {
         let is_old = |time: u64| time.saturating_add(age) <= now;
         let is_over = |stream: &Core, segment: &Leading| {
             is_old(segment.last_time)
+                && !stream.keeps_last
                 && stream.config.marker_seconds().is_none()
                 && !stream.timers.lifetimes.has_endless_up_to(segment.last)
         };
@@ -90,6 +96,9 @@ impl Ageing {
             match self.first(&intake.core.log)? {
                 Some((sequence, _)) if intake.core.timers.lifetimes.is_endless(sequence) => {
                     self.from = sequence + 1;
+                }
+                Some((sequence, time)) if is_old(time) && is_spared(intake.core, sequence)? => {
+                    (self.from, intake.core.spared_before) = (sequence + 1, sequence + 1);
                 }
                 Some((sequence, time)) if is_old(time) => intake.end_message(sequence)?,
                 _ => return Ok(Rest::Idle),
@@ -123,4 +132,14 @@ impl Ageing {
             false => self.first.map(|(_, time)| time),
         }
     }
+}
+
+fn is_spared(stream: &Core, sequence: Sequence) -> Result<bool, Unread> {
+    if !stream.keeps_last {
+        return Ok(false);
+    }
+    need_entry(&stream.log, sequence)?;
+    let subject = stream.log.subject_of(sequence);
+    let state = subject.and_then(|subject| stream.log.subject_state(subject));
+    Ok(state.is_some_and(|state| state.last == sequence))
 }

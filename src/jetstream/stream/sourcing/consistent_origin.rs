@@ -1,13 +1,15 @@
 //! How a mirror learns that its origin has consistent reads, and must not answer the direct gets of
 //! that origin. This file has both sides. *Control path.*
 //!
-//! Both ways use the subjects of the mirror's consumer, so they reach other accounts and domains.
+//! The first two ways use the subjects of the mirror's consumer, so they reach other accounts.
 //!
 //! - A mirror that would answer says so when it asks for a consumer. Such an origin refuses that,
 //!   and the mirror asks again without saying it. So the mirror knows before it has caught up.
 //! - The setting may change while the consumer lasts. So such an origin also sends a *notice* to
 //!   its mirrors about once a second, and a last one when the setting ends. nats-server and earlier
 //!   releases take a notice for a heartbeat.
+//! - A stream that was deleted and made again has no consumer for the mirrors of its predecessor.
+//!   So such an origin announces itself once, on a subject that answering mirrors listen to.
 
 use super::Sourcing;
 use crate::consumer::config::{AckPolicy, ConsumerConfig};
@@ -46,6 +48,10 @@ pub(in crate::stream) fn refusal_of_mirror(block: &[u8]) -> Option<ApiError> {
     answers.then(|| CONSUMER_CREATE.with(REFUSAL))
 }
 
+pub(super) fn announcement_of(origin: &str) -> String {
+    format!("$JS.M.{origin}.consistent")
+}
+
 pub(super) fn is_refusal_of_mirror(error: &ApiError) -> bool {
     error.err_code == CONSUMER_CREATE.err_code && error.description == REFUSAL
 }
@@ -57,6 +63,10 @@ impl Notices {
         let (is_consistent, now) = (origin.has_consistent_reads, origin.time.now);
         state.take_if(|own| own.is_consistent != is_consistent);
         let own = state.get_or_insert_with(|| {
+            if is_consistent {
+                let to = announcement_of(&origin.config.name);
+                origin.replies.write_early(to.as_bytes(), b"", |_| ());
+            }
             Box::new(Notices {
                 is_consistent,
                 due_at: now,

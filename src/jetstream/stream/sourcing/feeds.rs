@@ -65,6 +65,18 @@ impl<'a> Feeds<'a> {
         }
     }
 
+    /// A mirror ceases to answer for its origin, and asks that whether it has consistent reads.
+    pub fn hear_of_consistent_origin(&mut self, time: Moment) {
+        self.intake.core.time = time;
+        if let Some(own) = self.sourcing.as_mut().filter(|it| it.answers_for_origin)
+            && let Some(id) = own.feeds.keys().next().copied()
+        {
+            own.feed(id).has_consistent_origin = true;
+            own.review_direct_gets(self.intake.core);
+            own.retry(self.intake.core, id);
+        }
+    }
+
     /// Ends the subscriptions of the feeds, until the next [`Feeds::run_feeds`]. `is_for_good`:
     /// the stream is deleted, and so are its consumers on the origins.
     pub fn stop_feeds(&mut self, is_for_good: bool) {

@@ -271,7 +271,10 @@ impl Sourcing {
 
     fn answer_for(&mut self, origin: Option<String>) {
         if std::mem::replace(&mut self.answers_for_origin, origin.is_some()) != origin.is_some() {
-            self.effects.push_back(StreamEffect::AnswerFor(origin));
+            let subject = origin.as_deref().map(consistent_origin::announcement_of);
+            let listen = StreamEffect::Listen(StreamSubscription::ConsistentOrigin, subject);
+            self.effects
+                .extend([listen, StreamEffect::AnswerFor(origin)]);
         }
     }
 }

@@ -14,7 +14,7 @@ use proptest::test_runner::RngSeed;
 use trunkline_base::subject::{Pattern, Subject, has_white_space};
 
 /// Mostly characters that mean something in a subject or behind a slash.
-const TOPIC: &str = "([/. *>$_trnvfd\t\r\n\x0b\x0c\x7f]|[/.*>a]|[^\0+#]){1,24}";
+const TOPIC: &str = "([/. *>$_trnvfd\x0b]|[/.*>a]|[^\0+#\t\r\n\x0c\x7f]){1,24}";
 const TEXT: &str = "([a-z: \r\n]|[^\0]){0,12}";
 const NAME: &str = "[a-z: \r\n]{0,4}|(Nmqtt|nmqtt|Nats)-(Pub|Retain|Stored|Expiry|Properties)";
 

@@ -42,6 +42,11 @@ fn is_plain(byte: u8) -> bool {
     matches!(byte, b'0'..=b'=' | b'?'..=b'~' | b'-' | b'$')
 }
 
+/// nats-server refuses these bytes too. Stored subjects may still have their escapes.
+fn has_control(text: &[u8]) -> bool {
+    text.iter().any(|byte| b"\t\r\n\x0c\x7f".contains(byte))
+}
+
 /// Appends the subject of a topic.
 ///
 /// # Errors
@@ -61,6 +66,8 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
         return invalid("topic cannot be empty");
     } else if memchr::memchr2(b'+', b'#', topic).is_some() {
         return invalid("wildcards not allowed in publish's topic");
+    } else if has_control(topic) {
+        return invalid("the topic has a tab, a line break or a delete character");
     }
     let is_short = put_levels(topic, into, |level, into| match level {
         b"*" | b">" => into.extend_from_slice(&[b'/', level[0]]),
@@ -146,7 +153,11 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
         }
         None => (&b""[..], filter),
     };
-    let (mut pattern, mut is_valid, mut has_ended) = (Vec::new(), !filter.is_empty(), false);
+    let (mut pattern, mut is_valid, mut has_ended) = (
+        Vec::new(),
+        !filter.is_empty() && !has_control(filter),
+        false,
+    );
     let is_short = put_levels(filter, &mut pattern, |level, into| {
         is_valid &= !has_ended;
         match level {

@@ -118,6 +118,12 @@ impl Window {
         self.waiting_bytes
     }
 
+    pub fn set_in_flight_max(&mut self, max: u16, into: &mut Vec<u8>) {
+        assert!((1..=KEPT_ID_MAX).contains(&max));
+        self.terms.in_flight_max = max;
+        self.send_waiting(into);
+    }
+
     /// The stream of the session store may have been made anew.
     pub fn set_store_id(&mut self, store_id: u64) {
         self.terms.store_id = store_id;
@@ -159,7 +165,8 @@ impl Window {
             // The client would remember an identifier that the next connection uses again.
             delivery.qos = delivery.qos.min(1);
         }
-        delivery.is_retained = envelope.is_retained && options.keeps_retain();
+        delivery.is_retained = envelope.is_retained && options.keeps_retain()
+            || subject.starts_with(super::sparkplug::CERTIFICATES);
         let mut own = Vec::new();
         if sid.identifier > 0 {
             properties::put(

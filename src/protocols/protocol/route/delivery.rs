@@ -9,6 +9,27 @@ const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 /// Names of streams and consumers may have an `@`. They end before so many dots have come.
 const DOTS_BEFORE_SUBJECT: usize = 8;
 
+/// A server answers a [`tracked`] delivery with this when the worker's connection ends.
+pub const DISCONNECTED: &[u8] = b"-GONE";
+const TRACKED_END: &[u8] = b"Trunkline-Redeliver: on-disconnect\r\n\r\n";
+
+/// The headers of a delivery that the worker's server must remember until it is answered.
+pub fn tracked(block: &[u8]) -> Vec<u8> {
+    let block = headers::with(block, "Trunkline-Redeliver", b"on-disconnect");
+    debug_assert!(block.ends_with(TRACKED_END));
+    block
+}
+
+/// The length of [`tracked`] for a block of `len` bytes.
+pub fn tracked_len(len: usize) -> usize {
+    len.max(b"NATS/1.0\r\n\r\n".len()) + TRACKED_END.len() - b"\r\n".len()
+}
+
+#[inline]
+pub fn is_tracked(block: &[u8], reply: &[u8]) -> bool {
+    block.ends_with(TRACKED_END) && is_ack(reply)
+}
+
 /// Whether a message to this subject acknowledges a delivery.
 #[inline]
 pub fn is_ack(subject: &[u8]) -> bool {

@@ -84,6 +84,7 @@ impl Router {
     ) -> bool {
         let has_headers = match (self.outboxes.dialect(slot), next.tail.header_len()) {
             (Dialect::Msg | Dialect::Hmsg, None) => false,
+            _ if delivery::is_tracked(next.tail.headers(), next.tail.reply()) => return false,
             (Dialect::Hmsg, Some(_)) => true,
             (Dialect::Msg | Dialect::Mqtt | Dialect::Internal, _) => return false,
         };

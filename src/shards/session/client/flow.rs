@@ -140,6 +140,11 @@ impl Client {
             true => Pause::Short,
             false => Pause::Stall(millis.max(PAUSE_MILLIS_MIN)),
         };
+        self.pause_self(pause, context);
+    }
+
+    /// The bytes that are not handled yet wait for the end of a pause.
+    pub(super) fn pause_self(&mut self, pause: Pause, context: &mut Context<'_>) {
         let id = self.user.endpoint.id;
         let own = Sender::new(context.router.lanes.shard(), id);
         self.intake.fall_behind();

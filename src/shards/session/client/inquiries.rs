@@ -9,23 +9,36 @@ use trunkline_protocols::protocol::op::Op;
 use trunkline_routing::auth::{Finding, Inquiry};
 
 impl Client {
+    /// Whether [`Client::waits_for_jetstream`] must see each message, whatever the user's grants.
+    #[inline]
+    pub(super) fn must_see_each(&self, context: &Context<'_>) -> bool {
+        self.unacked.is_some() || self.may_meet_handover(context)
+    }
+
     /// Returns whether the client waits from now on.
     #[inline(never)]
     pub(super) fn waits_for_jetstream(
         &mut self,
         message: &Message<'_>,
+        sees_each: bool,
         context: &mut Context<'_>,
     ) -> bool {
-        self.attempt_waits(message.into(), context)
+        if sees_each {
+            if self.may_meet_handover(context) && self.waits_for_leader(message.subject, context) {
+                return true;
+            }
+            self.untrack_delivery(message);
+        }
+        self.user.has_grants() && self.attempt_waits(message.into(), context)
     }
 
     /// The same for a message that is not written in the usual way.
     #[inline(never)]
     pub(super) fn op_waits(&mut self, op: &Op<'_>, context: &mut Context<'_>) -> bool {
         match op {
-            Op::Publish(message) => self.waits_for_jetstream(message, context),
+            Op::Publish(message) => self.waits_for_jetstream(message, true, context),
             Op::PublishLoose(loose) => {
-                self.waits_for_jetstream(&loose.tighten(&mut Vec::new()), context)
+                self.waits_for_jetstream(&loose.tighten(&mut Vec::new()), true, context)
             }
             _ => false,
         }

@@ -46,6 +46,9 @@ impl Client {
         if kind.is_mqtt() && !was_stamped && self.user.member.rules.stamps_sender {
             self.stamp_will();
         }
+        if self.device.is_some() {
+            self.renew_window(context)?;
+        }
         self.renew_flow_rules(context);
         self.user.check_revocation(context)?;
         if before.pinned_keys(kind) != context.settings.pinned_keys(kind) {

@@ -18,6 +18,7 @@ use trunkline_protocols::protocol::info::{Occasion, ServerInfo};
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::auth::CheckResult;
 use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::router::Asked;
 use trunkline_routing::router::Delivery;
 
 impl Role for Client {
@@ -178,9 +179,11 @@ impl Role for Client {
         is_wanted
     }
 
-    fn note_request(&mut self, reply: &[u8], context: &mut Context<'_>) {
-        if let Some(granted) = &mut self.user.granted {
-            granted.note_reply(reply, context.now);
+    fn note_request(&mut self, asked: &Asked, context: &mut Context<'_>) {
+        if asked.is_tracked {
+            self.track_delivery(&asked.reply);
+        } else if let Some(granted) = &mut self.user.granted {
+            granted.note_reply(&asked.reply, context.now);
             context.router.charge(granted.take_steps());
         }
     }
@@ -226,6 +229,7 @@ impl Role for Client {
             self.user.endpoint.send_error(&farewell, context);
         }
         let have_ended = self.end_subscriptions(context);
+        self.give_back_deliveries(context);
         self.user.leave(ending, context);
         context.log.debug(|| {
             let text = format!("Client connection closed: {}", ending.reason);

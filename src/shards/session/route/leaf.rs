@@ -14,6 +14,7 @@ use crate::session::settings::Settings;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -179,9 +180,14 @@ impl Route {
             edge.domain == own.domain && (edge.has_jetstream || self.kind == LinkKind::Hub)
         });
         if account == accounts.system() && own.jetstream && would_extend {
-            let text = "JetStream is not extended over a leaf node: this server keeps its own \
-                        streams. To reach those of the other side, give each side its own domain";
+            let text = "JetStream is not extended over a leaf node. To use streams on both sides, \
+                        give each side its own domain";
             self.log(Level::Warn, text, context);
+            let options = &context.settings.options;
+            let has_hint = options.jetstream.as_ref().is_some_and(|it| it.will_extend);
+            if self.kind == LinkKind::Hub && (has_hint || options.may_join_domain()) {
+                (context.settings.capacity.domain.is_that_of_hub).store(true, Relaxed);
+            }
         }
         if !self.facts.is_dialled {
             let granted = leaf
@@ -373,7 +379,7 @@ impl Route {
             };
             // The other server cannot know the queue groups of the new subject.
             if groups.is_empty() && !is_picked_for {
-                self.publish_to_all(account, &message, context);
+                self.publish_mapped(account, (run.first.subject, &message), context);
             } else {
                 self.dispatch(account, &Run::of_one(message), shared, groups, context);
             }
@@ -536,6 +542,10 @@ impl Route {
             return Ok(());
         };
         let (account, settings) = (leaf.account(), context.settings);
+        // A server with JetStream has dropped the subscriptions of a hub for its own domain.
+        if self.facts.is_dialled && before.options.joined_domain != settings.options.joined_domain {
+            return Err(CloseReason::ClientClosed);
+        }
         let payload_max = leaf.user().member.rules.payload_max;
         match self.facts.is_dialled {
             true => leaf.client.user_mut().renew_rules(settings),

@@ -250,7 +250,7 @@ impl Route {
         );
         context.router.set_mark(mark);
         if to.is_some() && !is_usual {
-            self.publish_to_all(account, &unmarked, context);
+            self.publish_mapped(account, (subject, &unmarked), context);
         } else {
             self.publish_unmarked(account, &Run::of_one(unmarked), None, groups, context);
         }
@@ -292,6 +292,16 @@ impl Route {
             echo: true,
             memo,
         };
+        if let Some(journal) = context.traces.journal() {
+            let describe = |detail| {
+                let user = self.leaf.as_ref().map(|leaf| leaf.user());
+                let info = user.map(|it| it.info(detail, context.settings, context.status));
+                info.unwrap_or_default()
+            };
+            let publisher = publisher(&mut memo);
+            services.publish_traced(router, Some(journal), publisher, &message, None, &describe);
+            return;
+        }
         if router.publish_unasked(publisher(&mut memo), message, shown) != Published::Imported {
             return;
         }

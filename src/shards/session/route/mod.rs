@@ -11,6 +11,7 @@
 //! | `role` | the calls of the shard |
 //! | `opening` | the beginning of a link: its terms, and whether it is allowed |
 //! | `moving` | the link on its way to another shard |
+//! | `fronts` | the other server's subscriptions for requests to JetStream |
 //! | `listing` | the list of this server's subscriptions, while it is being sent |
 //! | `remote_interest` | the subscriptions that the other server has announced |
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
@@ -33,6 +34,7 @@
 //!
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
+mod fronts;
 mod leaf;
 mod listing;
 mod lost_requests;
@@ -70,7 +72,6 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::BATCH_BYTES;
 use trunkline_base::log::Level;
-use trunkline_base::subject;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::reply::{self, quoted};
@@ -79,7 +80,7 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
 use trunkline_protocols::wire::tls::revocation;
-use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, led_subject};
+use trunkline_routing::interest::Memo;
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
@@ -127,6 +128,7 @@ pub struct Route {
     active_at: Now,
     /// Since the last ping.
     info_bytes: usize,
+    fronts: [fronts::Fronts; 2],
     /// How many dropped messages the log has told of.
     drops_logged: u64,
 }
@@ -342,10 +344,18 @@ impl Route {
         announced: Announced<'_>,
         context: &mut Context<'_>,
     ) {
-        let terms = &context.settings.links(&self.facts).terms;
-        if terms.replicates_in.is_some() && is_front(&announced, &context.settings.info.domain) {
-            return;
+        if !self.sets_aside(&announced, context) {
+            self.apply_interest_of_peer(account, announced, context);
         }
+    }
+
+    fn apply_interest_of_peer(
+        &mut self,
+        account: Option<AccountId>,
+        announced: Announced<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let terms = &context.settings.links(&self.facts).terms;
         // The JetStream of another cluster of nats-servers is no part of this one.
         if self.kind == LinkKind::GatewayOut && announced.pattern == FOREIGN_VOTES {
             if announced.weight > 0 && account.is_some() && account == terms.replicates_in {
@@ -594,28 +604,6 @@ impl Route {
         let text = format!("<<- [{}]", String::from_utf8_lossy(line.trim_ascii_end()));
         context.log.trace(|| self.endpoint.line(&text));
     }
-}
-
-/// Whether this is the subscription by which another server takes requests to JetStream. A server
-/// with JetStream leaves its clients' requests to its own. Direct gets go to any replica.
-fn is_front(announced: &Announced<'_>, domain: &str) -> bool {
-    const DIRECT_GET: &[u8] = b".DIRECT.GET.";
-    let mut parts = announced.pattern.windows(DIRECT_GET.len());
-    let is_of_other_domain = |rest: &[u8]| {
-        let mut tokens = subject::tokens(rest);
-        tokens
-            .next()
-            .is_some_and(|first| first != domain.as_bytes())
-            && tokens.next() == Some(b"API")
-    };
-    announced.queue == SYSTEM_QUEUE
-        && led_subject(announced.pattern, announced.queue).is_none()
-        && announced.origin.is_empty()
-        && !parts.any(|part| part == DIRECT_GET)
-        && !announced
-            .pattern
-            .strip_prefix(b"$JS.")
-            .is_some_and(is_of_other_domain)
 }
 
 impl Ingest for Route {

@@ -91,6 +91,7 @@ impl Route {
             received: Traffic::default(),
             active_at: now,
             info_bytes: 0,
+            fronts: Default::default(),
             drops_logged: 0,
             facts,
         }

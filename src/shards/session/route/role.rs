@@ -15,6 +15,7 @@ use trunkline_base::log::Level;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::links::LinkNews;
+use trunkline_routing::router::Asked;
 
 impl Route {
     /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind
@@ -141,6 +142,9 @@ impl Role for Route {
             link.terms = settings.terms.clone();
         }
         context.router.share_link(self.endpoint.id.slot);
+        if before.options.is_replicated() != context.settings.options.is_replicated() {
+            self.review_fronts(context);
+        }
         if self.kind != LinkKind::Route {
             // With the first block for leaf nodes, the books need what other clusters want.
             if self.remote_interest.has_to_apply(context.router) {
@@ -167,9 +171,9 @@ impl Role for Route {
         self.inform_leaf(context)
     }
 
-    fn note_request(&mut self, reply: &[u8], context: &mut Context<'_>) {
+    fn note_request(&mut self, asked: &Asked, context: &mut Context<'_>) {
         if let Some(leaf) = &mut self.leaf {
-            leaf.client().note_request(reply, context);
+            leaf.client().note_request(asked, context);
         }
     }
 

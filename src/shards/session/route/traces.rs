@@ -14,6 +14,7 @@ use trunkline_base::subject::is_publishable;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::Groups;
+use trunkline_protocols::protocol::route::delivery::is_ack;
 use trunkline_routing::router::Unwatched;
 use trunkline_routing::tracing::request::{TraceRequest, is_server_subject};
 use trunkline_routing::tracing::{Connection, Traced};
@@ -74,6 +75,35 @@ impl Route {
             }
         }
         run.count
+    }
+
+    /// [`Route::publish_to_all`] for a message that has come under `subject`, with its trace.
+    pub(super) fn publish_mapped(
+        &mut self,
+        account: AccountId,
+        (subject, message): (&[u8], &Message<'_>),
+        context: &mut Context<'_>,
+    ) {
+        let sent = Run::of_one(Message {
+            subject,
+            ..*message
+        });
+        if is_ack(message.reply()) || !may_ask_for_trace(account, &sent, context) {
+            return self.publish_to_all(account, message, context);
+        }
+        context.router.charge(price::ERROR);
+        match self.treatment_of(account, &sent.first, context) {
+            Treatment::Drop => {}
+            Treatment::Plain => self.publish_to_all(account, message, context),
+            Treatment::Traced(traced) => {
+                context.traces.begin(*traced, context.now);
+                if message.subject != subject {
+                    context.traces.note_mapping(message.subject);
+                }
+                self.publish_to_all(account, message, context);
+                context.traces.end(context.router);
+            }
+        }
     }
 
     fn route_traced(

@@ -25,7 +25,7 @@ const ASK_EVERY: Duration = Duration::from_millis(125);
 impl Watch {
     /// It does nothing for a link that cannot lead to a server of the same JetStream cluster.
     pub(super) fn new(facts: &LinkFacts, settings: &Settings, now: Now) -> Watch {
-        match settings.options.is_replicated() && facts.is_trunkline && !facts.kind().is_leaf() {
+        match settings.options.has_replicas() && facts.is_trunkline && !facts.kind().is_leaf() {
             true => Watch {
                 signs: settings.capacity.signs.of(&facts.server_name),
                 look_at: now.after(ASK_AFTER),

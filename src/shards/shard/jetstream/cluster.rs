@@ -89,13 +89,14 @@ impl Sessions {
 
     /// Tells the coordinator, if it is here, of new settings or of lame duck mode.
     pub(in crate::shard) fn update_coordinator(&mut self) {
-        if let Some(setup) = self
-            .members
-            .jetstream_accounts
-            .coordinator
-            .and_then(|_| self.cluster_setup())
-        {
-            self.with_coordinator(|coordinator, _| coordinator.handle_setup(setup));
+        if self.members.jetstream_accounts.coordinator.is_some() {
+            // Without JetStream it gets a turn too, in which it begins to rest.
+            let setup = self.cluster_setup();
+            self.with_coordinator(|coordinator, _| {
+                if let Some(setup) = setup {
+                    coordinator.handle_setup(setup);
+                }
+            });
         }
     }
 
@@ -115,6 +116,7 @@ impl Sessions {
     }
 
     fn running_coordinator(&self) -> Option<&Coordinator> {
+        self.settings.options.jetstream.as_ref()?;
         match self
             .slots
             .get(self.members.jetstream_accounts.coordinator?)?

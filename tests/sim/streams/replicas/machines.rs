@@ -56,6 +56,16 @@ fn a_leader_that_goes_by_its_own_clock_is_noticed() {
     is_noticed(Run::wrong_clocks, Mutant::OwnClock, Rule::NothingLost);
 }
 
+#[test]
+fn spared_messages_and_renewed_lifetimes_outlast_their_leaders() {
+    keeps_its_rules(Run::last_messages);
+}
+
+#[test]
+fn a_stepdown_costs_no_publish() {
+    keeps_its_rules(Run::stepdowns);
+}
+
 #[derive(Debug)]
 struct Run {
     cluster: Cluster,
@@ -147,6 +157,43 @@ impl Run {
         Rule::NothingLost.check(state["messages"] == state["last_seq"], || state.to_string())?;
         self.set_clocks(&[0, 1, 2], 12 * HOUR)?;
         self.info(|info| info["state"]["messages"] == 0).map(drop)
+    }
+
+    /// `s.0` to `s.3` keep their last messages. Each value of `s.ttl` has the TTL of the first.
+    fn last_messages(&mut self) -> Checked {
+        self.create(
+            json!({"max_age": u64::from(HOUR) * 1_000_000_000, "allow_msg_ttl": true,
+            "metadata": {"trunkline.keep_last": "true", "trunkline.renew_ttl": "true"}}),
+        )?;
+        self.insist("s.ttl", "NATS/1.0\r\nNats-TTL: 3h\r\n\r\n", |_| true)?;
+        for number in 0..4 {
+            self.insist(&format!("s.{number}"), "", |_| true)?;
+        }
+        for round in 1..=3 {
+            let place = self.cluster.rngs.faults.below(3) as usize;
+            self.end(&[place]);
+            self.publish_some(0)?;
+            self.insist("s.ttl", "", |_| true)?;
+            self.cluster.heal(None);
+            self.settle()?;
+            self.set_clocks(&[0, 1, 2], 2 * round * HOUR)?;
+            self.info(|it| it["state"]["messages"] == 5 && it["state"]["num_subjects"] == 5)?;
+        }
+        self.set_clocks(&[0, 1, 2], 10 * HOUR)?;
+        self.info(|it| it["state"]["messages"] == 4).map(drop)
+    }
+
+    fn stepdowns(&mut self) -> Checked {
+        self.create(json!({}))?;
+        for _ in 0..3 {
+            self.insist("$JS.API.STREAM.LEADER.STEPDOWN.S", "", |_| true)?;
+            for _ in 0..10 {
+                self.published += 1;
+                let ack = self.ask("s.0", "")?.unwrap_or_default();
+                Rule::Progress.check(ack["seq"] == self.published, || ack.to_string())?;
+            }
+        }
+        Ok(())
     }
 
     fn set_clocks(&mut self, places: &[usize], seconds_ahead: u32) -> Checked {
@@ -267,9 +314,13 @@ impl Run {
             return Ok(None);
         }
         let (socket, bytes) = (server.host.sockets.len(), body.len());
+        let line = match body.starts_with("NATS/1.0") {
+            true => format!("HPUB {subject} in.{inbox} {bytes}"),
+            false => format!("PUB {subject} in.{inbox}"),
+        };
         let says = format!(
-            "CONNECT {{\"verbose\":false}}\r\nSUB in.{inbox} 1\r\n\
-             PUB {subject} in.{inbox} {bytes}\r\n{body}\r\n"
+            "CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB in.{inbox} 1\r\n\
+             {line} {bytes}\r\n{body}\r\n"
         );
         server.host.connect(socket, &says, rngs);
         self.sockets.push((place, server.boot, socket));

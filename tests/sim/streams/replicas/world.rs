@@ -156,6 +156,9 @@ impl World {
             self.insist("STREAM.CREATE.D", &letters)?;
             consumer["max_deliver"] = json!(2);
             consumer["metadata"] = json!({"trunkline.dead_letter_subject": "d"});
+        } else if self.cluster.servers.len() > 3 || plan.erases {
+            consumer["backoff"] = json!([consumer["ack_wait"]]);
+            consumer["metadata"] = json!({"trunkline.nak_backoff": "true", "trunkline.redeliver_on_disconnect": "true"});
         }
         self.insist(
             "CONSUMER.CREATE.S.C",

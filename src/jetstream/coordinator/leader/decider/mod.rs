@@ -22,10 +22,12 @@ use super::round::RoundContext;
 use super::statuses::ReplicaStatuses;
 use crate::api::{self, Call, Kind, Success, needs_higher_level};
 use crate::catalog::{read, read_new, reservation};
+use crate::cluster::DELETED_MARK;
 use crate::cluster::messages::ClientRequest;
 use crate::cluster::{Assignment, Phase, is_for_stream};
 use crate::config::{self, AccountLimits, StreamConfig};
 use crate::coordinator::catalog::Draft;
+use crate::coordinator::definitions;
 use crate::coordinator::hosts::free_ordinal;
 use crate::coordinator::setup::Network;
 use crate::errors::{self, ApiError};
@@ -108,8 +110,27 @@ impl Decider<'_> {
                 self.plan_gathering(asked, &request)
             }
             _ if call.is_adoption() => adoption::decide(&asked.account, &call, &self.round, draft),
+            Kind::ConsumerDelete if json::is_empty(request.body) => {
+                Ok(self.delete_consumer(found()?, &call, draft))
+            }
             _ if is_for_stream(&call) => found().map(|_| Outcome::AwaitLeader),
             _ => self.decide_about_peers(found()?, &request, draft, network),
+        }
+    }
+
+    /// Marks a consumer as deleted, if no server of its stream is up to delete it.
+    fn delete_consumer(&self, stream: &Assignment, call: &Call<'_>, draft: &mut Draft) -> Outcome {
+        let is_up = |peer| self.round.context.known_peers.is_up(peer);
+        let definition = definitions::get(&self.round.catalog.log, stream.number, call.consumer);
+        match definition.filter(|it| !it.starts_with(DELETED_MARK)) {
+            Some([b'{', fields @ ..]) if !stream.active.iter().copied().any(is_up) => {
+                let state = definitions::state_of(stream.number, call.consumer);
+                draft
+                    .definitions
+                    .insert(state, Some([DELETED_MARK, fields].concat()));
+                Outcome::Answer(api::answer(call.answer, Ok(Success::DONE)))
+            }
+            _ => Outcome::AwaitLeader,
         }
     }
 
@@ -290,7 +311,8 @@ impl Decider<'_> {
                 .filter(|it| it.storage == config.storage)
                 .map(weigh);
             let reserved = reserved.fold(0, u64::saturating_add);
-            let bytes = weigh(config).max(u64::from(before.is_none()));
+            let is_new = before.is_none_or(|(_, old)| limits.is_tier && old != config.num_replicas);
+            let bytes = weigh(config).max(u64::from(is_new));
             config::check_reservation(limits, config.storage, bytes, reserved, u64::MAX)?;
         }
         catalog.are_free(

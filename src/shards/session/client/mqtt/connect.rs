@@ -90,12 +90,10 @@ impl Client {
             .number(kind::RECEIVE_MAXIMUM)
             .and_then(|it| it.try_into().ok());
         let resend = Some(options.resend_after().as_millis()).filter(|_| version == Version::V311);
+        device.receive_max = window.unwrap_or(u16::MAX).min(KEPT_ID_MAX);
         device.terms = SessionSettings {
             expiry_seconds: wanted_expiry.min(expiry_max(options)),
-            in_flight_max: window
-                .unwrap_or(u16::MAX)
-                .min(options.in_flight_max())
-                .min(KEPT_ID_MAX),
+            in_flight_max: device.receive_max.min(options.in_flight_max()),
             resend_millis: resend.map_or(0, |it| it.try_into().unwrap_or(u32::MAX).max(1)),
             queue_bytes_max: options.max_session_bytes,
         };
@@ -272,6 +270,12 @@ impl Client {
             let subject =
                 subject.filter(|it| self.user.admits_envelope(it, b"", &headers, context));
             self.user.stamp(&mut headers);
+            if Envelope::read(&headers).is_retained {
+                let other_bytes = WILL_GROWTH_BYTES + will.content.payload.len();
+                headers = self
+                    .with_retainer(&headers, other_bytes, context)
+                    .unwrap_or(headers);
+            }
             let with = |subject| {
                 packed(&Will {
                     content: Content {

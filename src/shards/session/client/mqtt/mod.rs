@@ -9,6 +9,7 @@
 //! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
 //! | `publish` | `PUBLISH` and acknowledgements |
 //! | `subscribe` | filters |
+//! | `retainers` | the publishers of retained messages, and whether they still may publish |
 //! | `session_store` | the claim of the session, and the news of the store |
 //! | `requests` | further requests, and the answers that wait for them |
 //! | `cut_off` | clean sessions while the store is out of reach |
@@ -27,6 +28,7 @@ mod connect;
 pub(in crate::session) mod cut_off;
 mod publish;
 mod requests;
+mod retainers;
 mod session_store;
 mod spread;
 mod subscribe;
@@ -87,6 +89,8 @@ pub(super) struct Device {
     can_queue: bool,
     has_assigned_id: bool,
     packet_bytes_max: u32,
+    /// The unacknowledged messages that its client allows.
+    receive_max: u16,
     terms: SessionSettings,
     token: u64,
     /// The generation of the uplink at which it has claimed its session, or [`UNCLAIMED`].
@@ -156,6 +160,7 @@ impl Device {
             can_queue: false,
             has_assigned_id: false,
             packet_bytes_max: u32::MAX,
+            receive_max: 1,
             terms: SessionSettings::default(),
             token: 0,
             generation: UNCLAIMED,

@@ -181,6 +181,11 @@ impl Client {
         } else if !is_for_store {
             return self.answer_in_turn(pending, context);
         }
+        if publish.is_retained
+            && let Some(named) = self.with_retainer(headers, payload.len(), context)
+        {
+            *headers = named;
+        }
         let uplink = context.requests.uplinks.of(self.user.account());
         let made_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
         let request = Request::Publish {

@@ -332,8 +332,44 @@ impl Client {
             return Ok(());
         }
         let token = self.device().token;
-        self.tell_store(To::ALL, &Request::Drained { token }, context)
-            .map(drop)
+        let in_flight_max = Added(0);
+        self.tell_store(
+            To::ALL,
+            &Request::Drained {
+                token,
+                in_flight_max,
+            },
+            context,
+        )
+        .map(drop)
+    }
+
+    /// Takes over the `max_ack_pending` of a reload.
+    pub(in crate::session::client) fn renew_window(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let (slot, device) = (self.user.endpoint.id.slot, self.device());
+        let max = device.receive_max.min(options_of(context).in_flight_max());
+        if device.stage != Stage::Connected || device.terms.in_flight_max == max {
+            return Ok(());
+        }
+        device.terms.in_flight_max = max;
+        let outboxes = &mut context.router.outboxes;
+        outboxes.with_window(slot, |window, _, into| window.set_in_flight_max(max, into));
+        if device.generation == UNCLAIMED {
+            return Ok(());
+        }
+        let (token, in_flight_max) = (device.token, Added(max));
+        let told = self.tell_store(
+            To::ALL,
+            &Request::Drained {
+                token,
+                in_flight_max,
+            },
+            context,
+        );
+        told.map(drop).map_err(|fault| self.fail(fault, context))
     }
 
     pub(super) fn go_on_if_held(&mut self, context: &mut Context<'_>) {
@@ -490,7 +526,10 @@ impl Client {
             age_seconds: kept.age_seconds,
             properties: kept.properties,
         };
-        let is_allowed = self.may_get(content.subject, kept.group, context);
+        let is_withheld = kept.is_retained
+            && (kept.qos == 2 && options_of(context).rejects_qos2
+                || self.is_withdrawn(&content, context));
+        let is_allowed = !is_withheld && self.may_get(content.subject, kept.group, context);
         let router = &mut *context.router;
         let taken = match is_allowed {
             true => router.outboxes.with_window(slot, |window, scratch, into| {

@@ -1,0 +1,79 @@
+//! The first step of a planned change of leader. *Control path.*
+//!
+//! The leader announces it, so that the servers hold back their clients' messages for the stream.
+//! It serves on until those that were on their way have come. Only then do its subscriptions end.
+
+use super::StreamReplica;
+use crate::host::view::StreamView;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+
+/// The clients count as held back when no message has come for so long.
+const QUIET: Duration = Duration::from_millis(60);
+/// The clients of leaf nodes are never held back, and neither are the origins of a stream.
+const ANNOUNCED_MAX: Duration = Duration::from_millis(300);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Announced {
+    /// The member that is to lead.
+    successor: u64,
+    at: Now,
+    /// The next sequence of the stream, and since when it is that.
+    quiet: (Sequence, Now),
+}
+
+impl Announced {
+    pub(super) fn due_at(&self) -> Now {
+        self.quiet.1.after(QUIET).min(self.at.after(ANNOUNCED_MAX))
+    }
+}
+
+impl StreamReplica {
+    /// Announces that a member is to lead.
+    pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, successor: u64) {
+        let now = view.context.responder.time.now;
+        if !view.slot.is_serving || view.context.scheduler.is_closing {
+            self.wind_down(view, successor);
+        } else if self.lead.announced.is_none() {
+            self.hold_clients(view);
+            self.lead.announced = Some(Announced {
+                successor,
+                at: now,
+                quiet: (0, now),
+            });
+            view.touch();
+        }
+    }
+
+    /// Returns whether the wait after the announcement is over, and the stream has ceased to serve.
+    pub(super) fn follow_announcement(&mut self, view: &mut StreamView<'_>) -> bool {
+        let now = view.context.responder.time.now;
+        let own = self.lead.announced.as_mut().expect("it has announced");
+        let stream = view.slot.recovered_stream().expect("it leads");
+        if own.quiet.0 != stream.log().next_sequence() {
+            own.quiet = (stream.log().next_sequence(), now);
+        }
+        let (successor, is_due) = (own.successor, own.due_at() <= now);
+        let is_over = is_due || view.context.scheduler.is_closing;
+        if is_over {
+            self.wind_down(view, successor);
+        }
+        is_over
+    }
+
+    /// Takes no more messages, and hands over to a member when all so far is committed.
+    fn wind_down(&mut self, view: &mut StreamView<'_>, member: u64) {
+        self.lead.announced = None;
+        self.set_serving(view, false);
+        let stream = view.slot.recovered_stream().expect("it leads");
+        for (subject, reply, body) in stream.wind_down(view.context.responder.time) {
+            view.context
+                .relay()
+                .keep_pull(view.slot, subject, &reply, body);
+        }
+        let patience = view.context.known_peers().patience();
+        self.lead.handover = Some((member, view.context.responder.time.now.after(patience)));
+        view.touch();
+    }
+}

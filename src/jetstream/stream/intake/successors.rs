@@ -1,0 +1,50 @@
+//! The two settings by which a message depends on the one before it on its subject:
+//! `trunkline.renew_ttl` and `trunkline.keep_last`. *Hot path* of streams that have them.
+
+use super::Intake;
+use super::markers::is_marker;
+use crate::stream::Publication;
+use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::scan::Unread;
+use trunkline_log::{Lookup, Sequence};
+use trunkline_protocols::protocol::headers;
+
+impl Intake<'_> {
+    /// The headers of a message with the TTL of its predecessor, if it has none of its own.
+    #[inline(never)]
+    pub(super) fn with_renewed_ttl(
+        &mut self,
+        message: &Publication<'_>,
+    ) -> Result<Option<Vec<u8>>, Unread> {
+        let is_value = |block: &[u8]| !is_marker(block) && !headers::has(block, "KV-Operation");
+        let lifetimes = &self.core.timers.lifetimes;
+        let last = self.last_of(message.subject.as_bytes()).filter(|last| {
+            lifetimes.between(*last, *last).next().is_some()
+                && is_value(message.headers)
+                && !PublishHeaders::of(message.headers).has(Name::Ttl)
+        });
+        match last.map(|last| self.core.log.get(last)) {
+            Some(Lookup::Reading) => Err(Unread),
+            Some(Lookup::Ready(stored)) if is_value(stored.headers()) => {
+                let ttl = PublishHeaders::of(stored.headers()).get(Name::Ttl);
+                Ok(ttl.map(|ttl| headers::with(message.headers, "Nats-TTL", ttl)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// A subject is about to get a message, so `max_age` no longer spares its last one.
+    #[inline(never)]
+    pub(super) fn end_spared(&mut self, subject: &[u8]) {
+        if let Some(last) = self.last_of(subject)
+            && last < self.core.spared_before
+            && !self.core.timers.lifetimes.is_endless(last)
+        {
+            self.core.timers.lifetimes.end_at(last, self.core.time.wall);
+        }
+    }
+
+    fn last_of(&self, subject: &[u8]) -> Option<Sequence> {
+        Some(self.core.log.subject(subject)?.1.last)
+    }
+}

@@ -1,0 +1,54 @@
+//! A client's message waits while its stream changes its leader on purpose. The message and all
+//! later bytes stay where they are, so their order is kept. *Off the hot path.*
+
+use super::Client;
+use crate::session::role::Context;
+use trunkline_base::subject::handovers::{self, UNDER_WAY, WAIT_MAX};
+use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::lanes::Pause;
+
+const LOOK_EVERY_MILLIS: u8 = 5;
+
+impl Client {
+    /// Whether [`Client::waits_for_leader`] must see each message.
+    #[inline]
+    pub(super) fn may_meet_handover(&self, context: &Context<'_>) -> bool {
+        context.settings.options.cluster.is_some()
+            && (self.awaits_leader_since.is_some() || is_any_under_way(context))
+    }
+
+    /// Returns whether the client is paused, and comes again with the same message.
+    pub(super) fn waits_for_leader(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
+        let since = self.awaits_leader_since;
+        if since.is_some_and(|since| context.now.since(since) >= WAIT_MAX) {
+            // The announcement of a server that hangs lasts as long as its route.
+            self.awaits_leader_since = since.filter(|_| is_any_under_way(context));
+            return false;
+        }
+        let (accounts, account) = (&context.settings.accounts, self.user.account());
+        let announced = [
+            handovers::prefix(accounts.name(account)).as_bytes(),
+            subject,
+        ]
+        .concat();
+        let mut is_heard = |account, subject: &[u8]| {
+            let scope = Scope::published(account);
+            context
+                .router
+                .is_heard(scope, subject, &mut Memo::default())
+        };
+        // The announcement ends on another route than the next leader's subscription begins.
+        let waits = is_heard(accounts.system(), &announced)
+            || since.is_some() && !is_heard(account, subject);
+        self.awaits_leader_since = waits.then(|| since.unwrap_or(context.now));
+        if waits {
+            self.pause_self(Pause::Stall(LOOK_EVERY_MILLIS), context);
+        }
+        waits
+    }
+}
+
+fn is_any_under_way(context: &Context<'_>) -> bool {
+    let system = context.settings.accounts.system();
+    (context.router).has_subscription(system, UNDER_WAY.as_bytes(), true)
+}
