@@ -52,17 +52,55 @@ fn await_messages(admin: &mut ApiClient, stream: &str, count: u64) {
     });
 }
 
-#[test]
-fn a_default_domain_does_not_lift_a_denial() {
-    let (hub, remote) = hub();
-    let denied = r#"publish { deny: ["$KV.b.locked", "$JS.API.STREAM.DELETE.>"] }"#;
-    let config = config(&format!("{denied}, buckets {{ b: [write, manage] }}"))
+/// A leaf node without JetStream, whose account uses that of the hub.
+fn leaf_with_default_domain(permissions: &str, remote: &str) -> Node {
+    let config = config(permissions)
         .replace("jetstream: enabled", "")
         .replace(
             "jetstream { @store, domain: edge }",
             "default_js_domain { A: hub }",
         );
-    let leaf = Node::start(Trunkline(2), "leaf", &(config + &remote));
+    Node::start(Trunkline(2), "leaf", &(config + remote))
+}
+
+#[test]
+fn a_pull_request_cannot_fill_a_stream_in_another_domain() {
+    let (hub, remote) = hub();
+    let leaf = leaf_with_default_domain("publish: LOG, streams { S: consume }", &remote);
+    let mut admin = hub.client_of("admin");
+    admin.add_stream("S", r#""subjects":["S"]"#);
+    admin.add_stream("LOG", r#""subjects":["LOG"]"#);
+    admin.add_consumer("S", "c", EXPLICIT);
+    admin.store("S", b"");
+    settle_as("admin", &leaf, &hub);
+    let mut ann = leaf.client_of("ann");
+    ann.send("$JS.API.CONSUMER.MSG.NEXT.S.c", "LOG", &[], b"1");
+    leaf.await_log("has no grant to write");
+    assert_eq!(admin.consumer("S", "c")["num_pending"], 1);
+}
+
+#[test]
+fn an_ephemeral_consumer_takes_no_work_after_its_grant_has_ended() {
+    let (mut node, mut admin, mut ann) = start(&config("streams { W: [read, consume] }"));
+    admin.add_stream("W", r#""retention":"workqueue""#);
+    let consumer =
+        json!({"name": "c", "ack_policy": "explicit", "inactive_threshold": 1_u64 << 40});
+    let request = json!({"stream_name": "W", "config": consumer}).to_string();
+    assert_eq!(ann.api("CONSUMER.CREATE.W.c", &request)["name"], "c");
+    admin.store("W", b"job");
+    node.reload(&config("streams { W: read }"));
+    ann.listen("_INBOX.next");
+    ann.send("$JS.API.CONSUMER.MSG.NEXT.W.c", "_INBOX.next", &[], b"1");
+    node.await_log("has no grant to consume");
+    assert_eq!(admin.consumer("W", "c")["num_pending"], 1);
+}
+
+#[test]
+fn a_default_domain_does_not_lift_a_denial() {
+    let (hub, remote) = hub();
+    let denied = r#"publish { deny: ["$KV.b.locked", "$JS.API.STREAM.DELETE.>"] }"#;
+    let permissions = format!("{denied}, buckets {{ b: [write, manage] }}");
+    let leaf = leaf_with_default_domain(&permissions, &remote);
     hub.client_of("admin")
         .add_stream("KV_b", r#""subjects":["$KV.b.>"]"#);
     settle_as("admin", &leaf, &hub);

@@ -95,6 +95,8 @@ class Oracle:
                     may = rights.has(stream, "write", part) and part != "locked" or message.subject.startswith("log.")
                 else:
                     may = rights.has(stream, "manage", part) or stream == "W" and rights.has(stream, "consume", part)
+                    # A schedule replaces the messages of its own subject.
+                    may |= stream == "S" and rights.has(stream, "write", part) and part != "locked"
                 if not (may and site == "home"):
                     what = "a trace event" if b'"events"' in message.payload else f"a message of {part}"
                     self.faults.add(f"{place} has {'got' if is_added else 'lost'} {what}")

@@ -64,6 +64,7 @@ pub struct StreamFacts {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerFacts {
     pub is_durable: bool,
+    pub has_acks: bool,
     pub filters: Vec<String>,
     pub deliver_subject: String,
     /// The only user with grants that may use it.

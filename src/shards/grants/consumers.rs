@@ -55,7 +55,12 @@ impl<'a> Judge<'a> {
             Some(Finding::Consumer(facts)) => facts,
             _ => self.consumer(stream, name)?.ok_or(NO_CONSUMER)?,
         };
-        self.check_open(stream, name, consumer).map(|()| topic)
+        self.check_open(stream, name, consumer)?;
+        let only_reads = !covers(self.grants, stream, &[Consume, Manage], consumer);
+        if consumer.has_acks && only_reads && self.is_work_queue(stream)? {
+            return Err(self.lacks(&[Consume], stream));
+        }
+        Ok(topic)
     }
 
     fn check_open(&self, stream: &str, name: &str, consumer: &ConsumerFacts) -> Judged<()> {
@@ -198,13 +203,7 @@ impl<'a> Judge<'a> {
         if config.is_push() {
             let to = &config.deliver_subject;
             self.check_outlet(Outlet::Reply, "deliver_subject", to.as_bytes())?;
-            // nats-server stores a delivery under its original subject.
-            if !to.as_bytes().starts_with(INBOX)
-                && !self.has_local_jetstream()
-                && let Some(other) = self.stream_storing(to)?
-            {
-                self.require(self.scope(&other, &[Write]).is_whole, &[Write], &other)?;
-            }
+            self.check_deliveries_to(to.as_bytes())?;
         }
         letters.map_or(Ok(()), |subject| {
             self.check_outlet(Outlet::Stored, DEAD_LETTER_KEY, subject.as_bytes())
@@ -225,6 +224,17 @@ impl<'a> Judge<'a> {
                 "user {:?} can read the dead letters at {to:?}, so it needs a grant to manage {stream:?}",
                 self.grants.user
             )));
+        }
+        Ok(())
+    }
+
+    /// Another domain may run nats-server, which stores a delivery under its original subject.
+    pub(super) fn check_deliveries_to(&self, subject: &[u8]) -> Judged<()> {
+        if !subject.starts_with(INBOX)
+            && !self.has_local_jetstream()
+            && let Some(other) = self.stream_storing(&String::from_utf8_lossy(subject))?
+        {
+            self.require(self.scope(&other, &[Write]).is_whole, &[Write], &other)?;
         }
         Ok(())
     }

@@ -152,6 +152,7 @@ pub(super) fn consumer_in(info: &Value) -> ConsumerFacts {
     let filter = text(&config["filter_subject"]);
     ConsumerFacts {
         is_durable: text(&config["durable_name"]).is_some(),
+        has_acks: config["ack_policy"] != "none",
         filters: texts(&config["filter_subjects"]).chain(filter).collect(),
         deliver_subject: text(&config["deliver_subject"]).unwrap_or_default(),
         owner: text(&config["metadata"][OWNER_KEY]),

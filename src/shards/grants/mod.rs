@@ -150,6 +150,10 @@ impl<'a> Judge<'a> {
         let subject = &*self.plain_subject(attempt.subject)?;
         if !attempt.reply.is_empty() && !attempt.reply.starts_with(INBOX_PREFIX) {
             self.check_outlet(Outlet::Reply, "the reply subject", attempt.reply)?;
+            // A pull request gets deliveries, and so does an ack with `+NXT`.
+            if subject.starts_with(b"$JS.") {
+                self.check_deliveries_to(attempt.reply)?;
+            }
         }
         let ruling = match Call::of(subject) {
             Some(call) => self.request(&call, subject, attempt.body)?,

@@ -5,7 +5,7 @@ use super::{Judge, Stop, refusal_for};
 use std::sync::Arc;
 use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_configuration::config::Options;
-use trunkline_configuration::model::Right::{Consume, Read};
+use trunkline_configuration::model::Right::{Consume, Manage, Read};
 use trunkline_jetstream::config::{Retention, StreamConfig};
 use trunkline_jetstream::consumer::config::{ConsumerConfig, DEAD_LETTER_KEY};
 use trunkline_jetstream::errors::ApiError;
@@ -59,6 +59,8 @@ impl Owners for ConfiguredOwners {
             judge.require(has_it, &[right], name)
         };
         let judged = match (consumer.is_worker(), stream.retention) {
+            (true, Retention::WorkQueue) => (needs(Manage).or_else(|_| needs(Consume)))
+                .and_then(|()| judge.check_outlets(name, consumer)),
             (true, _) => judge.check_outlets(name, consumer),
             (false, Retention::WorkQueue) => needs(Read).and_then(|()| needs(Consume)),
             (false, _) => needs(Read),

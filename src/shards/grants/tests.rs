@@ -68,6 +68,7 @@ fn answer(topic: &Topic) -> Finding {
         Topic::Consumer(_, name) if name == "new" => Finding::Failed(404, 10014, String::new()),
         Topic::Consumer(_, name) if name == "silent" => Finding::Unknown,
         Topic::Consumer(_, name) => Finding::Consumer(ConsumerFacts {
+            has_acks: false,
             is_durable: !name.contains("ephemeral"),
             filters: Vec::from_iter(name.contains("narrow").then(|| "s.ann".to_owned())),
             deliver_subject: String::new(),
