@@ -37,7 +37,7 @@ class Oracle:
         self.markers: list[tuple[str, str, str]] = []
         self.readable: set[int] = set()
         self.contents: dict[tuple[str, str], Content] = {}
-        # What an administrator of a stream has set up there outlasts its grant.
+        # The consumers that a user has made with `manage` outlast that grant.
         self.as_manager: list[Rights] = []
 
     def add_stream(self, site: str, name: str, config: Json) -> None:

@@ -41,7 +41,7 @@ impl Operation {
         self.queue.is_none().then_some(&self.subject)
     }
 
-    /// The same operation with another subject.
+    /// A copy of this operation, with another subject.
     #[must_use]
     pub fn on(&self, subject: &[u8]) -> Operation {
         Operation {

@@ -90,7 +90,7 @@ impl Permissions {
             && !deny.matches(pattern, queue)
     }
 
-    /// The same for an MQTT device. Its filters outlast its connection, and do not get the name of
+    /// The filters of an MQTT device outlast its connection, and do not get the name of
     /// their user. So with grants, it has only the inboxes that begin with that name.
     pub fn device_may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         self.may_subscribe(pattern, queue)

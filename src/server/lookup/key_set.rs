@@ -26,7 +26,7 @@ pub struct KeySet {
 #[derive(Debug)]
 struct Key {
     written: WebKey,
-    /// That of the first token which it has verified.
+    /// The algorithm of the first token that this key has verified.
     algorithm: Cell<Option<Algorithm>>,
     public: DecodingKey,
 }

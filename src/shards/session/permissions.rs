@@ -49,7 +49,7 @@ pub(super) struct GrantState {
     pub(super) inbox: UserInbox,
     /// The first two tokens of the last reply subject that was its own, with their dot.
     own_inbox: Vec<u8>,
-    /// That of the last ack which was judged.
+    /// The route of the last ack that was judged.
     pub(super) ack_route: AckRoute,
     /// What JetStream has answered for the present message.
     pub(super) asked: Vec<(Topic, Finding)>,
