@@ -1,4 +1,4 @@
-//! Grants count for the stream that a message reaches, and for whoever has made the server send it.
+//! The server checks grants by the stream that a message reaches, and by the user that caused it.
 //! `scripts/soak/access-rig` tries such ways at random.
 
 use super::grants::{assert_refused, refused_publish};

@@ -42,7 +42,7 @@ struct Header {
 }
 
 impl Header {
-    /// Why a token is none for a login, whoever has signed it.
+    /// Why this header rules its token out for a login, even with a valid signature.
     fn fault(&self) -> Option<String> {
         // Each of these changes the meaning of the token (RFC 7515 §4.1.11, RFC 8725 §3.3, §3.6).
         let is_nested = self

@@ -9,7 +9,7 @@
 //! | `bodies` | the JSON of such requests, which every server must read in the same way |
 //! | `publishes` | all other subjects, and headers that a stream obeys |
 //! | `outlets` | the subjects to which a user makes the server or a service send |
-//! | `owners` | the same for a consumer that has outlasted a reload |
+//! | `owners` | the grants of the owner of a consumer, after a reload |
 //! | `domains` | which JetStream the grants are about, and the spellings of its subjects |
 //! | `imports` | the subjects that lead to the JetStream of another account |
 //! | `passes` | the subjects of a connection that need no new judgement. *Hot path.* |
