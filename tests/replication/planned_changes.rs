@@ -104,6 +104,7 @@ fn the_consumer_of_an_offline_stream_is_deleted_for_good() {
     }
     let home = cluster.leader("S");
     client.must("CONSUMER.DELETE.S.early", EMPTY);
+    let _repeats = super::repeats::Repeats::allow();
     cluster[home].stop("KILL");
     let mut client = cluster.client();
     let names = client.insist("CONSUMER.NAMES.S", EMPTY);
