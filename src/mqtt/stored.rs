@@ -3,16 +3,12 @@
 //! The log has the messages under [`QUEUED`] and [`RETAINED`], and one state for each persistent
 //! session. A state is a run of [`Note`]s.
 
-use super::records::{Layout, Note, Sent, Standing, Subscription};
-use super::session::{Kept, Session};
-use super::{number_in, state_of};
-use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, RETAINED_PREFIX};
+use crate::sessions::{Kept, Session};
+use crate::wire::records::{Layout, Note, Sent, Standing, Subscription};
+use crate::wire::stream::{number_in, state_of};
 use trunkline_log::{Log, SavedState, Sequence};
 
-/// The prefix of the subjects of queued messages, as in nats-server.
-pub const QUEUED: &[u8] = QUEUED_PREFIX.as_bytes();
-/// The prefix of the subjects of retained messages, as in nats-server.
-pub const RETAINED: &[u8] = RETAINED_PREFIX.as_bytes();
+pub use crate::wire::stream::{QUEUED, RETAINED};
 
 /// Returns the name and the value of the state of a session that has had these notes. The first is
 /// a [`Note::Held`]. Each session of a log has another `number`, from 1 on.

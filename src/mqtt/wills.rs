@@ -1,49 +1,82 @@
-//! The headers of wills, and the wills that a server has published while it was cut off. *Per
-//! connection.*
+//! Wills (MQTT 5 §3.1.2.5). *Per connection.*
 //!
-//! Such a *local* will counts as a message of another JetStream. So clean sessions take it from the
-//! router only, and persistent ones only from their queues, when the session store is back.
+//! A server that is cut off from the session store publishes wills itself. Such a *local* will
+//! counts as a message of another JetStream. So clean sessions take it from the router only, and
+//! persistent ones only from their queues, when the session store is back.
+//!
+//! Invariant: a will is published once, unless its client has sent `DISCONNECT` or has come back
+//! within the delay.
 
-use super::records::{Content, Record, Will};
-use super::{Io, Key, RETAINED, SessionStore};
+use crate::core::Core;
+use crate::federation::outbound_copies::copy_to_peers;
+use crate::io::Io;
+use crate::publish::{inject, store};
+use crate::sessions::{Key, RENEWAL_WAIT};
+use crate::wire::records::{Content, Record, Will};
+use crate::wire::stream::RETAINED;
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
-use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
-use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::properties::Properties;
+use trunkline_protocols::protocol::mqtt::{Reason, envelope, sparkplug};
 
+/// A will of up to this size replaces a retained message although there is no room.
+const SMALL_WILL_BYTES_MAX: usize = 4 << 10;
+/// All such wills together may have this size, until there is room again.
+const WILL_OVERDRAFT_BYTES_MAX: usize = 256 << 10;
 /// No session store has this id, or its site.
 const ELSEWHERE: u64 = u64::MAX - 1;
 /// The agents of a server that was cut off all come back within this time.
 const FAREWELL_WAIT: Duration = Duration::from_secs(3);
 
+#[derive(Debug, Default)]
+pub(crate) struct Wills {
+    pub(crate) settled: Mourned,
+    undecided: UndecidedWills,
+    /// Bytes of the wills that were retained without room, since there last was some.
+    overdraft_bytes: usize,
+}
+
+/// The connections whose wills were lately published or cancelled. A farewell can still come from
+/// one, after a takeover or again on a new channel.
+#[derive(Debug, Default)]
+pub(crate) struct Mourned {
+    tokens: BTreeSet<u64>,
+    /// The tokens with the times of their insertion, the oldest first.
+    order: VecDeque<(u64, u64)>,
+}
+
+impl Mourned {
+    const KEPT_FOR: u64 = 10 * RENEWAL_WAIT;
+    const COUNT_MAX: usize = 1 << 17;
+
+    /// Returns whether the token is new.
+    pub(crate) fn insert(&mut self, token: u64, wall: u64) -> bool {
+        let is_new = self.tokens.insert(token);
+        self.order.extend(is_new.then_some((token, wall)));
+        while let Some(&(oldest, at)) = self.order.front()
+            && (wall.saturating_sub(at) > Self::KEPT_FOR || self.order.len() > Self::COUNT_MAX)
+        {
+            self.order.pop_front();
+            self.tokens.remove(&oldest);
+        }
+        is_new
+    }
+}
+
 /// The wills of connections that were taken over while their agents were out of reach. Only their
 /// farewells tell whether they are cancelled, published or still due.
 #[derive(Debug, Default)]
-pub(super) struct UndecidedWills {
+struct UndecidedWills {
     /// By token, each with the end of the log at the takeover.
     by_token: BTreeMap<u64, (Box<[u8]>, Sequence)>,
     deadlines: VecDeque<(Now, u64)>,
-}
-
-impl UndecidedWills {
-    pub(super) fn next_time(&self) -> Now {
-        self.deadlines.front().map_or(Now::NEVER, |(at, _)| *at)
-    }
-}
-
-/// The headers of a will that is published at this time of day.
-pub(super) fn stamped_headers(will: Content<'_>, wall: u64) -> Cow<'_, [u8]> {
-    if !sparkplug::is_death(will.subject) {
-        return will.headers.into();
-    }
-    let time = (wall / 1_000_000).to_string();
-    headers::with(will.headers, sparkplug::TIME, time.as_bytes()).into()
 }
 
 /// The headers of a will that a server publishes without its session store.
@@ -55,39 +88,122 @@ pub fn headers_of_local_will(will: Content<'_>, wall: u64) -> Vec<u8> {
     }
 }
 
-impl SessionStore {
+impl Wills {
+    pub(crate) fn next_time(&self) -> Now {
+        (self.undecided.deadlines.front()).map_or(Now::NEVER, |(at, _)| *at)
+    }
+
+    /// Whether the will of a connection was lately published or cancelled.
+    pub(crate) fn is_settled(&self, token: u64) -> bool {
+        self.settled.tokens.contains(&token)
+    }
+
+    pub(crate) fn publish_will_of(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
+        let will = core.sessions[key].will.take();
+        if let Some(will) = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes)) {
+            self.settled.insert(core.sessions[key].token, io.time.wall);
+            self.publish_will(core, will.content, io);
+        }
+    }
+
+    pub(crate) fn publish_will(&mut self, core: &mut Core, content: Content<'_>, io: &mut Io<'_>) {
+        let headers = &*stamped_headers(content, io.time.wall);
+        let (will, next) = (Content { headers, ..content }, io.log.next_sequence());
+        inject(core, b"", will, false, io);
+        if io.log.next_sequence() == next {
+            self.retain_refused_will(core, will, io);
+        }
+    }
+
+    /// The device cannot send its will again, so the retained message that the will replaces must
+    /// go also without room.
+    ///
+    /// A small will takes its place, unless too many have done so.
+    fn retain_refused_will(&mut self, core: &mut Core, will: Content<'_>, io: &mut Io<'_>) {
+        let envelope = Envelope::read(will.headers);
+        if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {
+            return;
+        }
+        let headers = &*envelope::stored_by(will.headers, core.partition.id, will.subject);
+        // With QoS 0, other JetStreams get no copy for their queues. The will reaches them live.
+        let mut for_peers = headers::with(headers, envelope::QOS, b"0");
+        let bytes = for_peers.len() + will.payload.len();
+        let is_kept = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
+            && self.overdraft_bytes + bytes <= WILL_OVERDRAFT_BYTES_MAX;
+        self.overdraft_bytes += if is_kept { bytes } else { 0 };
+        let content = match is_kept {
+            true => Content { headers, ..will },
+            false => Content {
+                headers: b"",
+                payload: b"",
+                ..will
+            },
+        };
+        core.retained
+            .retain(&mut core.messages, content, envelope.expiry, io);
+        if !is_kept {
+            let deletion = Envelope {
+                is_retained: true,
+                store_id: core.partition.id,
+                ..Envelope::default()
+            };
+            for_peers.clear();
+            deletion.write(Properties::default(), &mut for_peers);
+        }
+        let headers = &for_peers[..];
+        copy_to_peers(core, Content { headers, ..content }, io);
+    }
+
+    /// Lets wills pass the limit again once the store has room. A few bytes do not count: a full
+    /// store has those left, too.
+    #[inline]
+    pub(crate) fn review_overdraft(&mut self, io: &Io<'_>) {
+        if io.room > SMALL_WILL_BYTES_MAX as u64 {
+            self.overdraft_bytes = 0;
+        }
+    }
+
     /// Stores the local will of a connection, unless a later one has its client id.
-    pub(super) fn take_local_will(
+    pub(crate) fn take_local_will(
         &mut self,
+        core: &mut Core,
         (token, id): (u64, &[u8]),
         will: Content<'_>,
         io: &mut Io<'_>,
     ) {
-        let holder = self.with_id(id).map(|key| self.sessions[key].token);
-        if holder.is_none_or(|it| it == token) && self.mourned.insert(token, io.time.wall) {
-            self.store_local_will(will, io);
-        } else if holder.is_none() && self.recency.late.is_some() {
+        let holder = core
+            .sessions
+            .with_id(id)
+            .map(|key| core.sessions[key].token);
+        if holder.is_none_or(|it| it == token) && self.settled.insert(token, io.time.wall) {
+            self.store_local_will(core, will, io);
+        } else if holder.is_none() && core.retained.late.is_some() {
             // The session store has published it already, but perhaps before the device's last
             // retained message has come.
             let envelope = Envelope::read(will.headers);
             if envelope.is_retained {
                 let headers = &*headers_of_local_will(will, io.time.wall);
-                self.retain(Content { headers, ..will }, envelope.expiry, io);
+                core.retained.retain(
+                    &mut core.messages,
+                    Content { headers, ..will },
+                    envelope.expiry,
+                    io,
+                );
             }
         }
     }
 
     /// A connection from a server that was cut off takes a session over. If that is clean and out
     /// of reach too, it may have ended there, with a farewell that is still on another channel.
-    pub(super) fn expect_local_will(&mut self, key: Key, io: &mut Io<'_>) {
-        let session = &mut self.sessions[key];
-        let agent = session.address.map(|(id, _)| &self.agents[&id]);
+    pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
+        let session = &mut core.sessions[key];
+        let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
         let is_local = session.terms.expiry_seconds == 0
             && agent.is_none_or(|agent| agent.may_be_cut_off(io.time.now));
         let (token, will) = (session.token, session.will.take_if(|_| is_local));
         if let Some(will) = will {
-            self.mourned.insert(token, io.time.wall);
-            let wills = &mut self.undecided_wills;
+            self.settled.insert(token, io.time.wall);
+            let wills = &mut self.undecided;
             wills.by_token.insert(token, (will, io.log.next_sequence()));
             (wills.deadlines).push_back((io.time.now.after(FAREWELL_WAIT), token));
         }
@@ -95,8 +211,14 @@ impl SessionStore {
 
     /// Settles the will of this token, if it is undecided. `is_published` is `None` if it is
     /// cancelled.
-    pub(super) fn decide_will(&mut self, token: u64, is_published: Option<bool>, io: &mut Io<'_>) {
-        let undecided = self.undecided_wills.by_token.remove(&token);
+    pub(crate) fn decide_will(
+        &mut self,
+        core: &mut Core,
+        token: u64,
+        is_published: Option<bool>,
+        io: &mut Io<'_>,
+    ) {
+        let undecided = self.undecided.by_token.remove(&token);
         let Some(((bytes, since), is_published)) = undecided.zip(is_published) else {
             return;
         };
@@ -110,40 +232,58 @@ impl SessionStore {
             false => will.headers.to_vec(),
         };
         match is_published {
-            true => self.store_local_will(Content { headers, ..will }, io),
-            false => self.publish_will(Content { headers, ..will }, io),
+            true => self.store_local_will(core, Content { headers, ..will }, io),
+            false => self.publish_will(core, Content { headers, ..will }, io),
         }
     }
 
     /// Publishes one slice of the undecided wills whose farewells have not come.
     #[inline]
-    pub(super) fn publish_late_wills(&mut self, io: &mut Io<'_>) -> Rest {
+    pub(crate) fn publish_late_wills(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
-        while let Some(&(at, token)) = self.undecided_wills.deadlines.front()
+        while let Some(&(at, token)) = self.undecided.deadlines.front()
             && at <= io.time.now
         {
             if io.log.meter.has_reached(slice) {
                 return Rest::More;
             }
             io.log.meter.count(price::STORED);
-            self.undecided_wills.deadlines.pop_front();
-            self.decide_will(token, Some(false), io);
+            self.undecided.deadlines.pop_front();
+            self.decide_will(core, token, Some(false), io);
         }
         Rest::Idle
     }
 
-    fn store_local_will(&mut self, will: Content<'_>, io: &mut Io<'_>) {
+    fn store_local_will(&mut self, core: &mut Core, will: Content<'_>, io: &mut Io<'_>) {
         let is_outdated =
-            Envelope::read(will.headers).is_retained && self.is_outdated(will.subject, io);
+            Envelope::read(will.headers).is_retained && core.retained.is_outdated(will.subject, io);
         let unretained = is_outdated.then(|| headers::with(will.headers, "Nmqtt-Retain", b"0"));
         let headers = unretained.as_deref().unwrap_or(will.headers);
         let will = Content { headers, ..will };
         let headers = &*headers_of_local_will(will, io.time.wall);
-        if self.store(Content { headers, ..will }, io) != Reason::SUCCESS {
-            return self.retain_refused_will(will, io);
+        if store(core, Content { headers, ..will }, io) != Reason::SUCCESS {
+            return self.retain_refused_will(core, will, io);
         }
         // By its own id, this session store knows the copy when that comes back.
-        let headers = &*envelope::stored_by(headers, self.id, will.subject);
-        self.tell_peers(Content { headers, ..will }, io);
+        let headers = &*envelope::stored_by(headers, core.partition.id, will.subject);
+        copy_to_peers(core, Content { headers, ..will }, io);
     }
+
+    pub(crate) fn check_invariants(&self) {
+        assert_eq!(self.settled.tokens.len(), self.settled.order.len());
+        assert!(self.overdraft_bytes <= WILL_OVERDRAFT_BYTES_MAX);
+        for token in self.undecided.by_token.keys() {
+            let has_deadline = self.undecided.deadlines.iter().any(|(_, it)| it == token);
+            assert!(has_deadline, "an undecided will is published in the end");
+        }
+    }
+}
+
+/// The headers of a will that is published at this time of day.
+fn stamped_headers(will: Content<'_>, wall: u64) -> Cow<'_, [u8]> {
+    if !sparkplug::is_death(will.subject) {
+        return will.headers.into();
+    }
+    let time = (wall / 1_000_000).to_string();
+    headers::with(will.headers, sparkplug::TIME, time.as_bytes()).into()
 }

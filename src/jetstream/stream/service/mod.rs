@@ -35,6 +35,9 @@ pub trait Service: Any + Debug + Send {
     /// service from the log. Only this call may remove messages.
     fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest;
 
+    /// Panics if its state contradicts itself. The simulators call it after each step.
+    fn check_invariants(&self) {}
+
     /// Takes a message of one of its subscriptions. The host runs the stream afterwards.
     fn handle_message(
         &mut self,

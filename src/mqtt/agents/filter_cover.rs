@@ -1,0 +1,137 @@
+//! A bounded set of patterns that matches all that a larger set matches. *Per subscription.*
+//!
+//! The first patterns are kept as they are. Further ones get wildcards where they differ much, so a
+//! million times `dev.<id>.cmd` ends as `dev.*.cmd`, which still leaves `dev.<id>.state` out.
+//!
+//! Invariant: each subject of a pattern that was added, and not removed, matches the cover.
+
+use crate::sessions::Text;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::subject::tokens;
+
+/// The limits of the exact patterns and of the coarse ones. A token weighs 1, and so do 32 bytes.
+const EXACT_WEIGHT_MAX: usize = 4096;
+const COARSE_WEIGHT_MAX: usize = 512;
+const BYTES_OF_WEIGHT: usize = 32;
+/// Behind one prefix, coarse patterns have so many different tokens, and then `*`.
+const BRANCHES_MAX: u8 = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct Cover {
+    /// How often each was added.
+    exact: BTreeMap<Text, u64>,
+    exact_weight: usize,
+    /// They stay until the last pattern that they stand for is removed.
+    coarse: BTreeSet<Text>,
+    coarse_users: u64,
+    /// The prefixes of the coarse patterns, each with the count of the tokens that follow it.
+    branches: BTreeMap<Text, u8>,
+    coarse_weight: usize,
+}
+
+fn weight_of(pattern: &[u8]) -> usize {
+    tokens(pattern).count() + pattern.len() / BYTES_OF_WEIGHT
+}
+
+impl Cover {
+    /// A pattern comes twice if it is both an exact and a coarse one.
+    pub(super) fn patterns(&self) -> impl Iterator<Item = &[u8]> {
+        self.exact.keys().chain(&self.coarse).map(|it| &**it)
+    }
+
+    /// Returns the pattern by which the cover has grown.
+    pub(super) fn add(&mut self, pattern: &[u8]) -> Option<Text> {
+        if let Some(count) = self.exact.get_mut(pattern) {
+            *count += 1;
+            return None;
+        } else if self.exact_weight + weight_of(pattern) <= EXACT_WEIGHT_MAX {
+            self.exact_weight += weight_of(pattern);
+            self.exact.insert(pattern.into(), 1);
+            return Some(pattern.into());
+        }
+        self.coarse_users += 1;
+        let coarse = self.coarsen(pattern);
+        self.coarse.insert(coarse.clone()).then_some(coarse)
+    }
+
+    /// Takes back one [`Cover::add`]. Returns the patterns that the cover has lost.
+    pub(super) fn remove(&mut self, pattern: &[u8]) -> Vec<Text> {
+        if let Some(count) = self.exact.get_mut(pattern) {
+            *count -= 1;
+            if *count > 0 {
+                return Vec::new();
+            }
+            self.exact.remove(pattern);
+            self.exact_weight -= weight_of(pattern);
+            return vec![pattern.into()];
+        }
+        debug_assert!(self.coarse_users > 0, "the pattern was added");
+        self.coarse_users = self.coarse_users.saturating_sub(1);
+        if self.coarse_users > 0 {
+            return Vec::new();
+        }
+        (self.branches, self.coarse_weight) = (BTreeMap::new(), 0);
+        std::mem::take(&mut self.coarse).into_iter().collect()
+    }
+
+    fn coarsen(&mut self, pattern: &[u8]) -> Text {
+        let mut coarse = Vec::new();
+        for token in tokens(pattern) {
+            let parent = Text::from(&coarse[..]);
+            let dot: &[u8] = if parent.is_empty() { b"" } else { b"." };
+            let with = |token: &[u8]| [&parent[..], dot, token].concat();
+            coarse = with(token);
+            let is_wide = self.branches.get(&parent) >= Some(&BRANCHES_MAX);
+            if is_wide && token != b">" && !self.branches.contains_key(&coarse[..]) {
+                coarse = with(b"*");
+            }
+            if self.branches.contains_key(&coarse[..]) {
+                continue;
+            }
+            let weight = self.coarse_weight + 1 + coarse.len() / BYTES_OF_WEIGHT;
+            if weight > COARSE_WEIGHT_MAX {
+                return with(b">").into();
+            }
+            self.coarse_weight = weight;
+            self.branches.insert(coarse[..].into(), 0);
+            *self.branches.entry(parent).or_default() += 1;
+        }
+        coarse.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_base::subject::matches;
+
+    fn covers(cover: &Cover, subject: &str) -> bool {
+        cover.patterns().any(|it| matches(it, subject.as_bytes()))
+    }
+
+    #[test]
+    fn many_devices_share_one_coarse_pattern() {
+        let (mut cover, of) = (Cover::default(), |id: usize| format!("dev.{id}.cmd"));
+        let grown = (0..20_000).filter_map(|id| cover.add(of(id).as_bytes()));
+        assert_eq!(grown.count(), EXACT_WEIGHT_MAX / 3 + 9);
+        assert!(covers(&cover, &of(19_999)) && !covers(&cover, "dev.19999.state"));
+        for id in 0..19_999 {
+            cover.remove(of(id).as_bytes());
+        }
+        assert!(covers(&cover, &of(19_999)));
+        cover.remove(of(19_999).as_bytes());
+        assert_eq!(cover.patterns().count(), 0);
+    }
+
+    #[test]
+    fn patterns_without_a_common_form_are_covered_within_the_limit() {
+        let of = |number: usize| {
+            let digits = (0..6).map(|place| (number >> (2 * place) & 3).to_string());
+            digits.collect::<Vec<_>>().join(".")
+        };
+        let mut cover = Cover::default();
+        (0..4096).for_each(|number| drop(cover.add(of(number).as_bytes())));
+        assert!(cover.patterns().count() <= EXACT_WEIGHT_MAX / 6 + 2 * COARSE_WEIGHT_MAX + 1);
+        assert!((0..4096).step_by(7).all(|it| covers(&cover, &of(it))));
+    }
+}

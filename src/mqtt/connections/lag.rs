@@ -1,0 +1,116 @@
+//! Sessions that still have messages from before the last spreading. *Per connection.*
+//!
+//! Their topics may be with another store by now. To keep the order of each topic, a connection
+//! takes these messages before it lets the other stores send.
+//!
+//! Invariant: one of several stores sends nothing to a connection until that has asked it to.
+
+use crate::core::Core;
+use crate::io::Io;
+use crate::sessions::Key;
+use crate::wire::layout::ids_of;
+use crate::wire::records::{Grant, Lag, News, Record};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+
+/// Other members may empty the queue of a shared subscription, which wakes no session that lags.
+const LAG_REVIEWED_EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(crate) struct LaggingSessions {
+    pub(super) keys: BTreeSet<Key>,
+    pub(crate) review_at: Now,
+}
+
+impl Default for LaggingSessions {
+    fn default() -> LaggingSessions {
+        LaggingSessions {
+            keys: BTreeSet::new(),
+            review_at: Now::NEVER,
+        }
+    }
+}
+
+impl LaggingSessions {
+    /// Pauses a session that a connection has just got, if there are several stores. Returns what
+    /// the connection must know of it. `accepted` is a buffer.
+    pub(super) fn pause<'a>(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        accepted: &'a mut Vec<u8>,
+        now: Now,
+    ) -> Option<Grant<'a>> {
+        let store = core
+            .partition
+            .layout()
+            .is_spread()
+            .then_some(core.partition.index);
+        let session = &mut core.sessions[key];
+        (session.store, session.is_paused) = (store, store.is_some());
+        store?;
+        let ids = session.kept.iter().flat_map(|kept| &kept.accepted);
+        ids.for_each(|id| id.write(accepted));
+        let (stamp, lag) = (session.stamp, lag_of(core, key));
+        if lag != Lag::None {
+            self.keys.insert(key);
+            self.review_at = self.review_at.min(now.after(LAG_REVIEWED_EVERY));
+        }
+        Some(Grant {
+            stamp,
+            lag,
+            accepted,
+        })
+    }
+
+    /// Tells a connection when it has taken all messages from before the last spreading.
+    #[inline]
+    pub(crate) fn review(&mut self, core: &mut Core, key: Key, io: &Io<'_>) {
+        if !self.keys.contains(&key) {
+            return;
+        }
+        (io.log.meter).count(price::LOOK_UP + core.sessions[key].in_flight().count());
+        if lag_of(core, key) == Lag::None {
+            self.keys.remove(&key);
+            core.notify(key, |handle| News::CaughtUp { handle });
+        }
+    }
+
+    #[inline]
+    pub(crate) fn wake_all(&mut self, core: &mut Core, io: &Io<'_>) {
+        if self.review_at > io.time.now {
+            return;
+        }
+        io.log.meter.count(self.keys.len() * price::NODE);
+        for key in self.keys.iter().copied().collect::<Vec<_>>() {
+            core.sessions.wake(key);
+        }
+        self.review_at = match self.keys.is_empty() {
+            true => Now::NEVER,
+            false => io.time.now.after(LAG_REVIEWED_EVERY),
+        };
+    }
+}
+
+fn lag_of(core: &Core, key: Key) -> Lag {
+    let (session, since) = (&core.sessions[key], core.partition.standing.since);
+    let has_old_queue = |key: Key| {
+        let kept = core.sessions[key].kept.iter();
+        let mut firsts = kept.flat_map(|kept| [kept.returned.front(), kept.queue.front()]);
+        firsts.any(|first| first.is_some_and(|it| *it < since))
+    };
+    if since == 0 {
+        Lag::None
+    } else if (session.in_flight()).any(|it| !ids_of(session.store).contains(&it.id)) {
+        Lag::Identifiers
+    } else if has_old_queue(key)
+        || core.sessions.partners(key).any(has_old_queue)
+        || (session.in_flight()).any(|it| it.sequence < since && !it.is_released)
+    {
+        Lag::Messages
+    } else {
+        Lag::None
+    }
+}

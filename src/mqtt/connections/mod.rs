@@ -1,0 +1,250 @@
+//! Decides which connection holds a client id, and begins or resumes its session (MQTT 5 §3.1.4).
+//! *Per connection.*
+//!
+//! ```text
+//!             claim              its channel ends
+//! (none) ───────────► connected ─────────────────► awaiting renewal
+//!   ▲                  │    ▲ ▲────── claim ──────────┘   │
+//!   │            leave ▼    │ claim                       │ 30 s
+//!   └── expiry ────── offline ◄───────────────────────────┘
+//! ```
+//!
+//! A clean session expires at once. An offline session publishes its will after the will's delay.
+//!
+//! | file | what |
+//! |---|---|
+//! | `disconnects` | connections that leave or are lost, and the expiry of sessions |
+//! | `takeovers` | claims that wait for the end of the old connection |
+//! | `stamps` | the order of claims, for a session in several stores |
+//! | `lag` | sessions that have messages from before the last spreading |
+//!
+//! Invariant: only the connection that holds a session acts in it.
+
+mod disconnects;
+pub(crate) mod lag;
+mod stamps;
+mod takeovers;
+
+use crate::core::Core;
+use crate::federation::announcements::greet_peers;
+use crate::io::Io;
+use crate::sessions::Key;
+use crate::subscriptions::Subscriptions;
+use crate::wills::Wills;
+use crate::wire::records::{Added, Claim, Join, News, Note, Record};
+use lag::LaggingSessions;
+use stamps::{Stamps, refuse_join};
+use takeovers::Takeovers;
+use trunkline_base::budget::price;
+use trunkline_jetstream::stream::Rest;
+use trunkline_protocols::protocol::mqtt::Reason;
+
+#[derive(Debug, Default)]
+pub(crate) struct Connections {
+    pub(crate) takeovers: Takeovers,
+    stamps: Stamps,
+    pub(crate) lag: LaggingSessions,
+    pub(crate) wills: Wills,
+    pub(crate) subscriptions: Subscriptions,
+}
+
+/// How a claim has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// It may be answered later (`takeovers`).
+    New,
+    /// It has waited already.
+    Deferred,
+    /// A server that was cut off has accepted its connection at this time. Requests may follow it,
+    /// so it cannot wait.
+    Late(u64),
+}
+
+impl Connections {
+    /// Grants or refuses a claim. A further store gets the first one's grant as `join`.
+    pub(crate) fn claim(
+        &mut self,
+        core: &mut Core,
+        agent: u64,
+        mut claim: Claim<'_>,
+        join: Option<&Join<'_>>,
+        how: Arrival,
+        io: &mut Io<'_>,
+    ) {
+        claim
+            .will
+            .take_if(|will| !core.partition.owns(will.content.subject));
+        io.log.meter.count(price::SESSION);
+        let (handle, is_persistent) = (claim.handle, claim.terms.expiry_seconds > 0);
+        let mut known = core.sessions.with_id(claim.id);
+        let is_same = known.is_some_and(|key| core.sessions[key].token == claim.token);
+        let is_kept = known.is_some_and(|key| core.sessions[key].kept.is_some());
+        let (claimed_at, is_late) = match how {
+            Arrival::Late(since) => (since, true),
+            _ if claim.is_renewal => (0, false),
+            _ => (io.time.wall, false),
+        };
+        // Its dismissal may have been lost with a channel.
+        let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
+            || is_late && known.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
+            || self.wills.is_settled(claim.token);
+        let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
+            Some(Reason::INVALID_CLIENT_ID)
+        } else if !is_same && is_displaced {
+            // Without a session, no other connection has the id: the stream may have been deleted.
+            Some(known.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
+        } else if is_persistent && !is_kept && !io.may_grow {
+            core.output
+                .warn("has no room for a new MQTT session".to_owned());
+            Some(Reason::QUOTA_EXCEEDED)
+        } else {
+            None
+        };
+        if let Some(Reason(reason)) = refusal {
+            return core.agents.send(agent, &News::Dismissed { handle, reason });
+        } else if let Some(news) = join.and_then(|join| refuse_join(core, known, &claim, join)) {
+            return core.agents.send(agent, &news);
+        }
+        if let Some(key) = known.filter(|_| !is_same) {
+            if how == Arrival::New
+                && self
+                    .takeovers
+                    .defer(core, key, agent, (&claim, join), io.time.now)
+            {
+                return;
+            } else if is_late {
+                self.wills.expect_local_will(core, key, io);
+            }
+            let reason = Reason::TAKEN_OVER.0;
+            core.notify(key, |handle| News::Dismissed { handle, reason });
+            let session = &core.sessions[key];
+            let goes_on = is_kept && !claim.is_clean_start && session.terms.expiry_seconds > 0;
+            if !goes_on {
+                self.end(core, key, io);
+                known = None;
+            } else if session.will().is_some_and(|will| will.delay_seconds == 0) {
+                self.wills.publish_will_of(core, key, io);
+            } else if session.will.is_some() {
+                self.wills.settled.insert(session.token, io.time.wall);
+            }
+        }
+        let stamp = match join {
+            _ if is_same => None,
+            Some(join) => Some(join.stamp),
+            None => Some(self.stamps.new_stamp(core, known, claimed_at, io)),
+        };
+        let key = known.unwrap_or_else(|| core.sessions.begin(claim.id, is_persistent, io));
+        self.detach(core, key);
+        let held = Note::Held {
+            id: claim.id,
+            token: claim.token,
+            terms: claim.terms,
+            left_at: 0,
+            will: claim.will,
+        };
+        let is_unchanged = is_same && core.sessions[key].is_held();
+        match known {
+            Some(_) if is_unchanged => {}
+            Some(_) => {
+                core.sessions.note(key, held);
+                stamp
+                    .into_iter()
+                    .for_each(|it| core.sessions.note_stamp(key, it));
+            }
+            None => {
+                core.sessions[key].stamp = stamp.expect("it is another connection");
+                core.sessions[key].apply(&held);
+                core.sessions.save(key, &mut io.log);
+            }
+        }
+        if let Some(join) = join {
+            self.subscriptions
+                .set_subscriptions(core, key, join.subscriptions, io);
+        }
+        // A connection claims again if its channel has ended before the answer.
+        let session = &mut core.sessions[key];
+        session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
+        session.outbox_bytes_max = claim.outbox_bytes_max;
+        let has_session = !session.is_new;
+        let walks = session.flow.as_ref().map_or(0, |flow| flow.walks.len());
+        attach(core, key, (agent, handle));
+        for shared in core.sessions.partners(key).collect::<Vec<_>>() {
+            greet_peers(core, shared, io);
+        }
+        let (mut subscriptions, mut accepted) = (Vec::new(), Vec::new());
+        let grant = Added(self.lag.pause(core, key, &mut accepted, io.time.now));
+        let kept = core.sessions[key]
+            .kept
+            .iter()
+            .filter(|_| !claim.is_renewal && join.is_none());
+        for (subscription, _) in kept.flat_map(|kept| kept.subscriptions()) {
+            subscription.write(&mut subscriptions);
+        }
+        let granted = News::Granted {
+            handle,
+            store_id: core.partition.id,
+            has_session,
+            walks: u32::try_from(walks).expect("they have a limit"),
+            subscriptions: &subscriptions,
+            can_queue: Added(true),
+            grant,
+        };
+        core.agents.send(agent, &granted);
+    }
+
+    /// Answers the claim that waits for this client id, if there is one.
+    fn finish_takeover(&mut self, core: &mut Core, id: &[u8], io: &mut Io<'_>) {
+        if let Some(takeover) = self.takeovers.remove(id) {
+            let join = takeover
+                .join
+                .as_deref()
+                .and_then(|mut it| Join::read(&mut it));
+            self.claim(
+                core,
+                takeover.agent,
+                takeover.claim(),
+                join.as_ref(),
+                Arrival::Deferred,
+                io,
+            );
+        }
+    }
+
+    /// Answers one slice of the claims that have waited long enough.
+    pub(crate) fn finish_late_takeovers(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some((at, id)) = self.takeovers.deadlines.first()
+            && *at <= io.time.now
+        {
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            io.log.meter.count(price::LOOK_UP);
+            self.finish_takeover(core, &id.clone(), io);
+        }
+        Rest::Idle
+    }
+
+    pub(crate) fn check_invariants(&self, core: &Core) {
+        self.takeovers.check_invariants(&core.agents);
+        self.wills.check_invariants();
+        self.subscriptions.check_invariants(&core.sessions);
+        for key in &self.lag.keys {
+            assert!(
+                core.sessions[*key].address.is_some(),
+                "only a connection lags"
+            );
+        }
+    }
+}
+
+fn attach(core: &mut Core, key: Key, address: (u64, u64)) {
+    core.sessions.connect(key, address);
+    let session = &mut core.sessions[key];
+    let agent = core.agents.by_id.get_mut(&address.0);
+    agent.expect("it has sent the claim").sessions.insert(key);
+    if let Some(flow) = &mut session.flow {
+        (flow.unsent, flow.is_reminding) = (flow.in_flight.len(), false);
+    }
+    core.sessions.wake_with_groups(key);
+}

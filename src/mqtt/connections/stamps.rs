@@ -1,0 +1,69 @@
+//! One session in several session stores: the first store stamps a claim, and the connection joins
+//! the others with that stamp. *Per connection.*
+//!
+//! Invariants
+//! - The turns of the first store rise, also across restarts and changes of its leader.
+//! - A store never gives a session to an earlier turn, and resumes it only with the same birth.
+
+use crate::core::Core;
+use crate::io::Io;
+use crate::sessions::{Key, Session};
+use crate::wire::records::{Claim, Join, News, Stamp};
+use trunkline_protocols::protocol::mqtt::Reason;
+
+/// A turn has the number of the first store's run above so many bits.
+const TURN_BITS: u32 = 40;
+
+#[derive(Debug, Default)]
+pub(super) struct Stamps {
+    /// The turn of the last claim that this run has stamped, or 0.
+    last_turn: u64,
+}
+
+impl Stamps {
+    /// The stamp for a connection that gets the session `known`, or a new one.
+    pub(super) fn new_stamp(
+        &mut self,
+        core: &mut Core,
+        known: Option<Key>,
+        claimed_at: u64,
+        io: &mut Io<'_>,
+    ) -> Stamp {
+        let mut turn = 0;
+        if core.partition.index == 0 && core.partition.layout().is_spread() {
+            if self.last_turn == 0 {
+                core.partition.standing.runs += 1;
+                core.partition.save(&mut io.log);
+                self.last_turn = u64::from(core.partition.standing.runs) << TURN_BITS;
+            }
+            self.last_turn += 1;
+            turn = self.last_turn;
+        }
+        Stamp {
+            birth: known.map_or(turn, |key| core.sessions[key].stamp.birth),
+            turn,
+            claimed_at,
+        }
+    }
+}
+
+/// The answer to a join that this store cannot grant. `known` has its client id.
+pub(super) fn refuse_join(
+    core: &Core,
+    known: Option<Key>,
+    claim: &Claim<'_>,
+    join: &Join<'_>,
+) -> Option<News<'static>> {
+    let (handle, session) = (claim.handle, known.map(|key| &core.sessions[key]));
+    let can_resume = |it: &Session| {
+        let lasts = it.kept.is_some() && it.terms.expiry_seconds > 0;
+        it.stamp.birth == join.stamp.birth && (lasts || it.token == claim.token)
+    };
+    if session.is_some_and(|it| it.token != claim.token && it.stamp.turn > join.stamp.turn) {
+        let Reason(reason) = Reason::TAKEN_OVER;
+        Some(News::Dismissed { handle, reason })
+    } else {
+        let is_missing = !claim.is_clean_start && !session.is_some_and(can_resume);
+        is_missing.then_some(News::Missing { handle })
+    }
+}

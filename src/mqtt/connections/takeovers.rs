@@ -1,0 +1,109 @@
+//! Claims that wait until the connection which holds their session has ended. *Per connection.*
+//!
+//! A client may send `DISCONNECT` and connect again at once, on another shard or server. Its claim
+//! can then reach the session store before the farewell that cancels its will. So the session store
+//! dismisses a connection with a will first, and grants the claim when that connection has left.
+//!
+//! Invariant: at most one claim waits for a client id, and its agent has the same channel still.
+
+use crate::agents::Agents;
+use crate::core::Core;
+use crate::sessions::Key;
+use crate::wire::records::{Claim, Join, News, Record, packed};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_protocols::protocol::mqtt::Reason;
+
+/// The server of the old connection may be gone. Its will is published after this time.
+const FAREWELL_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Takeovers {
+    by_id: BTreeMap<Box<[u8]>, Takeover>,
+    /// The client ids, by the ends of their waits.
+    pub(super) deadlines: BTreeSet<(Now, Box<[u8]>)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Takeover {
+    pub(super) agent: u64,
+    claim: Box<[u8]>,
+    pub(super) join: Option<Box<[u8]>>,
+    deadline: Now,
+}
+
+impl Takeover {
+    pub(super) fn claim(&self) -> Claim<'_> {
+        Claim::read(&mut &self.claim[..]).expect("it was written here")
+    }
+}
+
+impl Takeovers {
+    pub(crate) fn next_time(&self) -> Now {
+        self.deadlines.first().map_or(Now::NEVER, |(at, _)| *at)
+    }
+
+    pub(super) fn remove(&mut self, id: &[u8]) -> Option<Takeover> {
+        let (id, takeover) = self.by_id.remove_entry(id)?;
+        self.deadlines.remove(&(takeover.deadline, id));
+        Some(takeover)
+    }
+
+    /// Drops the claims of a channel that has ended. Their connections send them again.
+    pub(super) fn forget_agent(&mut self, agent: u64) {
+        self.by_id.retain(|_, takeover| takeover.agent != agent);
+        self.deadlines.retain(|(_, id)| self.by_id.contains_key(id));
+    }
+
+    /// Makes a claim wait if another connection holds the session `key` with a will. Returns
+    /// whether it waits. It takes the place of a claim that waits already.
+    pub(super) fn defer(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        agent: u64,
+        (claim, join): (&Claim<'_>, Option<&Join<'_>>),
+        now: Now,
+    ) -> bool {
+        let (session, reason) = (&core.sessions[key], Reason::TAKEN_OVER.0);
+        let deadline = if let Some(earlier) = self.remove(claim.id) {
+            let handle = earlier.claim().handle;
+            core.agents
+                .send(earlier.agent, &News::Dismissed { handle, reason });
+            earlier.deadline
+        } else if session.address.is_some() && session.will.is_some() {
+            core.notify(key, |handle| News::Dismissed { handle, reason });
+            now.after(FAREWELL_WAIT)
+        } else {
+            return false;
+        };
+        let takeover = Takeover {
+            agent,
+            claim: packed(claim),
+            join: join.map(packed),
+            deadline,
+        };
+        self.by_id.insert(claim.id.into(), takeover);
+        self.deadlines.insert((deadline, claim.id.into()));
+        true
+    }
+
+    /// Drops the waiting claim of a connection that has ended. Returns whether it had one.
+    pub(super) fn withdraw_claim(&mut self, id: &[u8], token: u64) -> bool {
+        let waiting = self.by_id.get(id);
+        waiting.is_some_and(|it| it.claim().token == token) && self.remove(id).is_some()
+    }
+
+    pub(super) fn check_invariants(&self, agents: &Agents) {
+        assert_eq!(self.deadlines.len(), self.by_id.len());
+        for (deadline, id) in &self.deadlines {
+            let takeover = &self.by_id[id];
+            assert_eq!(takeover.deadline, *deadline);
+            assert!(
+                agents.generation_of(takeover.agent).is_some(),
+                "a claim ends with its channel"
+            );
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The state that all other parts of a session store work on. *Hot path.*
+//!
+//! Invariant: only a store that serves has connections.
+
+use crate::agents::Agents;
+use crate::agents::leases::Leases;
+use crate::io::Io;
+use crate::messages::Messages;
+use crate::output::Output;
+use crate::partition::Partition;
+use crate::retained::Retained;
+use crate::sessions::Key;
+use crate::sessions::table::SessionTable;
+use crate::wire::channel::siblings_subject;
+use crate::wire::records::{News, Sibling, packed};
+use trunkline_base::budget::price;
+use trunkline_base::keyed::Keyed;
+use trunkline_jetstream::patterns::Patterns;
+use trunkline_log::Log;
+use trunkline_protocols::protocol::mqtt::{Reason, topic};
+
+const SIBLING_PART_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Debug)]
+pub(crate) struct Core {
+    pub(crate) partition: Partition,
+    pub(crate) sessions: SessionTable,
+    pub(crate) agents: Agents,
+    pub(crate) leases: Leases,
+    pub(crate) messages: Messages,
+    pub(crate) retained: Retained,
+    /// The patterns of the subscriptions whose messages are queued.
+    pub(crate) patterns: Patterns,
+    /// The shared subscriptions that the last stored message has matched, on a server with links.
+    pub(crate) matched_groups: Vec<Key>,
+    pub(crate) output: Output,
+}
+
+impl Core {
+    /// `created` is the time of the stream, and `seed` a secret.
+    pub(crate) fn new(index: u8, log: &Log, created: u64, seed: u64) -> Core {
+        Core {
+            partition: Partition::new(index, log, created),
+            sessions: SessionTable::new(seed),
+            agents: Agents::new(),
+            leases: Leases::new(created, Keyed::with_seed(seed).hash_bytes(b"run")),
+            messages: Messages::new(log, !seed),
+            retained: Retained::new(seed),
+            patterns: Patterns::default(),
+            matched_groups: Vec::new(),
+            output: Output::default(),
+        }
+    }
+
+    /// Tells the connection that holds a session, given its handle.
+    #[inline]
+    pub(crate) fn notify<'a>(&mut self, key: Key, news: impl FnOnce(u64) -> News<'a>) {
+        if let Some((agent, handle)) = self.sessions[key].address {
+            self.agents.send(agent, &news(handle));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn answer(&mut self, key: Key, Reason(reason): Reason) {
+        let Some((id, handle)) = self.sessions[key].address else {
+            return;
+        };
+        if !self.leases.keeps_back(key, Reason(reason)) {
+            self.agents.answer(id, handle, reason);
+        }
+    }
+
+    /// Whether a delivery can go to a session now. Without credit, it is woken when there is some.
+    pub(crate) fn has_credit(&mut self, key: Key) -> bool {
+        let agent = self.sessions[key]
+            .address
+            .filter(|_| !self.sessions[key].is_paused && !self.leases.is_waiting(key))
+            .and_then(|(id, _)| self.agents.by_id.get_mut(&id));
+        agent.is_some_and(|agent| {
+            let is_congested = agent.channel.is_congested();
+            agent.waiting.extend(is_congested.then_some(key));
+            !is_congested
+        })
+    }
+
+    /// Sends the answers that need not wait any more.
+    #[inline]
+    pub(crate) fn review_leases(&mut self, io: &Io<'_>) {
+        for (key, reasons) in self.leases.take_confirmed(io) {
+            io.log.meter.count(price::LOOK_UP + reasons.len());
+            (reasons.into_iter()).for_each(|reason| self.answer(key, reason));
+            self.sessions.wake_with_groups(key);
+        }
+    }
+
+    /// Queues the messages of a filter for a session in the log.
+    pub(crate) fn add_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
+        for pattern in topic::patterns(filter) {
+            self.patterns.insert(pattern, key);
+            self.leases
+                .cover(&mut self.agents, pattern, self.sessions.is_lasting(key), io);
+        }
+    }
+
+    pub(crate) fn remove_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
+        for pattern in topic::patterns(filter) {
+            self.patterns.remove(pattern, key);
+            self.leases
+                .uncover(&mut self.agents, pattern, self.sessions.is_lasting(key), io);
+        }
+    }
+
+    /// Gives up the oldest messages of a queue that is too long. A clean session ends then, as any
+    /// slow consumer does.
+    #[inline]
+    pub(crate) fn trim(&mut self, key: Key) {
+        let max = self.sessions[key].terms.queue_bytes_max;
+        while self.sessions[key]
+            .kept
+            .as_ref()
+            .is_some_and(|it| it.queue_bytes > max && it.queue.len() > 1)
+            && let Some(sequence) = self.messages.dequeue(&mut self.sessions, key)
+        {
+            self.messages.release(sequence);
+            if self.sessions[key].terms.expiry_seconds == 0 {
+                let Reason(reason) = Reason::QUOTA_EXCEEDED;
+                self.notify(key, |handle| News::Dismissed { handle, reason });
+            }
+            let id = String::from_utf8_lossy(&self.sessions[key].id);
+            let id = id.trim_start_matches('\0');
+            self.output.warn(format!(
+                "drops the oldest messages of {id:.200?}: they exceed max_session_bytes"
+            ));
+        }
+    }
+
+    /// Removes a session that has no connection and no subscriptions, and releases its messages.
+    pub(crate) fn remove_session(&mut self, key: Key, io: &mut Io<'_>) {
+        let session = self.sessions.remove(key, &mut io.log);
+        session
+            .in_flight()
+            .for_each(|sent| self.messages.release_delivered(sent));
+        if let Some(kept) = session.kept {
+            self.messages.queued -= kept.queue.len() as u64;
+            self.messages.release_later(kept.queue);
+            self.messages.release_later(kept.returned);
+        }
+    }
+
+    pub(crate) fn send_to_sibling(&mut self, index: u8, message: &Sibling<'_>, io: &Io<'_>) {
+        let (from, part_bytes) = (
+            self.partition.index.into(),
+            io.payload_max.min(SIBLING_PART_BYTES_MAX),
+        );
+        self.output.send_parts(
+            (from, &siblings_subject(index)),
+            &packed(message),
+            part_bytes,
+            io,
+        );
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        self.sessions.check_invariants();
+        self.agents.check_invariants(&self.sessions);
+        self.messages.check_invariants(&self.sessions);
+        assert!(self.partition.standing.count <= self.partition.standing.target);
+        assert!(self.retained.late.is_none(), "it is set for one request");
+        let has_connections = self.sessions.iter().any(|(_, it)| it.address.is_some());
+        assert!(self.partition.is_serving() || !has_connections);
+    }
+}

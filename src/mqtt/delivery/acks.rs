@@ -1,0 +1,44 @@
+//! A client's `PUBACK`, `PUBREC` and `PUBCOMP` (MQTT 5 §4.3). *Hot path.*
+
+use crate::core::Core;
+use crate::io::Io;
+use crate::sessions::Key;
+use crate::wire::records::{News, Note, Sent};
+use trunkline_base::clock::Now;
+
+pub(crate) fn note_received(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
+    if let Some(sent) = in_flight(core, key, id, io).filter(|sent| !sent.is_released) {
+        core.sessions.note(key, Note::Released { id });
+        finish(core, key, &sent, io.time.now);
+    }
+    core.notify(key, |handle| News::Release { handle, id });
+}
+
+pub(crate) fn note_done(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
+    if let Some(sent) = in_flight(core, key, id, io) {
+        core.sessions.note(key, Note::Done { id });
+        finish(core, key, &sent, io.time.now);
+    }
+}
+
+fn finish(core: &mut Core, key: Key, sent: &Sent, now: Now) {
+    core.messages.release_delivered(sent);
+    // A client that answers needs no reminder yet. Half of the time is exact enough.
+    let session = &core.sessions[key];
+    let half = u64::from(session.terms.resend_millis) * 500_000;
+    if session.due < now.nanos() + half || session.in_flight().next().is_none() {
+        core.sessions.set_due(key, None);
+        core.sessions.plan_reminder(key, now);
+    }
+    core.sessions.wake(key);
+}
+
+fn in_flight(core: &Core, key: Key, id: u16, io: &Io<'_>) -> Option<Sent> {
+    let flow = core.sessions[key]
+        .flow
+        .as_ref()
+        .filter(|it| it.sizes.contains_key(&id))?;
+    let place = flow.in_flight.iter().position(|sent| sent.id == id)?;
+    io.log.meter.count(place / 2);
+    Some(flow.in_flight[place])
+}

@@ -1,0 +1,333 @@
+//! The messages of a shared subscription go to another session store, while no member is connected
+//! here.
+//!
+//! The session store asks who has a connected member, and offers that one a batch at a time. When
+//! the last member has gone for good, the queue stays for a while, and goes to any session store
+//! that has a member.
+//!
+//! Invariants
+//! - A message leaves its queue only when the other session store has it on disk.
+//! - An offer is taken whole or not at all. While its receipt is awaited, no member gets a message.
+//! - After a time without a receipt, the session store asks again before it offers again. Then it
+//!   repeats the offer, and turns to another session store only if the first one stays silent.
+//! - A repeat gets the receipt that the offer has got, and is not stored again.
+
+use super::sends::Step;
+use crate::core::Core;
+use crate::federation::announcements::{ALL, announce_queue, send_to_peer};
+use crate::io::{Io, SECOND};
+use crate::messages::loaded::Loaded;
+use crate::sessions::shared::{OFFERED_MAX, QUESTIONS_MAX};
+use crate::sessions::{Key, group_id};
+use crate::subscriptions::Subscriptions;
+use crate::wire::addressees::{GROUPS, mark_of};
+use crate::wire::reassembly::Unfinished;
+use crate::wire::records::{Content, Note, Offer, Part, Record, Word, packed};
+use crate::wire::stream::QUEUED;
+use std::collections::VecDeque;
+use trunkline_base::budget::price;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_log::{Lookup, MESSAGE_BYTES_MAX, Sequence};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+
+const OFFERED_BYTES_MAX: usize = 256 << 10;
+const RECEIPT_WAIT: u64 = 5 * SECOND;
+const RECEIPTS_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct Handovers {
+    /// The number of the last offer that this session store has made.
+    last_offer: u64,
+    receipts: Receipts,
+    unfinished: Unfinished,
+}
+
+/// The last receipt for each queue of another session store, the oldest first. The log does not
+/// have them.
+#[derive(Debug, Default)]
+struct Receipts(VecDeque<Receipt>);
+
+#[derive(Debug)]
+struct Receipt {
+    /// The session store, and the hash of the id of the shared subscription.
+    queue: (u64, u64),
+    number: u64,
+    is_taken: bool,
+}
+
+impl Receipts {
+    /// Whether an offer was taken. `None` if it is new.
+    fn find(&self, queue: (u64, u64), number: u64) -> Option<bool> {
+        let found = self
+            .0
+            .iter()
+            .find(|it| (it.queue, it.number) == (queue, number));
+        found.map(|it| it.is_taken)
+    }
+
+    fn add(&mut self, receipt: Receipt) {
+        self.0.retain(|it| it.queue != receipt.queue);
+        if self.0.len() == RECEIPTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(receipt);
+    }
+}
+
+impl Handovers {
+    /// Takes a message of another session store.
+    pub(crate) fn take_part(
+        &mut self,
+        core: &mut Core,
+        subscriptions: &mut Subscriptions,
+        mut payload: &[u8],
+        io: &mut Io<'_>,
+    ) {
+        let own = core.partition.id..core.partition.id + u64::from(core.partition.standing.target);
+        let is_peer = |it: &Part<'_>| it.from != ALL && !own.contains(&it.from);
+        let Some(part) = Part::read(&mut payload).filter(is_peer) else {
+            return;
+        };
+        if let Some(word) = self.unfinished.add(&part) {
+            self.handle_peer_message(core, subscriptions, part.from, &word, io);
+        }
+    }
+
+    fn handle_peer_message(
+        &mut self,
+        core: &mut Core,
+        subscriptions: &mut Subscriptions,
+        from: u64,
+        mut word: &[u8],
+        io: &mut Io<'_>,
+    ) {
+        io.log
+            .meter
+            .count(price::LOOK_UP + word.len() / price::COPIED);
+        match Word::read(&mut word) {
+            Some(Word::Guests { group, pattern }) => {
+                if let Some(shared) = core.sessions.with_members(&group_id(group, pattern)) {
+                    announce_queue(core, from, shared, false, io);
+                }
+            }
+            Some(Word::Queue {
+                group,
+                pattern,
+                is_served,
+                wants_answer,
+            }) => {
+                subscriptions.guests.invite_all(core, group, pattern, io);
+                let id = group_id(group, pattern);
+                if let Some(shared) = core.sessions.with_id(&id) {
+                    core.sessions.note_other_queue(shared, from, is_served);
+                }
+                if let Some(shared) = core.sessions.with_members(&id).filter(|_| wants_answer) {
+                    announce_queue(core, from, shared, false, io);
+                }
+            }
+            Some(Word::Offer { offer }) => self.take_offer(core, from, &offer, io),
+            Some(Word::Receipt {
+                id,
+                number,
+                is_taken,
+            }) => take_receipt(core, id, number, is_taken, io),
+            // It is of a later version.
+            None => {}
+        }
+    }
+
+    /// Does the next step of a handover. `None` if the members here may have the messages.
+    #[inline]
+    pub(super) fn hand_over(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) -> Option<Step> {
+        if !core.partition.has_peers() {
+            return None;
+        } else if core.sessions.relief(shared).awaits_receipt {
+            return Some(Step::Idle);
+        } else if core.sessions.is_served(shared) {
+            return None;
+        }
+        if core.sessions.waiting(shared).next().is_none() {
+            if core.sessions.is_deserted(shared) {
+                core.sessions
+                    .set_due(shared, Some(io.time.now.nanos().max(1)));
+            }
+        } else if let Some(taker) = core.sessions.relief(shared).taker {
+            return Some(self.offer(core, shared, taker, io));
+        } else if core.sessions[shared].due == 0 {
+            let questions = &mut core.sessions.relief(shared).questions;
+            *questions = QUESTIONS_MAX.min(*questions + 1);
+            let pause = SECOND << *questions;
+            core.sessions
+                .set_due(shared, Some(io.time.now.nanos() + pause));
+            announce_queue(core, ALL, shared, true, io);
+        }
+        Some(Step::Idle)
+    }
+
+    fn offer(&mut self, core: &mut Core, shared: Key, taker: u64, io: &mut Io<'_>) -> Step {
+        let is_same_taker = core.sessions.relief(shared).offered_to == taker;
+        let mut sequences = core.sessions.still_offered(shared);
+        let is_repeat = is_same_taker && !sequences.is_empty();
+        if is_repeat {
+            io.log.meter.count(sequences.len() * price::NODE);
+        } else {
+            sequences = core.sessions.waiting(shared).take(OFFERED_MAX).collect();
+            // By the clock, a session store that starts anew uses no number again.
+            self.last_offer = io.time.wall.max(self.last_offer + 1);
+        }
+        let number = match is_repeat {
+            true => core.sessions.relief(shared).number,
+            false => self.last_offer,
+        };
+        let (id, wall) = (&core.sessions[shared].id, io.time.wall);
+        let bytes_max = OFFERED_BYTES_MAX.min(io.payload_max / 2);
+        let (mut offered, mut messages) = (Vec::new(), Vec::new());
+        for sequence in sequences {
+            io.log.meter.count(price::STORED);
+            let message = match io.log.get(sequence) {
+                // A message that a repeat leaves out would be offered anew, and stored twice.
+                Lookup::Reading if is_repeat => return Step::Reading,
+                Lookup::Reading => break,
+                Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
+                Lookup::Gone | Lookup::Damaged => None,
+            };
+            let message =
+                message.filter(|it| core.partition.addressees(it.content.headers).include(id));
+            if let Some(message) = message {
+                if !messages.is_empty() && messages.len() + message.content.bytes() > bytes_max {
+                    break;
+                }
+                write_offered(&message, id, &mut messages);
+            }
+            offered.push(sequence);
+        }
+        if offered.is_empty() {
+            return Step::Reading;
+        } else if messages.is_empty() {
+            core.sessions.relief(shared).offered.clear();
+            forget_offered(core, shared, offered);
+            return Step::Done;
+        }
+        let offer = Offer {
+            id,
+            number,
+            is_deserted: core.sessions.is_deserted(shared),
+            messages: &messages,
+        };
+        let word = packed(&Word::Offer { offer });
+        send_to_peer(core, taker, &word, io);
+        let relief = core.sessions.relief(shared);
+        (relief.offered, relief.awaits_receipt) = (offered, true);
+        (relief.offered_to, relief.number, relief.silences) = (taker, number, 0);
+        core.sessions
+            .set_due(shared, Some(io.time.now.nanos() + RECEIPT_WAIT));
+        Step::Idle
+    }
+
+    fn take_offer(&mut self, core: &mut Core, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
+        let (queue, number) = ((from, fnv_1a_64(offer.id)), offer.number);
+        let known = self.receipts.find(queue, number);
+        let is_taken = known.unwrap_or_else(|| store_offer(core, offer, io));
+        self.receipts.add(Receipt {
+            queue,
+            number,
+            is_taken,
+        });
+        let receipt = Word::Receipt {
+            id: offer.id,
+            number,
+            is_taken,
+        };
+        send_to_peer(core, from, &packed(&receipt), io);
+    }
+}
+
+/// Returns whether it has taken the messages.
+fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
+    let mut rest = offer.messages;
+    let all = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFERED_MAX);
+    let all: Vec<Content<'_>> = all.collect();
+    let is_valid = |it: &Content<'_>| {
+        Subject::new(it.subject).is_some()
+            && !has_white_space(it.subject)
+            && it.bytes() <= MESSAGE_BYTES_MAX / 2
+    };
+    let growth = 2 * offer.messages.len() as u64;
+    let is_fit = rest.is_empty() && all.iter().all(is_valid) && growth <= io.room;
+    let shared = core.sessions.with_members(offer.id).filter(|key| {
+        is_fit
+            && (core.sessions.is_served(*key)
+                || offer.is_deserted && core.sessions.takes_messages(*key))
+    });
+    if let Some(shared) = shared {
+        io.room -= growth;
+        for content in all {
+            let (name, before) = ([QUEUED, content.subject].concat(), io.log.bytes());
+            let expiry = Envelope::read(content.headers).expiry;
+            let sequence = core.messages.append(&name, content, expiry, io);
+            core.messages.enqueue(
+                &mut core.sessions,
+                &[shared],
+                sequence,
+                io.log.bytes() - before,
+            );
+        }
+        core.trim(shared);
+    }
+    shared.is_some()
+}
+
+fn take_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io<'_>) {
+    let is_shared = |key: &Key| core.sessions[*key].as_group().is_some();
+    let Some(shared) = core.sessions.with_id(id).filter(is_shared) else {
+        return;
+    };
+    let relief = core.sessions.relief(shared);
+    if relief.offered.is_empty() || relief.number != number {
+        return;
+    }
+    let offered = std::mem::take(&mut relief.offered);
+    relief.awaits_receipt = false;
+    if is_taken {
+        relief.questions = 0;
+        forget_offered(core, shared, offered);
+        core.sessions.set_due(shared, None);
+    } else {
+        // A session store without room would answer the next question, and refuse again.
+        relief.taker = None;
+        let pause = SECOND << relief.questions;
+        core.sessions
+            .set_due(shared, Some(io.time.now.nanos() + pause));
+    }
+    core.sessions.wake(shared);
+}
+
+/// Takes messages out of the queue. Some may have left it since they were offered.
+fn forget_offered(core: &mut Core, shared: Key, offered: Vec<Sequence>) {
+    for sequence in offered {
+        let kept = core.sessions.kept_of(shared);
+        if kept.returned.front() == Some(&sequence) {
+            core.sessions.note(shared, Note::Retaken {});
+        } else if kept.queue.front() == Some(&sequence) {
+            core.messages.dequeue(&mut core.sessions, shared);
+        } else {
+            continue;
+        }
+        core.messages.release(sequence);
+    }
+}
+
+/// Appends a message as the other session store stores it: for this shared subscription only, and
+/// with the time that it has left.
+fn write_offered(message: &Loaded<'_>, id: &[u8], into: &mut Vec<u8>) {
+    let only = format!("+{}", mark_of(id));
+    let block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());
+    let block = message.with_time_left(block);
+    let content = Content {
+        headers: &block,
+        ..message.content
+    };
+    content.write(into);
+}

@@ -1,0 +1,115 @@
+//! Gives the sessions and shared subscriptions that can send their turns. *Hot path.*
+//!
+//! | file | what |
+//! |---|---|
+//! | `sends` | the next queued, retained or repeated message of a session |
+//! | `acks` | the client's `PUBACK`, `PUBREC` and `PUBCOMP` |
+//! | `handover` | the queue of a shared subscription goes to a store with a connected member |
+//!
+//! Invariant: a session that waits for a read gets another turn in the next call.
+
+pub(crate) mod acks;
+mod handover;
+pub(crate) mod sends;
+
+use crate::connections::lag::LaggingSessions;
+use crate::core::Core;
+use crate::io::Io;
+use crate::sessions::Key;
+use handover::Handovers;
+use sends::{Step, send_next, send_queued};
+use trunkline_base::budget::price;
+use trunkline_jetstream::stream::Rest;
+
+/// Messages that a session sends before the next one has its turn.
+const SENT_AT_ONCE: usize = 64;
+
+#[derive(Debug, Default)]
+pub(crate) struct Dispatcher {
+    /// The sessions that wait for a read.
+    reading: Vec<Key>,
+    pub(crate) handovers: Handovers,
+}
+
+impl Dispatcher {
+    /// Does one slice of the deliveries.
+    pub(crate) fn deliver_some(
+        &mut self,
+        core: &mut Core,
+        lag: &mut LaggingSessions,
+        io: &mut Io<'_>,
+    ) -> Rest {
+        std::mem::take(&mut self.reading)
+            .into_iter()
+            .for_each(|key| core.sessions.wake(key));
+        let slice = io.log.slice();
+        while !io.log.meter.has_reached(slice)
+            && let Some(key) = core.sessions.ready.pop_front()
+        {
+            let Some(session) = core.sessions.get_mut(key) else {
+                continue;
+            };
+            session.is_ready = false;
+            let is_group = session.as_group().is_some();
+            let mut steps = (0..SENT_AT_ONCE).map_while(|_| {
+                io.log.meter.count(price::STORED);
+                let has_time = !io.log.meter.has_reached(slice);
+                has_time.then(|| {
+                    if is_group {
+                        self.share_next(core, key, io)
+                    } else {
+                        send_next(core, key, io)
+                    }
+                })
+            });
+            match steps.find(|step| *step != Step::Done) {
+                Some(Step::Reading) => self.reading.push(key),
+                Some(_) => {
+                    core.sessions.park(key);
+                    lag.review(core, key, io);
+                }
+                None => core.sessions.wake(key),
+            }
+        }
+        match (core.sessions.ready.is_empty(), self.reading.is_empty()) {
+            (false, _) => Rest::More,
+            (true, false) => Rest::Reading,
+            (true, true) => Rest::Idle,
+        }
+    }
+
+    /// Gives the next message of a shared subscription to the next member that can take it.
+    fn share_next(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) -> Step {
+        if let Some(step) = self.handovers.hand_over(core, shared, io) {
+            return step;
+        }
+        let kept = core.sessions[shared]
+            .kept
+            .as_ref()
+            .expect("it is persistent");
+        let Some(sequence) = kept
+            .returned
+            .front()
+            .or_else(|| kept.queue.front())
+            .copied()
+        else {
+            return Step::Idle;
+        };
+        for _ in 0..kept.partners.len() {
+            io.log.meter.count(price::NODE);
+            let members = &mut core.sessions[shared]
+                .kept
+                .as_mut()
+                .expect("it was")
+                .partners;
+            let member = members[0];
+            members.rotate_left(1);
+            let session = &core.sessions[member];
+            let is_drained = session.flow.as_ref().is_none_or(|flow| !flow.awaits_drain);
+            if session.has_window() && is_drained && core.has_credit(member) {
+                return send_queued(core, shared, member, sequence, io);
+            }
+        }
+        Step::Idle
+    }
+}

@@ -1,0 +1,338 @@
+//! Queued and retained messages on their way to a client. *Hot path.*
+//!
+//! Invariants
+//! - A client gets what it has not acknowledged first, with the same identifiers and in the same
+//!   order. The messages of its queue follow in the order of the log.
+//! - The identifier of a message is durable before the client sees it, and so is its `PUBREC`
+//!   before `PUBREL`. So no message of QoS 2 comes under two identifiers, or after its release.
+//! - Retained messages come behind those that were queued before their subscription.
+
+use super::acks::{note_done, note_received};
+use crate::core::Core;
+use crate::io::Io;
+use crate::messages::Removal;
+use crate::messages::loaded::Loaded;
+use crate::sessions::{Key, Session, Subscribed};
+use crate::subscriptions::retained_scans::end_walk;
+use crate::wire::records::{Addition, Delivery, News, Note, Retain, Sent};
+use crate::wire::stream::RETAINED;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::fnv;
+use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Lookup, Sequence};
+use trunkline_protocols::protocol::mqtt::topic;
+
+/// Bytes of repeated messages, and of retained ones of QoS 0, between two marks.
+const UNMARKED_BYTES_MAX: usize = 512 << 10;
+
+/// What one attempt to send has led to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Done,
+    Reading,
+    Idle,
+}
+
+/// What `Nmqtt-From` has for a client id. Never 0.
+pub fn from_of(id: &[u8]) -> u64 {
+    fnv::fnv_1a_64(id).max(1)
+}
+
+impl Session {
+    /// The subscriptions that want a message from the session's own queue, or from that of the
+    /// shared subscription `from`. A clean session gets the messages of other session stores than
+    /// `store_id` from the router, so that it needs no copies.
+    fn subscribed_to(
+        &self,
+        from: &Session,
+        message: &Loaded<'_>,
+        (store_id, sequence): (u64, Sequence),
+    ) -> Vec<Subscribed> {
+        let Some(kept) = &self.kept else {
+            return Vec::new();
+        };
+        let is_own = message.envelope.from == from_of(&self.id);
+        match from.as_group() {
+            Some((group, pattern)) => kept
+                .find(group, pattern)
+                .iter()
+                .map(|at| kept.subscriptions[*at].2)
+                .collect(),
+            None => kept
+                .wanting(message.content.subject, sequence)
+                .filter(|it| !(is_own && it.options.is_no_local()))
+                .filter(|it| !it.options.asks_for_queue() || message.envelope.store_id == store_id)
+                .collect(),
+        }
+    }
+}
+
+pub(super) fn send_next(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
+    if !core.has_credit(key) {
+        return Step::Idle;
+    }
+    let session = &core.sessions[key];
+    let flow = session.flow.as_deref();
+    if let Some(flow) = flow.filter(|flow| flow.unsent > 0) {
+        if flow.awaits_drain {
+            return Step::Idle;
+        }
+        return resend(
+            core,
+            key,
+            flow.in_flight[flow.in_flight.len() - flow.unsent],
+            io,
+        );
+    }
+    let queued = session
+        .kept
+        .as_ref()
+        .and_then(|kept| kept.queue.front().copied());
+    let walk = flow.and_then(|flow| flow.walks.front());
+    match (queued, walk.map(|walk| walk.subscribed.since)) {
+        (_, Some(since)) if queued.is_none_or(|first| first >= since) => {
+            send_retained(core, key, io)
+        }
+        (Some(sequence), _) if session.has_window() => send_queued(core, key, key, sequence, io),
+        _ => Step::Idle,
+    }
+}
+
+/// Sends the first message of the session `from` to the client of `to`, or drops it if that
+/// does not want it any more.
+pub(super) fn send_queued(
+    core: &mut Core,
+    from: Key,
+    to: Key,
+    sequence: Sequence,
+    io: &mut Io<'_>,
+) -> Step {
+    let Moment { now, wall } = io.time;
+    let message = match io.log.get(sequence) {
+        Lookup::Reading => return Step::Reading,
+        Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
+        // An operator has removed it, or the log reports damage.
+        Lookup::Gone | Lookup::Damaged => None,
+    };
+    // A start makes the queues from the subjects alone.
+    let id = &core.sessions[from].id;
+    let message = message.filter(|it| core.partition.addressees(it.content.headers).include(id));
+    match core.sessions[from]
+        .kept
+        .as_ref()
+        .is_some_and(|kept| kept.returned.is_empty())
+    {
+        true => drop(core.messages.dequeue(&mut core.sessions, from)),
+        false => core.sessions.note(from, Note::Retaken {}),
+    }
+    let (origin, session, mut ids) = (&core.sessions[from], &core.sessions[to], Vec::new());
+    let compared = session
+        .kept
+        .as_ref()
+        .map_or(0, |kept| kept.subscriptions.len());
+    let group = origin
+        .as_group()
+        .map(|(name, _)| name.to_vec())
+        .unwrap_or_default();
+    let number = origin
+        .kept
+        .as_ref()
+        .filter(|_| from != to)
+        .map_or(0, |kept| kept.number);
+    let delivery = message.as_ref().and_then(|message| {
+        message.delivery(
+            session
+                .subscribed_to(origin, message, (core.partition.id, sequence))
+                .into_iter(),
+            &mut ids,
+        )
+    });
+    let bytes = match delivery {
+        Some(delivery) => {
+            let sent = Sent {
+                sequence,
+                retain: match delivery.is_retained {
+                    true => Retain::AsPublished,
+                    false => Retain::No,
+                },
+                group: number,
+                ..Sent::default()
+            };
+            let group = &group[..];
+            let bytes = send(core, to, sent, Delivery { group, ..delivery }, now);
+            if delivery.qos == 0 {
+                core.messages.release(sequence);
+                count_unmarked(core, to, bytes);
+            }
+            bytes
+        }
+        None => {
+            core.messages.release(sequence);
+            0
+        }
+    };
+    io.log
+        .meter
+        .count(compared * price::NODE + bytes / price::COPIED);
+    Step::Done
+}
+
+/// Sends a message for the first time. Returns its bytes.
+fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
+    let (bytes, qos) = (delivery.content.bytes(), delivery.qos);
+    let mut id = 0;
+    if qos > 0 {
+        id = core.sessions[key].new_id();
+        if sent.pins_message() {
+            core.messages.pin(sent.sequence);
+        }
+        core.sessions.note(
+            key,
+            Note::Sent {
+                sent: Sent { id, qos, ..sent },
+            },
+        );
+        let flow = core.sessions[key].flow.get_or_insert_default();
+        flow.sizes.insert(id, bytes);
+        flow.bytes += bytes;
+        core.sessions.plan_reminder(key, now);
+    }
+    core.notify(key, |handle| News::Deliver {
+        handle,
+        delivery: Delivery { id, ..delivery },
+    });
+    bytes
+}
+
+fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
+    let (Moment { now, wall }, id) = (io.time, sent.id);
+    let message = match sent.is_released {
+        true => None,
+        false => match io.log.get(sent.sequence) {
+            Lookup::Reading => return Step::Reading,
+            Lookup::Ready(stored) => Loaded::of(&stored, wall),
+            Lookup::Gone | Lookup::Damaged => None,
+        },
+    };
+    let flow = core.sessions[key].flow.get_or_insert_default();
+    flow.unsent -= 1;
+    let is_reminder = flow.is_reminding;
+    core.sessions.plan_reminder(key, now);
+    let Some(message) = message else {
+        // The client may have it, and await the release.
+        match sent.qos {
+            2 => note_received(core, key, id, io),
+            _ => note_done(core, key, id, io),
+        }
+        return Step::Done;
+    };
+    let origin = core
+        .sessions
+        .by_number
+        .get(&sent.group)
+        .copied()
+        .unwrap_or(key);
+    let (origin, mut ids) = (&core.sessions[origin], Vec::new());
+    let group = origin
+        .as_group()
+        .map(|(name, _)| name.to_vec())
+        .unwrap_or_default();
+    let all =
+        core.sessions[key].subscribed_to(origin, &message, (core.partition.id, Sequence::MAX));
+    let first = message
+        .delivery(all.into_iter(), &mut ids)
+        .unwrap_or_default();
+    let delivery = Delivery {
+        id,
+        qos: sent.qos,
+        is_retained: sent.retain != Retain::No,
+        is_duplicate: true,
+        is_reminder,
+        age_seconds: message.age_seconds,
+        group: &group,
+        properties: first.properties,
+        content: message.content,
+    };
+    core.notify(key, |handle| News::Deliver { handle, delivery });
+    let bytes = message.content.bytes();
+    io.log.meter.count(bytes / price::COPIED);
+    count_unmarked(core, key, bytes);
+    Step::Done
+}
+
+/// Sends the next retained message, or looks for more.
+fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
+    let (has_window, Moment { now, wall }) = (core.sessions[key].has_window(), io.time);
+    let flow = core.sessions[key].flow.get_or_insert_default();
+    let walk = flow.walks.front_mut().expect("the caller has looked");
+    let Some((listed, subject)) = walk.found.last().copied() else {
+        match walk.search(&io.log) {
+            Rest::More => {}
+            Rest::Reading => return Step::Reading,
+            Rest::Idle => end_walk(core, key),
+        }
+        return Step::Done;
+    };
+    if flow.awaits_drain || !has_window && walk.subscribed.options.qos() > 0 {
+        return Step::Idle;
+    }
+    // A message that has replaced the listed one may have passed before the subscription.
+    let state = io.log.subject_state(subject);
+    let sequence = state.map_or(listed, |state| state.last);
+    let stored = match io.log.get(sequence) {
+        Lookup::Reading => return Step::Reading,
+        // The number of a subject that has ended may be that of another one by now.
+        Lookup::Ready(stored) => Some(stored).filter(|it| it.subject.starts_with(RETAINED)),
+        Lookup::Gone | Lookup::Damaged => None,
+    };
+    walk.found.pop();
+    let message = stored.and_then(|stored| Loaded::of(&stored, wall));
+    let message = message.filter(|it| topic::matches(&walk.pattern, it.content.subject));
+    let message = message.filter(|it| core.partition.owns(it.content.subject));
+    let subscribed = walk.subscribed;
+    if walk.next.is_some() {
+        core.sessions
+            .note_addition(key, &Addition::WalkPassed { next: listed + 1 });
+    }
+    let Some(message) = message else {
+        return Step::Done;
+    };
+    if message.content.payload.is_empty() || message.has_expired() {
+        let name = [RETAINED, message.content.subject].concat();
+        core.messages
+            .removals
+            .push_back(Removal::Retained(name, sequence + 1));
+        return Step::Done;
+    }
+    let mut ids = Vec::new();
+    let delivery = message.delivery(std::iter::once(subscribed), &mut ids);
+    let delivery = Delivery {
+        is_retained: true,
+        ..delivery.expect("it has a subscription")
+    };
+    let sent = Sent {
+        sequence,
+        retain: Retain::ForSubscription,
+        ..Sent::default()
+    };
+    let (bytes, qos) = (send(core, key, sent, delivery, now), delivery.qos);
+    io.log.meter.count(bytes / price::COPIED);
+    if qos == 0 {
+        count_unmarked(core, key, bytes);
+    }
+    Step::Done
+}
+
+/// Counts sent bytes that the window does not limit. After many, the session waits until its
+/// client has taken them.
+fn count_unmarked(core: &mut Core, key: Key, bytes: usize) {
+    let max = core.sessions[key].bytes_max(UNMARKED_BYTES_MAX);
+    let flow = core.sessions[key].flow.get_or_insert_default();
+    flow.unmarked_bytes += bytes;
+    if flow.unmarked_bytes > max {
+        (flow.unmarked_bytes, flow.awaits_drain) = (0, true);
+        core.notify(key, |handle| News::Mark { handle });
+    }
+}

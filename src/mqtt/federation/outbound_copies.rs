@@ -1,0 +1,63 @@
+//! Copies for the sessions of other JetStreams, behind leaf nodes or on nats-servers.
+//!
+//! Their streams and this session store listen to the subjects under which nats-server stores
+//! messages, and the copies have its headers. Of several stores, only the first listens, and passes
+//! each copy on to the store of its topic.
+//!
+//! Invariant: a session store sends copies of its own clients' messages only, so none goes round.
+
+use super::announcements::name_groups;
+use crate::core::Core;
+use crate::io::{Io, fits};
+use crate::wire::records::Content;
+use crate::wire::stream::{QUEUED, RETAINED};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::{envelope, topic};
+
+/// The flags of `PUBLISH` in hexadecimal, behind a minus for a deletion.
+pub(crate) const FLAGS: &str = "Nmqtt-RFlags";
+const TOPIC: &str = "Nmqtt-RTopic";
+
+/// Sends copies of a client's message that this session store has just stored.
+#[inline]
+pub(crate) fn copy_to_peers(core: &mut Core, content: Content<'_>, io: &Io<'_>) {
+    if !core.partition.has_peers() {
+        return;
+    }
+    let Content {
+        subject, payload, ..
+    } = content;
+    let envelope = Envelope::read(content.headers);
+    if envelope.qos > 0 {
+        let named = name_groups(core, content.headers, payload, io);
+        let block = named.as_deref().unwrap_or(content.headers);
+        core.output
+            .publish(&[QUEUED, subject].concat(), block, payload);
+    }
+    let mut topic = Vec::new();
+    if envelope.is_retained
+        && !core.retained.is_outdated(subject, io)
+        && topic::to_topic(subject, &mut topic)
+        && !topic.iter().any(u8::is_ascii_control)
+    {
+        let sign = if payload.is_empty() { "-" } else { "" };
+        let flags = format!("{sign}{}", envelope.qos << 1 | 1);
+        let mut block = headers::with(content.headers, TOPIC, &topic);
+        block = headers::with(&block, FLAGS, flags.as_bytes());
+        block = headers::with(
+            &block,
+            envelope::STORED,
+            core.partition.id.to_string().as_bytes(),
+        );
+        if fits(&block, payload, io) {
+            core.output
+                .publish(&[RETAINED, subject].concat(), &block, payload);
+        } else if envelope.qos == 0 {
+            // Other session stores retain this copy too. Only nats-server needs the further
+            // headers.
+            core.output
+                .publish(&[QUEUED, subject].concat(), content.headers, payload);
+        }
+    }
+}

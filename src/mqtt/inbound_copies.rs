@@ -1,0 +1,122 @@
+//! Stores the copies of messages that devices have published in other JetStreams.
+//!
+//! Invariant: copies are stored in the order in which they came.
+
+use crate::core::Core;
+use crate::federation::announcements::remind_peers;
+use crate::federation::outbound_copies::FLAGS;
+use crate::io::Io;
+use crate::publish::store;
+use crate::wire::records::{Content, Record, Sibling, packed};
+use crate::wire::stream::{QUEUED, RETAINED};
+use std::collections::VecDeque;
+use trunkline_base::budget::price;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::MESSAGE_BYTES_MAX;
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::Reason;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::properties::Properties;
+
+const WAITING_BYTES_MAX: usize = 32 << 20;
+
+/// The copies that wait for the next run, or for the end of a spreading.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingCopies {
+    all: VecDeque<Box<[u8]>>,
+    bytes: usize,
+}
+
+impl WaitingCopies {
+    pub(crate) fn take_copy(&mut self, core: &mut Core, copy: Content<'_>, io: &mut Io<'_>) {
+        let envelope = Envelope::read(copy.headers);
+        if envelope.store_id == core.partition.id {
+            return;
+        }
+        match core.partition.is_serving() && self.all.is_empty() {
+            true => store_copy(core, copy, envelope, io),
+            false => self.keep_copy(core, copy),
+        }
+    }
+
+    pub(crate) fn keep_copy(&mut self, core: &mut Core, copy: Content<'_>) {
+        if self.bytes > WAITING_BYTES_MAX {
+            return core
+                .output
+                .warn("has no room for a message of another server, and drops it".to_owned());
+        }
+        let bytes = packed(&copy);
+        self.bytes += bytes.len();
+        self.all.push_back(bytes);
+    }
+
+    /// Does one slice of the copies that wait.
+    #[inline]
+    pub(crate) fn store_some_copies(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some(bytes) = self.all.pop_front() {
+            self.bytes -= bytes.len();
+            io.log
+                .meter
+                .count(price::STORED + bytes.len() / price::COPIED);
+            let copy = Content::read(&mut &bytes[..]).expect("it was written here");
+            store_copy(core, copy, Envelope::read(copy.headers), io);
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+        }
+        Rest::Idle
+    }
+}
+
+fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io: &mut Io<'_>) {
+    let mut subjects = [QUEUED, RETAINED].into_iter();
+    let subject = subjects.find_map(|prefix| copy.subject.strip_prefix(prefix));
+    let index = core
+        .partition
+        .layout()
+        .store_of(subject.unwrap_or_default());
+    if index != core.partition.index {
+        return core.send_to_sibling(index, &Sibling::Copy { content: copy }, io);
+    } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
+        if store(core, Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
+            core.output
+                .warn("has no room for a message of another server, and drops it".to_owned());
+        }
+        return remind_peers(core, io);
+    }
+    let flags = headers::iter(copy.headers).find(|(name, _)| *name == FLAGS.as_bytes());
+    let (Some(subject), Some((_, flags))) = (copy.subject.strip_prefix(RETAINED), flags) else {
+        return;
+    };
+    let mut own = Vec::new();
+    if envelope.is_retained && envelope.qos > 0 {
+        // The copy for the queues has come, and is retained.
+        return;
+    } else if !envelope.is_retained {
+        // It is from nats-server.
+        let digit = flags
+            .last()
+            .and_then(|digit| char::from(*digit).to_digit(16));
+        envelope.qos = [0, 1, 2, 2][digit.unwrap_or(0) as usize >> 1 & 3];
+        envelope.is_retained = true;
+        envelope.write(Properties::default(), &mut own);
+    }
+    let content = Content {
+        subject,
+        headers: if own.is_empty() { copy.headers } else { &own },
+        payload: if flags.starts_with(b"-") {
+            b""
+        } else {
+            copy.payload
+        },
+    };
+    let bytes = (copy.subject.len() + content.headers.len() + content.payload.len()) as u64;
+    if content.payload.is_empty() || bytes <= io.room.min(MESSAGE_BYTES_MAX as u64 / 2) {
+        core.retained
+            .retain(&mut core.messages, content, envelope.expiry, io);
+    } else {
+        core.output
+            .warn("has no room for a retained message of another server".to_owned());
+    }
+}

@@ -1,0 +1,177 @@
+//! Removes queued and retained messages when their expiry has passed, so that their room is free
+//! also if no client asks for them.
+//!
+//! The index of the log has no expiries. So the session store reads the messages that are older
+//! than itself, beside its other work. In a large stream it does that only when the room gets
+//! short.
+//!
+//! Invariant: a message that awaits its acknowledgement stays until that comes.
+
+use super::{Messages, Removal};
+use crate::io::{Io, SECOND};
+use crate::sessions::table::SessionTable;
+use crate::wire::stream::{QUEUED, RETAINED};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use trunkline_base::budget::price;
+use trunkline_jetstream::patterns::Patterns;
+use trunkline_jetstream::stream::Rest;
+use trunkline_jetstream::stream::service::ServiceLog;
+use trunkline_log::{Found, Log, Lookup, Sequence};
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+
+/// A stream up to this size is read at once.
+const SMALL_BYTES: u64 = 64 << 20;
+/// When an expired retained message that awaits an acknowledgement is looked at again.
+const RETRY_AFTER: u64 = 10 * SECOND;
+const ENTRY_BYTES: u64 = 64;
+
+#[derive(Debug)]
+pub(crate) struct Expiries {
+    /// Times are nanoseconds since the Unix epoch.
+    by_time: BTreeSet<(u64, Sequence)>,
+    by_sequence: BTreeMap<Sequence, u64>,
+    /// The messages whose expiries are not known yet.
+    unread: Range<Sequence>,
+    /// The first expiry waits for a read, whose end lets the session store run.
+    is_reading: bool,
+}
+
+impl Expiries {
+    pub(super) fn new(log: &Log) -> Expiries {
+        Expiries {
+            by_time: BTreeSet::new(),
+            by_sequence: BTreeMap::new(),
+            unread: 1..log.next_sequence(),
+            is_reading: false,
+        }
+    }
+
+    pub(crate) fn next(&self) -> Option<u64> {
+        let first = self.by_time.first().filter(|_| !self.is_reading);
+        first.map(|(at, _)| *at)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.by_time.len() as u64 * ENTRY_BYTES
+    }
+
+    /// Notes a message that was stored at `time`, if it has an expiry.
+    #[inline]
+    pub(super) fn add(&mut self, sequence: Sequence, time: u64, expiry: Option<u32>) {
+        if let Some(seconds) = expiry {
+            self.plan(sequence, time.saturating_add(u64::from(seconds) * SECOND));
+        }
+    }
+
+    fn plan(&mut self, sequence: Sequence, at: u64) {
+        self.forget(sequence);
+        self.by_sequence.insert(sequence, at);
+        self.by_time.insert((at, sequence));
+    }
+
+    #[inline]
+    pub(super) fn forget(&mut self, sequence: Sequence) {
+        if let Some(at) = self.by_sequence.remove(&sequence) {
+            self.by_time.remove(&(at, sequence));
+        }
+    }
+
+    /// Does one slice of the reading of older messages.
+    fn read_some(&mut self, log: &mut ServiceLog<'_>) -> Rest {
+        let slice = log.slice();
+        while !self.unread.is_empty() {
+            if log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            let sequence = match log.next_with_headers(self.unread.start) {
+                Found::Message(sequence) if sequence < self.unread.end => sequence,
+                Found::More(from) => {
+                    self.unread.start = from;
+                    return Rest::of_search(log);
+                }
+                Found::Message(_) | Found::End => break,
+            };
+            let mut bytes = 0;
+            match log.get(sequence) {
+                Lookup::Reading => return Rest::Reading,
+                Lookup::Ready(stored) => {
+                    bytes = stored.headers().len() + stored.payload().len();
+                    let expiry = Envelope::read(stored.headers()).expiry;
+                    self.add(sequence, stored.time, expiry);
+                }
+                Lookup::Gone | Lookup::Damaged => {}
+            }
+            log.meter.count(price::STORED + bytes / price::COPIED);
+            self.unread.start = sequence + 1;
+        }
+        self.unread = 0..0;
+        Rest::Idle
+    }
+}
+
+impl Messages {
+    /// Does one slice of the expiries that are due. The removals must follow.
+    pub(crate) fn expire_some(
+        &mut self,
+        patterns: &Patterns,
+        sessions: &mut SessionTable,
+        io: &mut Io<'_>,
+    ) -> Rest {
+        let rest = match io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {
+            true => self.expiries.read_some(&mut io.log),
+            false => Rest::Idle,
+        };
+        self.expiries.is_reading = false;
+        let (slice, mut name) = (io.log.slice(), Vec::new());
+        while let Some(&(at, sequence)) = self.expiries.by_time.first()
+            && at <= io.time.wall
+        {
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            io.log.meter.count(price::STORED);
+            name.clear();
+            if io.log.contains(sequence) {
+                let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
+                    self.expiries.is_reading = true;
+                    return rest.or(Rest::Reading);
+                };
+                io.log.subject_name(subject, &mut name);
+            }
+            self.expiries.forget(sequence);
+            if let Some(subject) = name.strip_prefix(QUEUED) {
+                self.take_out_of_queues(patterns, sessions, subject, sequence, io);
+            } else if name.starts_with(RETAINED) {
+                // Its removal cancels the retry.
+                self.expiries.plan(sequence, io.time.wall + RETRY_AFTER);
+                let removal = Removal::Retained(name.clone(), sequence + 1);
+                self.removals.push_back(removal);
+            }
+        }
+        rest
+    }
+
+    fn take_out_of_queues(
+        &mut self,
+        patterns: &Patterns,
+        sessions: &mut SessionTable,
+        subject: &[u8],
+        sequence: Sequence,
+        io: &Io<'_>,
+    ) {
+        for key in patterns.matching(subject, &io.log.meter) {
+            io.log.meter.count(price::NODE);
+            let kept = sessions[key].kept.as_mut();
+            let kept = kept.expect("only such sessions have patterns");
+            if let Ok(place) = kept.queue.binary_search(&sequence) {
+                let moved = place.min(kept.queue.len() - place) * size_of::<Sequence>();
+                io.log.meter.count(moved / price::COPIED);
+                kept.queue.remove(place);
+                kept.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+                self.queued -= 1;
+                self.release(sequence);
+            }
+        }
+    }
+}

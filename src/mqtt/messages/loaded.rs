@@ -1,0 +1,81 @@
+//! A queued or retained message, as it is read from the log. *Hot path.*
+
+use crate::io::SECOND;
+use crate::sessions::Subscribed;
+use crate::wire::records::{Content, Delivery};
+use crate::wire::stream::{QUEUED, RETAINED};
+use trunkline_log::Stored;
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::properties;
+use trunkline_protocols::protocol::mqtt::properties::Value;
+
+/// A message that was read from the log.
+pub(crate) struct Loaded<'a> {
+    pub(crate) content: Content<'a>,
+    pub(crate) envelope: Envelope<'a>,
+    pub(crate) age_seconds: u32,
+}
+
+impl<'a> Loaded<'a> {
+    pub(crate) fn of(stored: &Stored<'a>, wall: u64) -> Option<Loaded<'a>> {
+        let subject = stored.subject;
+        let content = Content {
+            subject: subject
+                .strip_prefix(QUEUED)
+                .or_else(|| subject.strip_prefix(RETAINED))?,
+            headers: stored.headers(),
+            payload: stored.payload(),
+        };
+        let age_seconds =
+            u32::try_from(wall.saturating_sub(stored.time) / SECOND).unwrap_or(u32::MAX);
+        Some(Loaded {
+            content,
+            envelope: Envelope::read(content.headers),
+            age_seconds,
+        })
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        self.envelope
+            .expiry
+            .is_some_and(|seconds| seconds <= self.age_seconds)
+    }
+
+    /// These headers for a store that counts the expiry anew.
+    pub(crate) fn with_time_left(&self, block: Vec<u8>) -> Vec<u8> {
+        let Some(seconds) = self.envelope.expiry else {
+            return block;
+        };
+        let left = seconds.saturating_sub(self.age_seconds).to_string();
+        headers::with(&block, "Nmqtt-Expiry", left.as_bytes())
+    }
+
+    /// The delivery for these subscriptions together. `None` if there is none.
+    pub(crate) fn delivery(
+        &self,
+        all: impl Iterator<Item = Subscribed>,
+        ids: &'a mut Vec<u8>,
+    ) -> Option<Delivery<'a>> {
+        let (mut qos, mut is_retained) = (None, false);
+        for own in all {
+            qos = qos.max(Some(own.options.qos()));
+            is_retained |= own.options.keeps_retain() && self.envelope.is_retained;
+            if own.identifier > 0 {
+                properties::put(
+                    properties::SUBSCRIPTION_ID,
+                    Value::Number(own.identifier),
+                    ids,
+                );
+            }
+        }
+        Some(Delivery {
+            qos: qos?.min(self.envelope.qos),
+            is_retained,
+            age_seconds: self.age_seconds,
+            properties: ids,
+            content: self.content,
+            ..Delivery::default()
+        })
+    }
+}

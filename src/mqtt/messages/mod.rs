@@ -1,0 +1,268 @@
+//! The messages in the log: the queues that have them, and their removal. *Hot path.*
+//!
+//! Invariants
+//! - A message is in the log once, however many queues have it, and goes with its last user.
+//! - A retained message stays while a delivery of it awaits its acknowledgement.
+
+mod expiry;
+pub(crate) mod loaded;
+
+use crate::io::Io;
+use crate::partition::Partition;
+use crate::sessions::Key;
+use crate::sessions::table::SessionTable;
+use crate::wire::records::{Content, Note, Sent};
+use crate::wire::stream::{QUEUED, RETAINED};
+use expiry::Expiries;
+use hashbrown::HashMap;
+use std::collections::{BTreeMap, VecDeque};
+use trunkline_base::budget::price;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::Subject;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Log, NewMessage, Sequence};
+
+#[derive(Debug)]
+pub(crate) struct Messages {
+    pub(crate) needed: HashMap<Sequence, Needed, Keyed>,
+    /// Retained messages that await acknowledgements, and how many. They outlast their successors.
+    pinned: BTreeMap<Sequence, u32>,
+    pub(crate) removals: VecDeque<Removal>,
+    pub(crate) expiries: Expiries,
+    /// The entries of all queues.
+    pub(crate) queued: u64,
+}
+
+/// A message that queues have, or that awaits an acknowledgement.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Needed {
+    users: u32,
+    bytes: u32,
+}
+
+#[derive(Debug)]
+pub(crate) enum Removal {
+    Message(Sequence),
+    /// The messages of this subject before a sequence, up to the first one that is pinned.
+    Retained(Vec<u8>, Sequence),
+    /// A retained message, unless it is pinned or the last one of a topic that this store has.
+    Replaced(Sequence),
+    /// The queue of a session that has ended.
+    Queue(VecDeque<Sequence>),
+}
+
+impl Messages {
+    pub(crate) fn new(log: &Log, seed: u64) -> Messages {
+        Messages {
+            needed: HashMap::with_hasher(Keyed::with_seed(seed)),
+            pinned: BTreeMap::new(),
+            removals: VecDeque::new(),
+            expiries: Expiries::new(log),
+            queued: 0,
+        }
+    }
+
+    /// Estimates the memory of the queues.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.queued * 12 + self.needed.len() as u64 * 32 + self.expiries.bytes()
+    }
+
+    /// Counts a user of a queued message that is not a queue.
+    pub(crate) fn acquire(&mut self, sequence: Sequence) {
+        let unused = Needed { users: 0, bytes: 0 };
+        self.needed.entry(sequence).or_insert(unused).users += 1;
+    }
+
+    /// Keeps a retained message until [`Messages::release_delivered`].
+    pub(crate) fn pin(&mut self, sequence: Sequence) {
+        *self.pinned.entry(sequence).or_default() += 1;
+    }
+
+    pub(crate) fn append(
+        &mut self,
+        name: &[u8],
+        content: Content<'_>,
+        expiry: Option<u32>,
+        io: &mut Io<'_>,
+    ) -> Sequence {
+        let message = NewMessage {
+            subject: Subject::new(name).expect("a prefix and a subject"),
+            headers: content.headers,
+            payload: content.payload,
+            time: io.time.wall.max(io.log.last_time()),
+        };
+        debug_assert!(name.starts_with(QUEUED) || name.starts_with(RETAINED));
+        let sequence = io.log.append(&message);
+        self.expiries.add(sequence, message.time, expiry);
+        sequence
+    }
+
+    pub(crate) fn enqueue(
+        &mut self,
+        sessions: &mut SessionTable,
+        takers: &[Key],
+        sequence: Sequence,
+        bytes: u64,
+    ) {
+        let needed = self
+            .needed
+            .entry(sequence)
+            .or_insert(Needed { users: 0, bytes: 0 });
+        needed.users += u32::try_from(takers.len()).expect("sessions have such numbers");
+        needed.bytes = u32::try_from(bytes).expect("a message is shorter");
+        self.queued += takers.len() as u64;
+        for key in takers {
+            let kept = sessions[*key]
+                .kept
+                .as_mut()
+                .expect("only such sessions have patterns");
+            debug_assert!(kept.queue.back().is_none_or(|last| *last <= sequence));
+            kept.queue.push_back(sequence);
+            kept.queue_bytes += bytes;
+            sessions.wake(*key);
+        }
+    }
+
+    /// Takes the first message out of a queue. The caller needs it from now on.
+    pub(crate) fn dequeue(&mut self, sessions: &mut SessionTable, key: Key) -> Option<Sequence> {
+        let kept = sessions[key].kept.as_mut()?;
+        let sequence = kept.queue.pop_front()?;
+        kept.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+        if kept.queue.is_empty() {
+            kept.queue = VecDeque::new();
+        }
+        debug_assert!(
+            self.queued > kept.queue.len() as u64,
+            "each entry is counted"
+        );
+        self.queued -= 1;
+        sessions.note(key, Note::Passed { next: sequence + 1 });
+        Some(sequence)
+    }
+
+    /// Counts one user of a queued message less, and removes the message with its last user.
+    #[inline]
+    pub(crate) fn release(&mut self, sequence: Sequence) {
+        let needed = self
+            .needed
+            .get_mut(&sequence)
+            .expect("each user is counted");
+        debug_assert!(needed.users > 0, "a message goes with its last user");
+        needed.users -= 1;
+        if needed.users == 0 {
+            self.needed.remove(&sequence);
+            self.removals.push_back(Removal::Message(sequence));
+        }
+    }
+
+    /// Releases the queued or retained message that a delivery has kept in the log.
+    #[inline]
+    pub(crate) fn release_delivered(&mut self, sent: &Sent) {
+        if sent.needs_message() {
+            self.release(sent.sequence);
+        } else if sent.pins_message() {
+            let count = self.pinned.get_mut(&sent.sequence);
+            let count = count.expect("each delivery is counted");
+            *count -= 1;
+            if *count == 0 {
+                self.pinned.remove(&sent.sequence);
+                self.removals.push_back(Removal::Replaced(sent.sequence));
+            }
+        }
+    }
+
+    pub(crate) fn release_later(&mut self, all: VecDeque<Sequence>) {
+        self.removals
+            .extend((!all.is_empty()).then_some(Removal::Queue(all)));
+    }
+
+    /// Does one slice of the removals.
+    pub(crate) fn remove_some(&mut self, partition: &Partition, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some(removal) = self.removals.front_mut() {
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            io.log.meter.count(price::RECORD);
+            let next = match removal {
+                Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
+                Removal::Retained(name, end) => {
+                    let first = io.log.subject(name).map(|(_, state)| state.first);
+                    first.filter(|first| first < end && !self.pinned.contains_key(first))
+                }
+                Removal::Replaced(sequence)
+                    if io.log.contains(*sequence) && !self.pinned.contains_key(sequence) =>
+                {
+                    let Some((_, subject, _)) = io.log.sizes(*sequence).next() else {
+                        return Rest::Reading;
+                    };
+                    let (sequence, mut name) = (*sequence, Vec::new());
+                    if sequence < partition.standing.since {
+                        io.log.subject_name(subject, &mut name);
+                    }
+                    let state = io.log.subject_state(subject);
+                    let is_replaced = state.is_some_and(|state| state.last > sequence);
+                    (is_replaced || partition.has_transferred(&name)).then_some(sequence)
+                }
+                Removal::Replaced(_) => None,
+                Removal::Queue(queue) => {
+                    if let Some(sequence) = queue.pop_front() {
+                        self.release(sequence);
+                        continue;
+                    }
+                    None
+                }
+            };
+            match next {
+                Some(sequence) if !io.log.is_indexed(sequence) => return Rest::Reading,
+                Some(sequence) => {
+                    io.log.remove(sequence, io.time);
+                    self.expiries.forget(sequence);
+                }
+                None => drop(self.removals.pop_front()),
+            }
+        }
+        if self.needed.capacity() > 1024 + 8 * self.needed.len() {
+            self.needed.shrink_to_fit();
+            self.removals = VecDeque::new();
+        }
+        Rest::Idle
+    }
+
+    pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
+        let (mut users, mut pins) = (BTreeMap::<Sequence, u32>::new(), BTreeMap::new());
+        let mut count = |sequence: &Sequence| *users.entry(*sequence).or_default() += 1;
+        for sent in sessions.iter().flat_map(|(_, it)| it.in_flight()) {
+            if sent.needs_message() {
+                count(&sent.sequence);
+            } else if sent.pins_message() {
+                *pins.entry(sent.sequence).or_default() += 1;
+            }
+        }
+        let mut queued = 0;
+        for kept in sessions.iter().flat_map(|(_, it)| &it.kept) {
+            kept.queue.iter().chain(&kept.returned).for_each(&mut count);
+            let sizes = kept.queue.iter().map(|it| u64::from(self.needed[it].bytes));
+            assert_eq!(kept.queue_bytes, sizes.sum::<u64>());
+            queued += kept.queue.len() as u64;
+        }
+        for removal in &self.removals {
+            if let Removal::Queue(queue) = removal {
+                queue.iter().for_each(&mut count);
+            }
+        }
+        assert_eq!((self.queued, &self.pinned), (queued, &pins));
+        // A session that cannot be read counts as a further user of all older messages.
+        if !sessions.has_unreadable {
+            let counted = self
+                .needed
+                .iter()
+                .map(|(sequence, it)| (*sequence, it.users));
+            assert_eq!(
+                BTreeMap::from_iter(counted),
+                users,
+                "each user of a message is counted"
+            );
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The part of an account's topics that one session store has, and whether it serves them.
+//!
+//! | its index, and its [`Standing`] | the store |
+//! |---|---|
+//! | below `count`, which is the `target` | serves |
+//! | below `count`, which is below the `target` | pauses, and transfers to the new stores |
+//! | from `count` on, and below the `target` | receives |
+//! | from the `target` on | waits for a plan |
+//!
+//! Invariant: within a family, `target` and `count` only rise, and `count` never passes `target`.
+
+use crate::io::SECOND;
+use crate::wire::addressees::{Addressees, GROUPS};
+use crate::wire::layout::store_among;
+use crate::wire::records::{Layout, Record, Standing};
+use crate::wire::stream::{RETAINED, state_of};
+use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
+use trunkline_jetstream::stream::service::ServiceLog;
+use trunkline_log::{Log, SavedState};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope;
+
+/// Begins the state with the [`Standing`]. No note of a session has this kind.
+const STANDING_KIND: u8 = 0xff;
+
+#[derive(Debug)]
+pub(crate) struct Partition {
+    pub(crate) index: u8,
+    pub(crate) standing: Standing,
+    /// The id of the account's session stores. It is the same after a restart and on each replica,
+    /// and never 0.
+    pub(crate) id: u64,
+}
+
+impl Standing {
+    pub(crate) fn of_state(saved: &SavedState) -> Option<Standing> {
+        let standing = Standing::read(&mut saved.value.strip_prefix(&[STANDING_KIND])?)?;
+        let is_valid = standing.count <= standing.target && standing.target <= SESSION_STORES_MAX;
+        is_valid.then_some(standing)
+    }
+
+    pub(crate) fn of_log(log: &Log) -> Option<Standing> {
+        log.states()
+            .get(&state_of(0)[..])
+            .and_then(Standing::of_state)
+    }
+}
+
+impl Partition {
+    /// `created` is the time of the stream.
+    pub(crate) fn new(index: u8, log: &Log, created: u64) -> Partition {
+        let alone = Standing {
+            family: created,
+            count: 1,
+            target: 1,
+            ..Standing::default()
+        };
+        let standing = Standing::of_log(log).or_else(|| (index == 0).then_some(alone));
+        let standing = standing.unwrap_or_default();
+        Partition {
+            index,
+            standing,
+            id: standing.family % SECOND + 1,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn layout(&self) -> Layout {
+        match self.standing {
+            Standing { count: ..=1, .. } => Layout::ONE,
+            Standing { family, count, .. } => Layout { family, count },
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_serving(&self) -> bool {
+        self.standing.count == self.standing.target && self.index < self.standing.count
+    }
+
+    pub(crate) fn is_receiving(&self) -> bool {
+        (self.standing.count..self.standing.target).contains(&self.index)
+    }
+
+    #[inline]
+    pub(crate) fn owns(&self, subject: &[u8]) -> bool {
+        self.layout().store_of(subject) == self.index
+    }
+
+    /// The store that has a topic when the present spreading is over.
+    pub(crate) fn heir_of(&self, subject: &[u8]) -> u8 {
+        store_among(self.standing.target, subject)
+    }
+
+    pub(crate) fn save(&self, log: &mut ServiceLog<'_>) {
+        let mut value = vec![STANDING_KIND];
+        self.standing.write(&mut value);
+        log.put_state(&state_of(0), &value);
+    }
+
+    pub(crate) fn set_site(&mut self, site: u32) {
+        self.id = envelope::store_id_at(site, self.id);
+    }
+
+    #[inline]
+    pub(crate) fn has_peers(&self) -> bool {
+        envelope::site_of(self.id) != 0
+    }
+
+    /// The stores of an account have one id, and other JetStreams tell them apart by this one.
+    pub(crate) fn peer_id(&self) -> u64 {
+        self.id + u64::from(self.index)
+    }
+
+    /// All stores of an account have the id of the first, so devices know their messages by it.
+    pub(crate) fn adopt_id(&mut self) {
+        let own = self.standing.family % SECOND + 1;
+        self.id = self.id & !u64::from(u32::MAX) | own;
+    }
+
+    #[inline]
+    pub(crate) fn addressees<'a>(&self, block: &'a [u8]) -> Addressees<'a> {
+        if !self.has_peers() {
+            return Addressees::default();
+        }
+        let found = headers::iter(block).find(|(name, _)| *name == GROUPS.as_bytes());
+        Addressees(found.map_or(&[], |(_, value)| value))
+    }
+
+    /// Whether a retained message with this subject in the log is at another store by now.
+    pub(crate) fn has_transferred(&self, name: &[u8]) -> bool {
+        (name.strip_prefix(RETAINED)).is_some_and(|subject| !self.owns(subject))
+    }
+
+    pub(crate) fn takes_transfer_from(&self, giver: u8) -> bool {
+        self.is_receiving()
+            && giver < SESSION_STORES_MAX
+            && self.standing.received & 1 << giver == 0
+    }
+}

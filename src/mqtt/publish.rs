@@ -1,0 +1,184 @@
+//! Stores a published message: as a retained one, and in the queues of sessions. *Hot path.*
+
+use crate::core::Core;
+use crate::federation::outbound_copies::copy_to_peers;
+use crate::io::{Io, fits};
+use crate::sessions::Key;
+use crate::wire::addressees::GROUPS;
+use crate::wire::layout::stream_of;
+use crate::wire::records::{Content, Note};
+use crate::wire::stream::{QUEUED, RETAINED};
+use trunkline_base::budget::price;
+use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_log::{MESSAGE_BYTES_MAX, Sequence};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::{Reason, envelope, sparkplug};
+use trunkline_protocols::protocol::reply::no_responders_headers;
+
+/// The answers to a NATS client whose message is refused.
+const NO_ROOM: &str =
+    r#"{"error":{"code":503,"err_code":10023,"description":"insufficient resources"}}"#;
+
+const TOO_LARGE: &str = concat!(
+    r#"{"error":{"code":400,"err_code":10054,"#,
+    r#""description":"message size exceeds maximum allowed"}}"#
+);
+
+/// Stores a message of a client. `id`: see [`crate::records::Request::Publish`].
+#[inline]
+pub(crate) fn publish(
+    core: &mut Core,
+    key: Key,
+    id: u16,
+    reply: &[u8],
+    content: Content<'_>,
+    io: &mut Io<'_>,
+) -> Reason {
+    let kept = core.sessions[key].kept.as_ref();
+    if id != 0 && kept.is_some_and(|kept| kept.accepted.contains(&id)) {
+        return Reason::SUCCESS;
+    }
+    let reason = store(core, content, io);
+    if reason == Reason::SUCCESS {
+        copy_to_peers(core, content, io);
+    }
+    if id != 0 && reason == Reason::SUCCESS {
+        core.sessions.note(key, Note::Accepted { id });
+        core.output.publish_with_reply(as_reply(reply), content);
+    }
+    reason
+}
+
+/// Stores and publishes a will, or the message of a NATS client. That keeps its reply subject,
+/// so streams and services answer for themselves. The session store answers only for what it
+/// stores.
+pub(crate) fn inject(
+    core: &mut Core,
+    reply: &[u8],
+    content: Content<'_>,
+    is_unheard: bool,
+    io: &mut Io<'_>,
+) {
+    let (reply, envelope) = (as_reply(reply), Envelope::read(content.headers));
+    let marked = (envelope.qos > 0 || envelope.is_retained)
+        .then(|| envelope::stored_by(content.headers, core.partition.id, content.subject))
+        .map(|block| match headers::has(&block, GROUPS) {
+            // Only a session store says whom a message is for.
+            true => headers::with(&block, GROUPS, b""),
+            false => block,
+        });
+    let headers = marked.as_deref().unwrap_or(content.headers);
+    let (stored, next) = (Content { headers, ..content }, io.log.next_sequence());
+    let refusal = if marked.is_some() && !fits(headers, content.payload, io) {
+        core.output
+            .warn("cannot store a message that its headers take beyond max_payload".to_owned());
+        TOO_LARGE
+    } else {
+        match store(core, stored, io) {
+            Reason::SUCCESS => "",
+            Reason::INVALID_TOPIC => return,
+            _ => NO_ROOM,
+        }
+    };
+    if !refusal.is_empty() {
+        // A message whose sender cannot be told still reaches those who are there.
+        return match reply {
+            b"" => core.output.publish_unstored(content, io),
+            _ => core.output.publish(reply, b"", refusal.as_bytes()),
+        };
+    }
+    copy_to_peers(core, stored, io);
+    core.output.publish_with_reply(reply, stored);
+    if reply.is_empty() {
+        return;
+    }
+    if envelope.is_retained || io.log.next_sequence() > next {
+        let (stream, last) = (stream_of(core.partition.index), io.log.state().last);
+        let answer = format!(r#"{{"stream":"{stream}","seq":{last}}}"#);
+        core.output.publish(reply, b"", answer.as_bytes());
+    } else if is_unheard {
+        core.output
+            .publish(reply, &no_responders_headers(content.subject), b"");
+    }
+}
+
+/// Stores a retained message of QoS 0 for which no connection awaits an answer.
+pub(crate) fn store_unanswered(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) {
+    if store(core, content, io) == Reason::SUCCESS {
+        copy_to_peers(core, content, io);
+    }
+}
+
+#[inline]
+pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> Reason {
+    let subject = content.subject;
+    core.matched_groups.clear();
+    if Subject::new(subject).is_none() || has_white_space(subject) {
+        return Reason::INVALID_TOPIC;
+    }
+    let envelope = Envelope::read(content.headers);
+    let mut takers = Vec::new();
+    if envelope.qos > 0 && !core.patterns.is_empty() {
+        takers = core.patterns.matching(subject, &io.log.meter);
+        takers.retain(|key| core.sessions.takes_messages(*key));
+        if subject.starts_with(b"$") {
+            takers.retain(|key| core.sessions.wants(*key, subject, Sequence::MAX));
+        }
+        if core.partition.has_peers() && !takers.is_empty() {
+            let is_shared = |key: &&Key| core.sessions[**key].id.starts_with(b"\0");
+            core.matched_groups.extend(takers.iter().filter(is_shared));
+            let addressees = core.partition.addressees(content.headers);
+            takers.retain(|key| addressees.include(&core.sessions[*key].id));
+        }
+    }
+    let certificate = sparkplug::certificate_of(subject);
+    let is_deletion = envelope.is_retained && content.payload.is_empty();
+    let copies = [
+        !takers.is_empty(),
+        envelope.is_retained && !is_deletion,
+        certificate.is_some(),
+    ];
+    let bytes = RETAINED.len() + 2 * subject.len() + content.headers.len() + content.payload.len();
+    let growth = (bytes * copies.into_iter().filter(|it| *it).count()) as u64;
+    if growth > io.room || bytes > MESSAGE_BYTES_MAX / 2 {
+        core.output
+            .warn("refuses MQTT messages: the disk, the account or the index is full".to_owned());
+        return Reason::QUOTA_EXCEEDED;
+    }
+    io.room -= growth;
+    if envelope.is_retained {
+        core.retained
+            .retain(&mut core.messages, content, envelope.expiry, io);
+    }
+    if let Some(subject) = &certificate {
+        core.retained.retain(
+            &mut core.messages,
+            Content { subject, ..content },
+            envelope.expiry,
+            io,
+        );
+        core.output
+            .publish(subject, envelope::OF_QOS_0, content.payload);
+    }
+    if !takers.is_empty() {
+        let before = io.log.bytes();
+        let sequence =
+            core.messages
+                .append(&[QUEUED, subject].concat(), content, envelope.expiry, io);
+        core.messages.enqueue(
+            &mut core.sessions,
+            &takers,
+            sequence,
+            io.log.bytes() - before,
+        );
+        io.log.meter.count(takers.len() * price::NODE);
+        takers.into_iter().for_each(|key| core.trim(key));
+    }
+    Reason::SUCCESS
+}
+
+/// An agent's reply subject, unless it would break the line of its message.
+fn as_reply(reply: &[u8]) -> &[u8] {
+    if has_white_space(reply) { b"" } else { reply }
+}

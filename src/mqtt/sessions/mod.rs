@@ -1,0 +1,416 @@
+//! The state of one client id. A shared subscription has such a state too, which no client holds.
+//!
+//! The log has no queues. A start makes them from the subscriptions, and from the messages that
+//! each session has not passed.
+//!
+//! | file | what |
+//! |---|---|
+//! | `table` | all sessions, and their changes for the log |
+//! | `schedule` | the sessions that can send, and their timers |
+//! | `window` | how many messages may be in flight |
+//! | `shared` | the members and the queue of a shared subscription |
+//! | `retained_scan` | how far a subscription has got its retained messages |
+
+pub(crate) mod retained_scan;
+mod schedule;
+pub(crate) mod shared;
+pub(crate) mod table;
+mod window;
+
+use crate::io::SECOND;
+use crate::wire::layout::ids_of;
+use crate::wire::records::{
+    ADDITION, Addition, NEVER, Note, Record, Retain, Sent, SessionSettings, Stamp, Subscription,
+    Will, packed,
+};
+use retained_scan::Walk;
+use shared::Relief;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use trunkline_log::{SavedState, Sequence};
+use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
+
+/// A connection whose channel or session store has ended counts as lost after this time.
+pub(crate) const RENEWAL_WAIT: u64 = 30 * SECOND;
+
+impl Sent {
+    /// Whether its message is a retained one, which must stay in the log for it.
+    pub fn pins_message(&self) -> bool {
+        !self.is_released && self.retain == Retain::ForSubscription
+    }
+
+    /// Whether its message is a queued one, which must stay in the log for it.
+    pub fn needs_message(&self) -> bool {
+        !self.is_released && self.retain != Retain::ForSubscription
+    }
+}
+
+/// The number of a session in memory.
+pub(crate) type Key = u32;
+
+/// A group or a pattern.
+pub(crate) type Text = Box<[u8]>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Session {
+    pub(crate) id: Box<[u8]>,
+    /// The token of the connection that holds the session, or has held it last.
+    pub(crate) token: u64,
+    /// The agent of that connection, and its handle there. `None` while neither is known.
+    pub(crate) address: Option<(u64, u64)>,
+    pub(crate) terms: SessionSettings,
+    pub(crate) will: Option<Box<[u8]>>,
+    /// [`crate::records::Claim::outbox_bytes_max`] of that connection.
+    pub(crate) outbox_bytes_max: u32,
+    pub(crate) stamp: Stamp,
+    /// The index of this store, if that connection has several.
+    pub(crate) store: Option<u8>,
+    /// That connection has yet to ask this store for its messages.
+    pub(crate) is_paused: bool,
+    /// The time of the session's entry in the timers of its table, or 0.
+    pub(crate) due: u64,
+    pub(crate) is_ready: bool,
+    /// Whether the session has begun with the claim of that connection.
+    pub(crate) is_new: bool,
+    /// The identifier of the last delivery. The next delivery gets another one, so that a repeated
+    /// acknowledgement does not count for it.
+    last_id: u16,
+    pub(crate) flow: Option<Box<Flow>>,
+    /// The part that only a session in the log has: a persistent one, or a clean one that has asked
+    /// for a queue.
+    pub(crate) kept: Option<Box<Kept>>,
+}
+
+/// The messages that are on their way to the client.
+#[derive(Debug, Default)]
+pub(crate) struct Flow {
+    pub(crate) in_flight: VecDeque<Sent>,
+    /// How many messages at the end of `in_flight` are to be sent again.
+    pub(crate) unsent: usize,
+    pub(crate) is_reminding: bool,
+    /// The bytes of each message in flight that the client has yet to take. `bytes` is their sum.
+    pub(crate) sizes: BTreeMap<u16, usize>,
+    pub(crate) bytes: usize,
+    pub(crate) walks: VecDeque<Walk>,
+    /// Bytes since the last mark that `bytes` does not limit: of QoS 0, and repeated ones.
+    pub(crate) unmarked_bytes: usize,
+    pub(crate) awaits_drain: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Kept {
+    pub(crate) number: u64,
+    pub(crate) left_at: u64,
+    /// Whether it ends with its connection. This is decided before it has a queue, and stays.
+    is_transient: bool,
+    /// The group, pattern and options of each subscription, sorted by group and pattern.
+    pub(crate) subscriptions: Vec<(Text, Text, Subscribed)>,
+    /// Subscriptions that one of QoS 0 has replaced, while the queue may have their messages: each
+    /// with its pattern, and the first sequence that it has not got.
+    pub(crate) replaced: Vec<(Text, Subscribed, Sequence)>,
+    pub(crate) next: Sequence,
+    pub(crate) queue: VecDeque<Sequence>,
+    pub(crate) queue_bytes: u64,
+    pub(crate) accepted: BTreeSet<u16>,
+    pub(crate) returned: VecDeque<Sequence>,
+    /// The shared subscriptions of a client, or the members of one.
+    pub(crate) partners: VecDeque<Key>,
+    relief: Option<Box<Relief>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Subscribed {
+    pub(crate) options: SubscriptionOptions,
+    pub(crate) identifier: u32,
+    pub(crate) since: Sequence,
+}
+
+impl Subscribed {
+    pub(crate) fn of(subscription: &Subscription<'_>, since: Sequence) -> Subscribed {
+        Subscribed {
+            options: SubscriptionOptions(subscription.options),
+            identifier: subscription.identifier,
+            since,
+        }
+    }
+
+    pub(crate) fn to<'a>(self, group: &'a [u8], pattern: &'a [u8]) -> Subscription<'a> {
+        Subscription {
+            group,
+            pattern,
+            options: self.options.0,
+            identifier: self.identifier,
+        }
+    }
+
+    /// Whether messages are queued for it, in a session that is in the log.
+    pub(crate) fn has_queue(&self, group: &[u8]) -> bool {
+        self.options.qos() > 0 || !group.is_empty() && self.options.asks_for_queue()
+    }
+}
+
+impl Session {
+    /// `None` if the state cannot be read.
+    pub(crate) fn read(number: u64, saved: &SavedState) -> Option<Session> {
+        let mut session = Session::default();
+        session.kept.get_or_insert_default().number = number;
+        for mut notes in std::iter::once(&saved.value)
+            .chain(&saved.changes)
+            .map(Vec::as_slice)
+        {
+            while !notes.is_empty() {
+                session.apply(&Note::read(&mut notes)?);
+            }
+        }
+        let is_transient = session.terms.expiry_seconds == 0;
+        session.kept.get_or_insert_default().is_transient = is_transient;
+        (!session.id.is_empty()).then_some(session)
+    }
+
+    /// The name and the pattern, if it is a shared subscription.
+    pub(crate) fn as_group(&self) -> Option<(&[u8], &[u8])> {
+        let both = self.id.strip_prefix(b"\0")?;
+        let blank = memchr::memchr(b' ', both)?;
+        Some((&both[..blank], &both[blank + 1..]))
+    }
+
+    pub(crate) fn will(&self) -> Option<Will<'_>> {
+        Will::read(&mut self.will.as_deref()?)
+    }
+
+    /// Whether a connection holds it, as far as the session store knows.
+    pub(crate) fn is_held(&self) -> bool {
+        self.kept.as_ref().is_none_or(|kept| kept.left_at == 0)
+    }
+
+    /// When the will of a session that is not held is due, and when the session ends.
+    pub(crate) fn ends(&self) -> [Option<u64>; 2] {
+        let left_at = self.kept.as_ref().map_or(0, |kept| kept.left_at);
+        let expiry = Some(self.terms.expiry_seconds).filter(|it| *it != NEVER);
+        let delay = self.will().map(|will| will.delay_seconds);
+        [delay, expiry].map(|it| Some(left_at.saturating_add(u64::from(it?) * SECOND)))
+    }
+
+    pub(crate) fn in_flight(&self) -> impl Iterator<Item = &Sent> {
+        self.flow.iter().flat_map(|flow| &flow.in_flight)
+    }
+
+    pub(crate) fn apply(&mut self, note: &Note<'_>) {
+        match *note {
+            Note::Held {
+                id,
+                token,
+                terms,
+                left_at,
+                will,
+            } => {
+                (self.id, self.token, self.terms) = (id.into(), token, terms);
+                self.will = will.as_ref().map(packed);
+                self.kept.iter_mut().for_each(|kept| kept.left_at = left_at);
+            }
+            Note::Sent { sent } => {
+                let flow = self.flow.get_or_insert_default();
+                flow.in_flight.push_back(sent);
+                flow.sizes.insert(sent.id, 0);
+                self.last_id = sent.id;
+            }
+            Note::Released { id } | Note::Done { id } => {
+                let flow = self.flow.get_or_insert_default();
+                let Some(place) = flow.in_flight.iter().position(|sent| sent.id == id) else {
+                    return;
+                };
+                flow.bytes -= flow.sizes.insert(id, 0).unwrap_or(0);
+                flow.in_flight[place].is_released = true;
+                if matches!(note, Note::Done { .. }) {
+                    flow.sizes.remove(&id);
+                    flow.unsent -= usize::from(place >= flow.in_flight.len() - flow.unsent);
+                    flow.in_flight.remove(place);
+                }
+            }
+            Note::Unsubscribed { group, mut pattern } if group == ADDITION => {
+                // One of a later version is ignored, as this one is by earlier versions.
+                match Addition::read(&mut pattern) {
+                    Some(Addition::Stamped { stamp }) => self.stamp = stamp,
+                    Some(addition) => self.flow.get_or_insert_default().apply(&addition),
+                    None => {}
+                }
+            }
+            _ => self.kept.iter_mut().for_each(|kept| kept.apply(note)),
+        }
+    }
+
+    /// The whole state of a persistent session, as notes.
+    pub(crate) fn whole(&self) -> Vec<u8> {
+        let mut state = Vec::new();
+        let Some(kept) = &self.kept else {
+            return state;
+        };
+        let held = Note::Held {
+            id: &self.id,
+            token: self.token,
+            terms: self.terms,
+            left_at: kept.left_at,
+            will: self.will(),
+        };
+        let replaced = kept.replaced.iter().flat_map(|(pattern, own, end)| {
+            let subscription = own.to(b"", pattern);
+            let successor = Subscription {
+                options: 0,
+                ..subscription
+            };
+            [(subscription, own.since), (successor, *end)]
+        });
+        let subscribed = replaced
+            .chain(kept.subscriptions())
+            .map(|(subscription, since)| Note::Subscribed {
+                subscription,
+                since,
+            });
+        let notes = [held, Note::Passed { next: kept.next }]
+            .into_iter()
+            .chain(subscribed);
+        let notes = notes
+            .chain(self.in_flight().map(|&sent| Note::Sent { sent }))
+            .chain(kept.accepted.iter().map(|&id| Note::Accepted { id }))
+            .chain(
+                kept.returned
+                    .iter()
+                    .map(|&sequence| Note::Returned { sequence }),
+            );
+        notes.for_each(|note| note.write(&mut state));
+        let walks = self.flow.iter().flat_map(|flow| &flow.walks);
+        let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
+        let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
+        for addition in walks.filter_map(Walk::saved).chain(stamped) {
+            let (group, pattern) = (ADDITION, &*packed(&addition));
+            Note::Unsubscribed { group, pattern }.write(&mut state);
+        }
+        state
+    }
+
+    /// An identifier that is not in use. There is one, as the window is smaller than their number.
+    pub(crate) fn new_id(&self) -> u16 {
+        let (mut id, own) = (self.last_id, ids_of(self.store));
+        loop {
+            id = id.wrapping_add(1);
+            if !own.contains(&id) {
+                id = *own.start();
+            }
+            if (self.flow.as_ref()).is_none_or(|flow| !flow.sizes.contains_key(&id)) {
+                return id;
+            }
+        }
+    }
+
+    fn check_invariants(&self) {
+        if let Some(flow) = &self.flow {
+            assert!(flow.unsent <= flow.in_flight.len());
+            assert_eq!(flow.bytes, flow.sizes.values().sum::<usize>());
+            assert_eq!(
+                flow.sizes.len(),
+                flow.in_flight.len(),
+                "packet identifiers in flight differ"
+            );
+        }
+        if let Some(kept) = &self.kept {
+            assert!(
+                kept.queue.iter().is_sorted(),
+                "a queue is in the order of the log"
+            );
+            let filters = kept
+                .subscriptions
+                .iter()
+                .map(|(group, pattern, _)| (group, pattern));
+            assert!(
+                filters.is_sorted_by(|a, b| a < b),
+                "subscriptions are sorted, and differ"
+            );
+        }
+        assert!(self.address.is_none() || self.is_held() && self.as_group().is_none());
+    }
+}
+
+impl Kept {
+    pub(crate) fn find(&self, group: &[u8], pattern: &[u8]) -> Result<usize, usize> {
+        let all = &self.subscriptions;
+        all.binary_search_by(|own| (&*own.0, &*own.1).cmp(&(group, pattern)))
+    }
+
+    /// The subscriptions, each with the first sequence that it gets.
+    pub(crate) fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
+        let all = self.subscriptions.iter();
+        all.map(|(group, pattern, own)| (own.to(group, pattern), own.since))
+    }
+
+    /// The subscriptions for which this message is in its own queue.
+    pub(crate) fn wanting(&self, subject: &[u8], sequence: Sequence) -> impl Iterator<Item = Subscribed> {
+        let unshared = self
+            .subscriptions
+            .iter()
+            .take_while(|(group, ..)| group.is_empty());
+        let replaced = self
+            .replaced
+            .iter()
+            .filter(move |(.., end)| sequence < *end);
+        let all = unshared
+            .map(|(_, pattern, own)| (pattern, own))
+            .chain(replaced.map(|(pattern, own, _)| (pattern, own)));
+        let earlier = all.filter(move |(_, own)| own.since <= sequence && own.options.qos() > 0);
+        earlier.filter_map(|(pattern, own)| topic::matches(pattern, subject).then_some(*own))
+    }
+
+    /// Keeps what was queued for a subscription before the sequence `end` (MQTT-3.8.4-4).
+    fn keep_replaced(&mut self, pattern: &[u8], own: Subscribed, end: Sequence) {
+        if end <= own.since.max(self.next) {
+            return;
+        }
+        match self.replaced.iter_mut().find(|it| *it.0 == *pattern) {
+            Some(earlier) => earlier.2 = end,
+            None => self.replaced.push((pattern.into(), own, end)),
+        }
+    }
+
+    fn apply(&mut self, note: &Note<'_>) {
+        match *note {
+            Note::Subscribed {
+                subscription,
+                since,
+            } => {
+                let Subscription { group, pattern, .. } = subscription;
+                let own = Subscribed::of(&subscription, since);
+                match self.find(group, pattern) {
+                    Ok(place) => {
+                        let before = std::mem::replace(&mut self.subscriptions[place].2, own);
+                        if group.is_empty() && before.has_queue(group) && !own.has_queue(group) {
+                            self.keep_replaced(pattern, before, since);
+                        }
+                    }
+                    Err(place) => self
+                        .subscriptions
+                        .insert(place, (group.into(), pattern.into(), own)),
+                }
+            }
+            Note::Unsubscribed { group, pattern } => {
+                if let Ok(place) = self.find(group, pattern) {
+                    self.subscriptions.remove(place);
+                }
+                self.replaced
+                    .retain(|it| !group.is_empty() || *it.0 != *pattern);
+            }
+            Note::Passed { next } => {
+                self.next = next;
+                // The message before `next` is yet to be matched with its subscriptions.
+                self.replaced.retain(|(.., end)| *end >= next);
+            }
+            Note::Accepted { id } => drop(self.accepted.insert(id)),
+            Note::Freed { id } => drop(self.accepted.remove(&id)),
+            Note::Returned { sequence } => self.returned.push_back(sequence),
+            Note::Retaken {} => drop(self.returned.pop_front()),
+            Note::Held { .. } | Note::Sent { .. } | Note::Released { .. } | Note::Done { .. } => {}
+        }
+    }
+}
+
+/// The id of a shared subscription. That of a client has no null byte.
+pub(crate) fn group_id(group: &[u8], pattern: &[u8]) -> Vec<u8> {
+    [b"\0", group, b" ", pattern].concat()
+}

@@ -1,0 +1,155 @@
+//! The search for the retained messages of a new subscription: a *walk*. *Per subscription.*
+//!
+//! A persistent session with QoS 1 or 2 has its walks in the log, so it gets the rest after a
+//! restart too. Such a walk goes in the order of the log, and one sequence says how far it is.
+
+use super::{Flow, Subscribed};
+use crate::wire::records::{Addition, Subscription};
+use crate::wire::stream::RETAINED;
+use std::cmp::Reverse;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Filter, Found, Listing, Log, Sequence, SubjectId};
+use trunkline_protocols::protocol::mqtt::topic;
+
+/// A walk in the log sorts about so many subjects at most.
+const SORTED_MAX: usize = 4096;
+
+#[derive(Debug)]
+pub(crate) struct Walk {
+    pub(crate) pattern: Box<[u8]>,
+    pub(crate) subscribed: Subscribed,
+    filter: Filter,
+    search: Search,
+    /// The messages that are found and not sent, in reverse order.
+    pub(crate) found: Vec<(Sequence, SubjectId)>,
+    /// For a walk in the log: it has sent the messages before this one.
+    pub(crate) next: Option<Sequence>,
+    /// An earlier connection has asked for it.
+    pub(crate) is_inherited: bool,
+}
+
+#[derive(Debug)]
+enum Search {
+    /// Among the subjects, from this place on. A walk in the log collects them until it has all.
+    Subjects(Listing, Vec<SubjectId>),
+    /// Among the messages, if there are too many subjects to sort at once. A message that is
+    /// replaced meanwhile moves behind the subscription. So `end` is chosen on arriving there.
+    Messages {
+        from: Sequence,
+        end: Option<Sequence>,
+    },
+    Done,
+}
+
+impl Walk {
+    pub(crate) fn new(subscription: &Subscription<'_>, since: Sequence, next: Option<Sequence>) -> Walk {
+        let stored: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
+            .map(|it| [RETAINED, it].concat())
+            .collect();
+        Walk {
+            pattern: subscription.pattern.into(),
+            subscribed: Subscribed::of(subscription, since),
+            filter: Filter::new(stored.iter().filter_map(|it| Pattern::new(it))),
+            search: Search::Subjects(Listing::default(), Vec::new()),
+            found: Vec::new(),
+            next,
+            is_inherited: false,
+        }
+    }
+
+    /// What the log has of it.
+    pub(crate) fn saved(&self) -> Option<Addition<'_>> {
+        Some(Addition::WalkBegun {
+            subscription: self.subscribed.to(b"", &self.pattern),
+            since: self.subscribed.since,
+            next: self.next?,
+        })
+    }
+
+    /// Looks for more messages, when all that were found are sent. `Idle`: there are no more.
+    pub(crate) fn search(&mut self, log: &Log) -> Rest {
+        match self.search {
+            Search::Subjects(ref mut at, ref mut subjects) => {
+                let (at, subjects) = (std::mem::take(at), std::mem::take(subjects));
+                self.search_subjects(at, subjects, log);
+            }
+            Search::Messages { from, end } => return self.search_messages(from, end, log),
+            Search::Done => return Rest::Idle,
+        }
+        Rest::More
+    }
+
+    fn search_subjects(&mut self, mut at: Listing, mut subjects: Vec<SubjectId>, log: &Log) {
+        let is_all = log.subjects(&self.filter, &mut at, &mut subjects);
+        self.search = match self.next {
+            _ if is_all => Search::Done,
+            None => Search::Subjects(at, Vec::new()),
+            Some(_) if subjects.len() <= SORTED_MAX => {
+                Search::Subjects(at, std::mem::take(&mut subjects))
+            }
+            Some(from) => {
+                subjects.clear();
+                Search::Messages { from, end: None }
+            }
+        };
+        log.meter.count(subjects.len() * price::NODE);
+        let first = self.next.unwrap_or(0);
+        let lasts = subjects
+            .into_iter()
+            .filter_map(|id| Some((log.subject_state(id)?.last, id)));
+        self.found.extend(lasts.filter(|(last, _)| *last >= first));
+        self.found.sort_unstable_by_key(|(last, _)| Reverse(*last));
+        // A number that was used again between two slices may have been found twice.
+        self.found.dedup();
+    }
+
+    fn search_messages(&mut self, from: Sequence, end: Option<Sequence>, log: &Log) -> Rest {
+        let is_behind = from >= self.subscribed.since;
+        let end = end.or_else(|| is_behind.then(|| log.next_sequence()));
+        let sequence = match log.next(from, &self.filter) {
+            Found::Message(sequence) if end.is_none_or(|end| sequence < end) => sequence,
+            Found::More(from) if end.is_none_or(|end| from < end) => {
+                self.search = Search::Messages { from, end };
+                return Rest::of_search(log);
+            }
+            Found::Message(_) | Found::More(_) | Found::End => return Rest::Idle,
+        };
+        let Some((_, subject, _)) = log.sizes(sequence).next() else {
+            return Rest::Reading;
+        };
+        let state = log.subject_state(subject);
+        if state.is_some_and(|state| state.last == sequence) {
+            self.found.push((sequence, subject));
+        }
+        let from = sequence + 1;
+        self.search = Search::Messages { from, end };
+        Rest::More
+    }
+}
+
+impl Flow {
+    pub(super) fn apply(&mut self, addition: &Addition<'_>) {
+        let walks = &mut self.walks;
+        match *addition {
+            Addition::WalkBegun {
+                subscription,
+                since,
+                next,
+            } => walks.push_back(Walk::new(&subscription, since, Some(next))),
+            Addition::WalkPassed { next } => {
+                if let Some(first) = walks.front_mut() {
+                    first.next = Some(next);
+                }
+            }
+            Addition::WalkEnded { pattern } => {
+                let is_it = |walk: &Walk| walk.next.is_some() && *walk.pattern == *pattern;
+                if let Some(place) = walks.iter().position(is_it) {
+                    walks.remove(place);
+                }
+            }
+            Addition::Stamped { .. } => {}
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! All sessions of a store, by client id, by connection and by their number in the log. *Hot path.*
+//!
+//! Invariants
+//! - Each index has exactly the sessions that have such a key.
+//! - A persistent session changes only by [`Note`]s, at a start as at any other time.
+
+use super::{Kept, Key, Session};
+use crate::io::Io;
+use crate::wire::records::{ADDITION, Addition, Note, Record, Stamp, packed};
+use crate::wire::stream::{number_in, state_of};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::BuildHasher;
+use std::ops::{Index, IndexMut};
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_jetstream::stream::service::ServiceLog;
+use trunkline_log::Sequence;
+use trunkline_protocols::protocol::mqtt::Reason;
+
+#[derive(Debug)]
+pub(crate) struct SessionTable {
+    hasher: Keyed,
+    slab: Slab<Session>,
+    by_id: KeyTable,
+    /// The sessions that have a connection, by its token.
+    by_token: KeyTable,
+    /// The sessions that are in the log.
+    pub(crate) by_number: BTreeMap<u64, Key>,
+    /// The highest number that a session has or has had, as far as anything still names it.
+    pub(crate) last_number: u64,
+    /// Whether the start could not read a session.
+    pub(crate) has_unreadable: bool,
+    /// The notes of the present call, by the numbers of their sessions.
+    notes: BTreeMap<u64, Vec<u8>>,
+    /// When each session has something to do, in nanoseconds of the monotonic clock.
+    pub(super) due: BTreeSet<(u64, Key)>,
+    /// The sessions that may be able to send. Some may have ended.
+    pub(crate) ready: VecDeque<Key>,
+}
+
+impl SessionTable {
+    pub(crate) fn new(seed: u64) -> SessionTable {
+        SessionTable {
+            hasher: Keyed::with_seed(seed),
+            slab: Slab::new(),
+            by_id: KeyTable::new(),
+            by_token: KeyTable::new(),
+            by_number: BTreeMap::new(),
+            last_number: 0,
+            has_unreadable: false,
+            notes: BTreeMap::new(),
+            due: BTreeSet::new(),
+            ready: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.slab.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key, &Session)> {
+        self.slab.iter()
+    }
+
+    #[inline]
+    pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut Session> {
+        self.slab.get_mut(key)
+    }
+
+    /// Gives a session the agent and the handle of the connection that has its token.
+    pub(crate) fn connect(&mut self, key: Key, address: (u64, u64)) {
+        let session = &mut self.slab[key];
+        session.address = Some(address);
+        self.by_token
+            .insert(self.hasher.hash_one(session.token), key);
+    }
+
+    /// Returns the address that the session has had.
+    pub(crate) fn disconnect(&mut self, key: Key) -> Option<(u64, u64)> {
+        let session = &mut self.slab[key];
+        self.by_token
+            .remove(self.hasher.hash_one(session.token), key);
+        session.address.take()
+    }
+
+    pub(crate) fn remove(&mut self, key: Key, log: &mut ServiceLog<'_>) -> Session {
+        let session = self.slab.remove(key).expect("a session ends once");
+        self.by_id.remove(self.hasher.hash_bytes(&session.id), key);
+        if let Some(kept) = &session.kept {
+            self.by_number.remove(&kept.number);
+            self.notes.remove(&kept.number);
+            log.remove_state(&state_of(kept.number));
+        }
+        session
+    }
+
+    /// Gives the log the notes of the present call.
+    #[inline]
+    pub(crate) fn write_notes(&mut self, log: &mut ServiceLog<'_>) {
+        for (number, notes) in std::mem::take(&mut self.notes) {
+            log.change_state(&state_of(number), &notes);
+        }
+    }
+
+    pub(crate) fn with_id(&self, id: &[u8]) -> Option<Key> {
+        let hash = self.hasher.hash_bytes(id);
+        self.by_id.find(hash, |key| *self[key].id == *id)
+    }
+
+    /// The session that a connection holds.
+    #[inline]
+    pub(crate) fn held_by(&self, token: u64) -> Option<Key> {
+        let hash = self.hasher.hash_one(token);
+        self.by_token.find(hash, |key| self[key].token == token)
+    }
+
+    pub(crate) fn insert(&mut self, session: Session) -> Key {
+        let (hash, number) = (
+            self.hasher.hash_bytes(&session.id),
+            session.kept.as_ref().map(|it| it.number),
+        );
+        let key = self.slab.insert(session);
+        self.by_id.insert(hash, key);
+        self.by_number.extend(number.map(|number| (number, key)));
+        key
+    }
+
+    /// A new session. A persistent one must be saved.
+    pub(crate) fn begin(&mut self, id: &[u8], is_persistent: bool, io: &Io<'_>) -> Key {
+        let key = self.insert(Session {
+            id: id.into(),
+            ..Session::default()
+        });
+        if is_persistent {
+            self.keep(key, false, io);
+        }
+        key
+    }
+
+    /// Gives a session a place in the log. It must be saved.
+    pub(crate) fn keep(&mut self, key: Key, is_transient: bool, io: &Io<'_>) {
+        self.last_number += 1;
+        let kept = Kept {
+            number: self.last_number,
+            is_transient,
+            next: io.log.next_sequence(),
+            ..Kept::default()
+        };
+        let before = self[key].kept.replace(Box::new(kept));
+        assert!(before.is_none(), "a session has one state");
+        self.by_number.insert(self.last_number, key);
+    }
+
+    pub(crate) fn keys(&self) -> Vec<Key> {
+        self.iter().map(|(key, _)| key).collect()
+    }
+
+    /// Changes a session, and notes that for the log if it is persistent.
+    pub(crate) fn note(&mut self, key: Key, note: Note<'_>) {
+        let session = &mut self.slab[key];
+        session.apply(&note);
+        if let Some(kept) = &session.kept {
+            note.write(self.notes.entry(kept.number).or_default());
+        }
+    }
+
+    pub(crate) fn note_addition(&mut self, key: Key, addition: &Addition<'_>) {
+        let (group, pattern) = (ADDITION, &*packed(addition));
+        self.note(key, Note::Unsubscribed { group, pattern });
+    }
+
+    pub(crate) fn note_stamp(&mut self, key: Key, stamp: Stamp) {
+        self.note_addition(key, &Addition::Stamped { stamp });
+    }
+
+    /// Writes the state of a persistent session anew.
+    pub(crate) fn save(&mut self, key: Key, log: &mut ServiceLog<'_>) {
+        let session = &self.slab[key];
+        if let Some(kept) = &session.kept {
+            self.notes.remove(&kept.number);
+            log.put_state(&state_of(kept.number), &session.whole());
+        }
+    }
+
+    /// The state of this name as one value, without changes.
+    pub(crate) fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
+        let key = self.by_number.get(&number_in(name)?)?;
+        Some(self[*key].whole())
+    }
+
+    /// Whether a message belongs into the queue of a session.
+    pub(crate) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
+        let kept = self[key].kept.as_ref();
+        kept.is_some_and(|kept| {
+            kept.next <= sequence && kept.wanting(subject, sequence).next().is_some()
+        })
+    }
+
+    pub(crate) fn is_lasting(&self, key: Key) -> bool {
+        let kept = self[key].kept.as_ref();
+        !kept.expect("only such sessions have patterns").is_transient
+    }
+
+    pub(crate) fn free_id(&mut self, key: Key, id: u16) -> Reason {
+        if !self[key]
+            .kept
+            .as_ref()
+            .is_some_and(|kept| kept.accepted.contains(&id))
+        {
+            return Reason::ID_NOT_FOUND;
+        }
+        self.note(key, Note::Freed { id });
+        Reason::SUCCESS
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        let (mut connected, mut in_log, mut timers) = (0, 0, 0);
+        for (key, session) in self.iter() {
+            session.check_invariants();
+            assert_eq!(
+                self.with_id(&session.id),
+                Some(key),
+                "a client id has one session"
+            );
+            connected += usize::from(session.address.is_some());
+            if let Some(kept) = &session.kept {
+                assert_eq!(self.by_number.get(&kept.number), Some(&key));
+                assert!(kept.number <= self.last_number, "no number is used twice");
+                in_log += 1;
+            }
+            if session.due != 0 {
+                assert!(self.due.contains(&(session.due, key)), "a timer is set");
+                timers += 1;
+            }
+            assert!(
+                !session.is_ready || self.ready.contains(&key),
+                "a ready session gets its turn"
+            );
+            for partner in self.partners(key) {
+                assert!(
+                    self.partners(partner).any(|it| it == key),
+                    "partners list each other"
+                );
+            }
+        }
+        assert_eq!(self.by_id.len(), self.len());
+        assert_eq!(self.by_token.len(), connected);
+        assert_eq!(self.by_number.len(), in_log);
+        assert_eq!(self.due.len(), timers);
+    }
+}
+
+impl Index<Key> for SessionTable {
+    type Output = Session;
+
+    #[inline]
+    fn index(&self, key: Key) -> &Session {
+        &self.slab[key]
+    }
+}
+
+impl IndexMut<Key> for SessionTable {
+    #[inline]
+    fn index_mut(&mut self, key: Key) -> &mut Session {
+        &mut self.slab[key]
+    }
+}

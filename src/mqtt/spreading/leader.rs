@@ -1,0 +1,314 @@
+//! The first session store leads the spreading of its account over more stores. *Control path.*
+//!
+//! 1. An agent wishes for more stores. If the account may have so many streams, the first store has
+//!    them created, and goes on serving until each has reported.
+//! 2. It writes the target, from which on there is no way back, and names one giver after the
+//!    other.
+//! 3. When each new store has reported all givers, it writes the count.
+//!
+//! Invariant: the log has only the target and the count. All else comes again from the reports.
+
+use super::{NO_GIVER, REPEAT_EVERY, Spreading};
+use crate::connections::Connections;
+use crate::core::Core;
+use crate::io::Io;
+use crate::wire::layout::{Stores, before, each};
+use crate::wire::records::{Plan, Report, Sibling, Standing};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
+use trunkline_jetstream::errors;
+
+/// An agent repeats its wish each second.
+const WISH_LASTS: Duration = Duration::from_secs(5);
+/// After the wish of an agent without a channel, new channels wait so long for the spreading, which
+/// would interrupt their devices.
+const HOLD_MAX: Duration = Duration::from_secs(3);
+const CREATE_EVERY: Duration = Duration::from_secs(1);
+/// Without an answer about the account's limits, the streams are created after this time.
+const LIMITS_WAIT: Duration = Duration::from_secs(1);
+const ACCOUNT_INFO: &str = "io.nats.jetstream.api.v1.account_info_response";
+const REPORT_LASTS: Duration = Duration::from_secs(2);
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(15);
+/// JetStream's code while it has no leader.
+const NOT_AVAILABLE: u16 = 10_008;
+
+#[derive(Debug, Default)]
+pub(crate) struct Growth {
+    wish: Option<Wish>,
+    /// The last report of each store, and when it has come.
+    reports: BTreeMap<u8, (Report, Now)>,
+    giver: Option<u8>,
+    may_create_at: Now,
+    /// The streams that the service is to create.
+    to_create: Stores,
+    /// Whether the service is to ask for the limits of the account.
+    pub(crate) wants_limits: bool,
+}
+
+#[derive(Debug)]
+struct Wish {
+    count: u8,
+    heard_at: Now,
+    holds_until: Now,
+    paused_until: Now,
+    /// `None` until this attempt has asked for the limits of the account.
+    creates_from: Option<Now>,
+    /// JetStream has accepted a further stream, so all its servers know them.
+    is_allowed: bool,
+}
+
+impl Growth {
+    pub(super) fn is_wished(&self) -> bool {
+        self.wish.is_some()
+    }
+
+    pub(super) fn holds_agents(&self, now: Now) -> bool {
+        self.wish.as_ref().is_some_and(|it| now < it.holds_until)
+    }
+
+    /// The further stores below `count` that have not reported lately.
+    fn silent(&self, count: u8, now: Now) -> Stores {
+        let reports = self.reports.iter();
+        let heard = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_LASTS);
+        heard.fold(before(count) & !1, |rest, (index, _)| rest & !(1 << index))
+    }
+
+    /// The givers that a new store lacks. `None` while one has not reported for this target.
+    fn lacking(&self, own: &Standing) -> Option<Stores> {
+        (own.count..own.target).try_fold(0, |lacking, index| {
+            let (report, _) = self.reports.get(&index)?;
+            let is_current = report.family == own.family && report.target == own.target;
+            is_current.then(|| lacking | before(own.count) & !report.received)
+        })
+    }
+}
+
+impl Spreading {
+    /// The configuration of an agent's server asks for so many stores.
+    pub(crate) fn take_wish(&mut self, core: &Core, agent: u64, count: u8, now: Now) {
+        let place = &core.partition;
+        let is_higher = (place.standing.count + 1..=SESSION_STORES_MAX).contains(&count);
+        if place.index > 0 || !place.is_serving() || !is_higher {
+            return;
+        }
+        let wish = self.growth.wish.get_or_insert_with(|| Wish {
+            count,
+            heard_at: now,
+            holds_until: match core.agents.by_id.contains_key(&agent) {
+                true => now,
+                false => now.after(HOLD_MAX),
+            },
+            paused_until: now,
+            creates_from: None,
+            is_allowed: false,
+        });
+        if count > wish.count {
+            wish.creates_from = None;
+        }
+        if count >= wish.count {
+            (wish.count, wish.heard_at, self.has_news) = (count, now, true);
+        }
+    }
+
+    /// The further streams that are to be created now.
+    pub(crate) fn take_streams_to_create(&mut self) -> Stores {
+        std::mem::take(&mut self.growth.to_create)
+    }
+
+    /// Takes JetStream's answer about the account, or to the creation of a further stream.
+    pub(crate) fn take_api_answer(&mut self, core: &mut Core, answer: &[u8], replicas: i64, now: Now) {
+        let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
+        let (error, code) = (&answer["error"], &answer["error"]["err_code"]);
+        if answer["type"] == ACCOUNT_INFO {
+            let tier = answer["tiers"].get(format!("R{replicas}"));
+            self.take_limits(core, tier.unwrap_or(&answer), now);
+        } else if answer["config"].is_object() || *code == errors::STREAM_NAME_IN_USE.err_code {
+            let wish = self.growth.wish.iter_mut();
+            wish.for_each(|wish| wish.is_allowed = true);
+            self.has_news = true;
+        } else if *code == errors::REQUIRED_API_LEVEL.err_code {
+            self.put_wish_off(
+                core,
+                "a server of the cluster is down, or runs an earlier release",
+                now,
+            );
+        } else if let Some(why) = error["description"]
+            .as_str()
+            .filter(|_| *code != NOT_AVAILABLE)
+        {
+            self.put_wish_off(core, why, now);
+        }
+    }
+
+    /// Creates no stream unless all fit, because a part of them would only use up the limit.
+    fn take_limits(&mut self, core: &mut Core, tier: &Value, now: Now) {
+        let (count, growth) = (core.partition.standing.count, &mut self.growth);
+        let Some(wish) = growth.wish.as_mut().filter(|it| it.creates_from.is_some()) else {
+            return;
+        };
+        let missing = (count..wish.count).filter(|it| !growth.reports.contains_key(it));
+        let needed = tier["streams"].as_u64().unwrap_or(0) + missing.count() as u64;
+        let max = tier["limits"]["max_streams"].as_u64();
+        if max.is_some_and(|max| max > 0 && needed > max) {
+            self.put_wish_off(core, "maximum number of streams reached", now);
+        } else {
+            (wish.creates_from, self.has_news) = (Some(now), true);
+        }
+    }
+
+    fn put_wish_off(&mut self, core: &mut Core, why: &str, now: Now) {
+        let wish = self.growth.wish.as_mut();
+        if let Some(wish) = wish.filter(|it| it.paused_until <= now) {
+            (wish.holds_until, wish.paused_until) = (now, now.after(PAUSE_AFTER_REFUSAL));
+            wish.creates_from = None;
+            let count = wish.count;
+            core.output.warn(format!(
+                "cannot be spread over {count} session stores yet: {why:.200}"
+            ));
+        }
+    }
+
+    pub(super) fn take_report(&mut self, core: &mut Core, report: Report, io: &Io<'_>) {
+        if !(1..SESSION_STORES_MAX).contains(&report.index) {
+            return;
+        }
+        (self.growth.reports).insert(report.index, (report, io.time.now));
+        self.has_news = true;
+        if report.wants_plan {
+            self.send_plan(core, 1 << report.index, false, io);
+        }
+    }
+
+    fn plan(&self, core: &Core, wants_report: bool) -> Plan {
+        let standing = core.partition.standing;
+        Plan {
+            family: standing.family,
+            count: standing.count,
+            target: standing.target,
+            giver: self.growth.giver.unwrap_or(NO_GIVER),
+            wants_report,
+        }
+    }
+
+    fn send_plan(&mut self, core: &mut Core, to: Stores, wants_report: bool, io: &Io<'_>) {
+        let plan = self.plan(core, wants_report);
+        for index in each(to & !1) {
+            core.send_to_sibling(index, &Sibling::Plan { plan }, io);
+        }
+    }
+
+    /// Follows a new plan, and tells the other stores.
+    fn decide(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        plan: Plan,
+        io: &mut Io<'_>,
+    ) {
+        let (standing, count) = (core.partition.standing, plan.target);
+        if plan.target > standing.target {
+            (core.output.notices).push_back(format!("is being spread over {count} session stores"));
+        } else if plan.count > standing.count {
+            (core.output.notices).push_back(format!("is now spread over {count} session stores"));
+        }
+        self.growth.giver = Some(plan.giver).filter(|it| *it != NO_GIVER);
+        self.follow_plan(core, connections, &plan, io);
+        self.send_plan(core, before(plan.target), plan.count < plan.target, io);
+    }
+
+    /// Does the next step. Returns after which time it has more to do.
+    pub(super) fn lead(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        is_repeat: bool,
+        io: &mut Io<'_>,
+    ) -> Option<Duration> {
+        let (standing, now) = (core.partition.standing, io.time.now);
+        if standing.count == standing.target {
+            return self.prepare(core, connections, is_repeat, io);
+        }
+        let (plan, growth) = (self.plan(core, true), &self.growth);
+        match growth.lacking(&standing).map(|it| each(it).next()) {
+            Some(None) => {
+                let (count, giver) = (plan.target, NO_GIVER);
+                self.decide(
+                    core,
+                    connections,
+                    Plan {
+                        count,
+                        giver,
+                        ..plan
+                    },
+                    io,
+                );
+                return None;
+            }
+            Some(Some(giver)) if giver != plan.giver => {
+                self.decide(core, connections, Plan { giver, ..plan }, io)
+            }
+            _ if is_repeat => {
+                self.send_plan(core, before(plan.target), true, io);
+                // An operator may have deleted a stream whose server is gone for good.
+                self.create(self.growth.silent(plan.target, now), now);
+            }
+            _ => {}
+        }
+        Some(REPEAT_EVERY)
+    }
+
+    fn prepare(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        is_repeat: bool,
+        io: &mut Io<'_>,
+    ) -> Option<Duration> {
+        let (growth, now) = (&mut self.growth, io.time.now);
+        growth
+            .wish
+            .take_if(|it| now.since(it.heard_at) > WISH_LASTS);
+        let silent = growth.silent(growth.wish.as_ref()?.count, now);
+        let wish = growth.wish.as_mut()?;
+        let (target, is_allowed) = (wish.count, wish.is_allowed);
+        if now < wish.paused_until {
+            return Some(WISH_LASTS);
+        } else if !io.may_grow || io.room < io.log.bytes() {
+            // For a while, the retained messages take their room twice.
+            self.put_wish_off(core, "it has less room left than it uses", now);
+        } else if is_allowed && silent == 0 {
+            growth.wish = None;
+            self.decide(
+                core,
+                connections,
+                Plan {
+                    target,
+                    ..self.plan(core, true)
+                },
+                io,
+            );
+        } else if wish.creates_from.is_none() {
+            (wish.creates_from, growth.wants_limits) = (Some(now.after(LIMITS_WAIT)), true);
+            // Streams that exist already report, and need no further room.
+            self.send_plan(core, before(target), true, io);
+        } else {
+            if wish.creates_from.is_some_and(|at| at <= now) {
+                self.create(silent | Stores::from(!is_allowed) << 1, now);
+            }
+            if is_repeat {
+                self.send_plan(core, before(target), true, io);
+            }
+        }
+        Some(REPEAT_EVERY)
+    }
+
+    fn create(&mut self, streams: Stores, now: Now) {
+        let growth = &mut self.growth;
+        if streams != 0 && growth.may_create_at <= now {
+            (growth.to_create, growth.may_create_at) = (streams, now.after(CREATE_EVERY));
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Spreads the topics of an account over more session stores (docs/decisions/0042). Each store
+//! follows the plans of the first one. *Control path.*
+//!
+//! | file | what |
+//! |---|---|
+//! | `leader` | the first store has the streams created, and makes the plans |
+//! | `transfer_sender` | an old store sends sessions, wills and retained messages |
+//! | `transfer_receiver` | a new store takes them, and reports to the first one |
+//!
+//! Invariant: a store that does not serve changes no session and no retained message of its own
+//! accord.
+
+mod leader;
+pub(crate) mod transfer_receiver;
+mod transfer_sender;
+
+use crate::connections::Connections;
+use crate::core::Core;
+use crate::inbound_copies::WaitingCopies;
+use crate::io::Io;
+use crate::partition::Partition;
+use crate::wire::channel::{Channel, Frame, Kind, agent_subject};
+use crate::wire::reassembly::Unfinished;
+use crate::wire::records::{Layout, Part, Plan, Record, Sibling, Standing};
+use leader::Growth;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use transfer_receiver::send_report;
+use transfer_sender::Giving;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::Sequence;
+
+/// In place of the index of a giver.
+const NO_GIVER: u8 = u8::MAX;
+/// While an account is being spread, its stores repeat their messages this often.
+const REPEAT_EVERY: Duration = Duration::from_millis(100);
+const ASK_FOR_PLAN_EVERY: Duration = Duration::from_secs(1);
+/// An agent that ignores the layout for so long is of an earlier release.
+const IGNORED_FOR: Duration = Duration::from_secs(3);
+const WARN_EVERY: Duration = Duration::from_secs(60);
+const UNAWARE_MAX: usize = 1024;
+
+#[derive(Debug)]
+pub(crate) struct Spreading {
+    /// The plan that has come last, until the store runs.
+    plan: Option<Plan>,
+    /// Whether something has come that the next run must look at.
+    has_news: bool,
+    pub(crate) repeat_at: Now,
+    unfinished: Unfinished,
+    /// The agents that were told the layout, each with the time of the next warning about it.
+    unaware: BTreeMap<u64, Now>,
+    /// Only the first store uses it.
+    pub(crate) growth: Growth,
+    giving: Option<Giving>,
+    transfers_begun: u64,
+    /// Where the removal of the retained messages that were transferred goes on.
+    sweep_from: Option<Sequence>,
+}
+
+impl Spreading {
+    pub(crate) fn new(partition: &Partition) -> Spreading {
+        Spreading {
+            plan: None,
+            has_news: true,
+            repeat_at: Now::NEVER,
+            unfinished: Unfinished::default(),
+            unaware: BTreeMap::new(),
+            growth: Growth::default(),
+            giving: None,
+            transfers_begun: 0,
+            sweep_from: (partition.standing.since > 0).then_some(1),
+        }
+    }
+
+    /// Whether the store must listen to other stores of its account.
+    pub(crate) fn has_siblings(&self, partition: &Partition) -> bool {
+        partition.index > 0 || partition.standing.target > 1 || self.growth.is_wished()
+    }
+
+    /// Whether an agent that asks for a channel may have it. The first store tells it the layout.
+    pub(crate) fn admits(&mut self, core: &mut Core, frame: &Frame<'_>, io: &mut Io<'_>) -> bool {
+        let (layout, now) = (core.partition.layout(), io.time.now);
+        let known = match frame.kind {
+            Kind::Open => Some(Layout::ONE),
+            _ => frame.record(),
+        };
+        if !core.partition.is_serving() || self.growth.holds_agents(now) {
+            return false;
+        } else if known == Some(layout) {
+            self.unaware.remove(&frame.agent);
+            return true;
+        } else if core.partition.index > 0 {
+            return false;
+        }
+        let answer = Channel::new(frame.agent, frame.generation).signal_with(Kind::Layout, &layout);
+        let to = agent_subject(frame.agent);
+        (io.say)(&io.log, [to.as_bytes(), b"", b"", &answer]);
+        let unaware = &mut self.unaware;
+        if unaware.len() >= UNAWARE_MAX {
+            unaware.clear();
+        }
+        let warn_at = unaware
+            .entry(frame.agent)
+            .or_insert_with(|| now.after(IGNORED_FOR));
+        if *warn_at <= now {
+            *warn_at = now.after(WARN_EVERY);
+            core.output.warn(format!(
+                "refuses the MQTT clients of a server of an earlier release, which cannot use {} \
+                 session stores: upgrade that server",
+                layout.count
+            ));
+        }
+        false
+    }
+
+    /// Takes a message of another store of the account. A run of the store must follow.
+    pub(crate) fn take_from_sibling(
+        &mut self,
+        core: &mut Core,
+        copies: &mut WaitingCopies,
+        mut payload: &[u8],
+        io: &mut Io<'_>,
+    ) {
+        let part = Part::read(&mut payload);
+        let Some(bytes) = part.and_then(|part| self.unfinished.add(&part)) else {
+            return;
+        };
+        io.log
+            .meter
+            .count(price::LOOK_UP + bytes.len() / price::COPIED);
+        match Sibling::read(&mut &bytes[..]) {
+            Some(Sibling::Plan { plan }) if core.partition.index > 0 => {
+                (self.plan, self.has_news) = (Some(plan), true);
+            }
+            Some(Sibling::Report { report }) if core.partition.index == 0 => {
+                self.take_report(core, report, io);
+            }
+            Some(Sibling::Copy { content }) => copies.keep_copy(core, content),
+            _ => {}
+        }
+    }
+
+    /// Does one slice of this store's part in a spreading.
+    #[inline]
+    pub(crate) fn run(&mut self, core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) -> Rest {
+        let is_repeat = self.repeat_at <= io.time.now;
+        if std::mem::take(&mut self.has_news) || is_repeat {
+            let pause = match core.partition.index {
+                0 => self.lead(core, connections, is_repeat, io),
+                _ => self.follow_lead(core, connections, is_repeat, io),
+            };
+            let next = pause.map_or(Now::NEVER, |pause| io.time.now.after(pause));
+            self.repeat_at = match is_repeat || pause.is_none() {
+                true => next,
+                false => next.min(self.repeat_at),
+            };
+        }
+        match self.giving.is_some() {
+            true => self.send_some(core, is_repeat, io),
+            false => Rest::Idle,
+        }
+    }
+
+    /// Returns after which time it has more to do.
+    fn follow_lead(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        is_repeat: bool,
+        io: &mut Io<'_>,
+    ) -> Option<Duration> {
+        let is_first_run = self.repeat_at == Now::NEVER;
+        let plan = self.plan.take();
+        if let Some(plan) = &plan {
+            self.follow_plan(core, connections, plan, io);
+        }
+        let is_serving = core.partition.is_serving();
+        if plan.is_some_and(|it| it.wants_report) {
+            send_report(core, false, io);
+        } else if !is_serving && (is_repeat || is_first_run) {
+            send_report(core, true, io);
+        }
+        match core.partition.index < core.partition.standing.target {
+            true => (!is_serving).then_some(REPEAT_EVERY),
+            false => Some(ASK_FOR_PLAN_EVERY),
+        }
+    }
+
+    fn follow_plan(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        plan: &Plan,
+        io: &mut Io<'_>,
+    ) {
+        let index = core.partition.index;
+        if index >= plan.target || plan.count > plan.target || plan.target > SESSION_STORES_MAX {
+            return;
+        } else if plan.family != core.partition.standing.family {
+            self.change_family(core, connections, plan.family, io);
+        }
+        let before = core.partition.standing;
+        if (plan.target, plan.count) > (before.target, before.count) {
+            connections.lose_all_agents(core, io);
+            self.giving = None;
+            let standing = &mut core.partition.standing;
+            (standing.count, standing.target, standing.received) = (plan.count, plan.target, 0);
+            if plan.count > before.count && index < before.count {
+                (standing.since, self.sweep_from) = (io.log.next_sequence(), Some(1));
+            }
+            core.partition.save(&mut io.log);
+            if plan.count > before.count && index < plan.count {
+                settle(core, connections, io);
+            }
+        }
+        let Standing { count, target, .. } = core.partition.standing;
+        if (plan.count, plan.target) != (count, target) {
+            // A later plan has overtaken it.
+        } else if plan.giver != index || index >= count || count == target {
+            self.giving = None;
+        } else if self.giving.is_none() {
+            self.begin_transfer(core, io);
+        }
+    }
+
+    /// The first stream is a new one, so the sessions here are parts of none. Retained messages
+    /// stay, as after the restore of all streams from their backups.
+    fn change_family(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        family: u64,
+        io: &mut Io<'_>,
+    ) {
+        connections.lose_all_agents(core, io);
+        let mut keys = core.sessions.keys();
+        // A shared subscription usually ends with its last member.
+        keys.sort_by_key(|key| core.sessions[*key].as_group().is_some());
+        for key in keys {
+            if let Some(session) = core.sessions.get_mut(key) {
+                session.will = None;
+                connections.end(core, key, io);
+            }
+        }
+        core.partition.standing = Standing {
+            family,
+            ..Standing::default()
+        };
+        (self.giving, self.sweep_from) = (None, None);
+        core.partition.adopt_id();
+    }
+
+    pub(crate) fn check_invariants(&self, partition: &Partition) {
+        assert!(
+            self.giving.is_none() || !partition.is_serving(),
+            "a store pauses while it transfers"
+        );
+    }
+}
+
+/// Goes on with a higher count. The wills of topics that have moved are with their new stores.
+fn settle(core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) {
+    for key in core.sessions.keys() {
+        io.log.meter.count(price::LOOK_UP);
+        let will = core.sessions[key].will();
+        if will.is_some_and(|will| !core.partition.owns(will.content.subject)) {
+            core.sessions[key].will = None;
+            core.sessions.save(key, &mut io.log);
+        }
+        connections.plan_without_connection(core, key, io.time);
+    }
+}

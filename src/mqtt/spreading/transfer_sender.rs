@@ -1,0 +1,257 @@
+//! A session store sends new stores their sessions, wills and retained messages, and then removes
+//! those that have moved. *Once for each spreading.*
+//!
+//! The sender speaks to each new store as an agent does, over a channel. The first store sends all
+//! sessions. Later senders only add wills and unfinished scans to them.
+//!
+//! Invariant: the sender pauses, so after any fault it sends the same again from the beginning.
+
+use super::Spreading;
+use crate::core::Core;
+use crate::io::Io;
+use crate::messages::Removal;
+use crate::messages::loaded::Loaded;
+use crate::sessions::Key;
+use crate::sessions::retained_scan::Walk;
+use crate::wire::channel::{
+    Channel, Frame, Kind, generation_of, gifts_subject, store_of_generation,
+};
+use crate::wire::records::{Content, Heir, Record, Request, Standing};
+use crate::wire::stream::RETAINED;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::Pattern;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Filter, Found, Lookup, Sequence};
+
+/// The giver begins again if a new store is silent for so long.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+#[derive(Debug)]
+pub(super) struct Giving {
+    /// One for each new store, in their order.
+    receivers: Vec<Receiver>,
+    sessions: Vec<Key>,
+    /// The next retained message. `None` when all is pushed.
+    next: Option<Sequence>,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+struct Receiver {
+    channel: Channel,
+    is_asked: bool,
+    is_open: bool,
+    heard_at: Now,
+}
+
+impl Giving {
+    fn receiver(&mut self, index: u8) -> Option<&mut Receiver> {
+        let mut all = self.receivers.iter_mut();
+        all.find(|it| store_of_generation(it.channel.generation) == index)
+    }
+}
+
+impl Spreading {
+    pub(super) fn begin_transfer(&mut self, core: &Core, io: &Io<'_>) {
+        let Standing { count, target, .. } = core.partition.standing;
+        self.transfers_begun += 1;
+        let receiver = |index| Receiver {
+            channel: Channel::new(
+                core.leases.witness,
+                generation_of(self.transfers_begun, index),
+            ),
+            is_asked: false,
+            is_open: false,
+            heard_at: io.time.now,
+        };
+        io.log.meter.count(core.sessions.len());
+        self.giving = Some(Giving {
+            receivers: (count..target).map(receiver).collect(),
+            sessions: core.sessions.keys(),
+            next: Some(1),
+            has_failed: false,
+        });
+    }
+
+    /// Takes the frame with which a new store answers. A run of the store must follow.
+    pub(crate) fn take_from_receiver(&mut self, bytes: &[u8], now: Now) {
+        let (Some(giving), Some(frame)) = (&mut self.giving, Frame::read(bytes)) else {
+            return;
+        };
+        let receiver = giving.receiver(store_of_generation(frame.generation));
+        let Some(own) = receiver.filter(|it| it.channel.generation == frame.generation) else {
+            return;
+        };
+        if frame.kind != Kind::Data || !own.channel.receive(&frame) {
+            giving.has_failed = true;
+            return;
+        }
+        (own.is_open, own.heard_at) = (true, now);
+        let mut input = own.channel.lend_input();
+        while input.next_record().is_some() {}
+        own.channel.give_back(input);
+    }
+
+    /// Does one slice of the giving. With `is_repeat`, each new store gets a frame.
+    pub(super) fn send_some(&mut self, core: &mut Core, is_repeat: bool, io: &mut Io<'_>) -> Rest {
+        let mut giving = self.giving.take().expect("the caller has looked");
+        let is_silent = |it: &Receiver| io.time.now.since(it.heard_at) > SILENCE_MAX;
+        if is_repeat && (giving.has_failed || giving.receivers.iter().any(is_silent)) {
+            self.begin_transfer(core, io);
+            return Rest::More;
+        }
+        let (slice, filter, mut rest) = (io.log.slice(), all_retained(), Rest::Idle);
+        while let Some(from) = giving.next
+            && rest == Rest::Idle
+            && !giving.receivers.iter().any(|it| it.channel.is_congested())
+        {
+            io.log.meter.count(price::STORED);
+            if io.log.meter.has_reached(slice) {
+                rest = Rest::More;
+            } else if let Some(key) = giving.sessions.pop() {
+                transfer_session(core, key, &mut giving, io);
+            } else {
+                rest = transfer_retained(core, (from, &filter), &mut giving, io);
+            }
+        }
+        for Receiver {
+            channel,
+            is_asked,
+            is_open,
+            ..
+        } in &mut giving.receivers
+        {
+            let to = gifts_subject(store_of_generation(channel.generation));
+            let mut send = |frame: &[u8]| (io.say)(&io.log, [to.as_bytes(), b"", b"", frame]);
+            if *is_open && (is_repeat || channel.has_news()) {
+                channel.flush(Kind::Beat, io.payload_max, send);
+            } else if !*is_open && (!std::mem::replace(is_asked, true) || is_repeat) {
+                send(&channel.signal(Kind::Open));
+            }
+        }
+        self.giving = Some(giving);
+        rest
+    }
+
+    /// Does one slice of the search for the retained messages that were given away.
+    #[inline]
+    pub(crate) fn sweep_some(&mut self, core: &mut Core, io: &Io<'_>) -> Rest {
+        if self.sweep_from.is_none() {
+            return Rest::Idle;
+        }
+        let (filter, slice, mut name) = (all_retained(), io.log.slice(), Vec::new());
+        while let Some(from) = self.sweep_from {
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            io.log.meter.count(price::STORED);
+            self.sweep_from = match io.log.next(from, &filter) {
+                Found::Message(sequence) if sequence < core.partition.standing.since => {
+                    let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
+                        return Rest::Reading;
+                    };
+                    io.log.subject_name(subject, &mut name);
+                    if core.partition.has_transferred(&name) {
+                        core.messages
+                            .removals
+                            .push_back(Removal::Replaced(sequence));
+                    }
+                    Some(sequence + 1)
+                }
+                Found::More(from) if from < core.partition.standing.since => {
+                    self.sweep_from = Some(from);
+                    return Rest::of_search(&io.log);
+                }
+                Found::Message(_) | Found::More(_) | Found::End => None,
+            };
+        }
+        Rest::Idle
+    }
+}
+
+fn transfer_session(core: &Core, key: Key, giving: &mut Giving, io: &Io<'_>) {
+    let (session, from) = (&core.sessions[key], core.partition.index);
+    let (mut subscriptions, mut walks) = (Vec::new(), Vec::new());
+    let kept = session.kept.iter().filter(|_| from == 0);
+    for (subscription, _) in kept.flat_map(|kept| kept.subscriptions()) {
+        subscription.write(&mut subscriptions);
+    }
+    let all = session.flow.iter().flat_map(|flow| &flow.walks);
+    all.filter_map(Walk::saved)
+        .for_each(|it| it.write(&mut walks));
+    for Receiver { channel, .. } in &mut giving.receivers {
+        let index = store_of_generation(channel.generation);
+        let will =
+            (session.will()).filter(|it| core.partition.heir_of(it.content.subject) == index);
+        // A shared subscription begins with its first member.
+        if session.as_group().is_some() || from > 0 && will.is_none() && walks.is_empty() {
+            continue;
+        }
+        let heir = Heir {
+            id: &session.id,
+            token: session.token,
+            terms: session.terms,
+            left_at: session.kept.as_ref().map(|kept| kept.left_at),
+            will,
+            stamp: session.stamp,
+            subscriptions: &subscriptions,
+            walks: &walks,
+        };
+        let before = channel.end();
+        channel.push(&Request::GiveSession { from, heir });
+        let bytes = usize::try_from(channel.end() - before).expect("it is in memory");
+        io.log.meter.count(price::LOOK_UP + bytes / price::COPIED);
+    }
+}
+
+/// Gives the next retained message, if it moves. Replaced ones come too, in their order.
+fn transfer_retained(
+    core: &Core,
+    (next, filter): (Sequence, &Filter),
+    giving: &mut Giving,
+    io: &mut Io<'_>,
+) -> Rest {
+    let (from, wall) = (core.partition.index, io.time.wall);
+    let sequence = match io.log.next(next, filter) {
+        Found::Message(sequence) => sequence,
+        Found::More(next) => {
+            giving.next = Some(next);
+            return Rest::of_search(&io.log);
+        }
+        Found::End => {
+            giving.next = None;
+            let channels = giving.receivers.iter_mut().map(|it| &mut it.channel);
+            channels.for_each(|it| it.push(&Request::Given { from }));
+            return Rest::Idle;
+        }
+    };
+    let message = match io.log.get(sequence) {
+        Lookup::Reading => return Rest::Reading,
+        Lookup::Ready(stored) => Loaded::of(&stored, wall),
+        Lookup::Gone | Lookup::Damaged => None,
+    };
+    giving.next = Some(sequence + 1);
+    let mut bytes = 0;
+    if let Some(message) = message.filter(|it| core.partition.owns(it.content.subject))
+        && let Some(own) = giving.receiver(core.partition.heir_of(message.content.subject))
+    {
+        let content = Content {
+            subject: message.content.subject,
+            headers: &message.with_time_left(message.content.headers.to_vec()),
+            payload: match message.has_expired() {
+                true => b"",
+                false => message.content.payload,
+            },
+        };
+        own.channel.push(&Request::GiveRetained { from, content });
+        bytes = content.bytes();
+    }
+    io.log.meter.count(bytes / price::COPIED);
+    Rest::Idle
+}
+
+fn all_retained() -> Filter {
+    Filter::new(Pattern::new(&[RETAINED, b">"].concat()))
+}

@@ -1,0 +1,289 @@
+//! Runs the session store as the service of its stream. *Hot path* of MQTT.
+
+use super::{SessionStore, is_readable};
+use crate::federation::announcements::{PEERS, peer_subject};
+use crate::io::Io;
+use crate::wire::channel::{
+    agent_subject, answers_subject, gifts_subject, siblings_subject, subject_of_store,
+    witness_subject,
+};
+use crate::wire::layout::{each, index_of, stream_of};
+use crate::wire::records::Content;
+use crate::wire::stream::{is_state, stream_config_of};
+use serde_json::json;
+use std::collections::VecDeque;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::mqtt::COPY_PREFIXES;
+use trunkline_jetstream::api::SPREAD_SESSIONS_LEVEL;
+use trunkline_jetstream::config::StreamConfig;
+use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::stream::service::{
+    Service, ServiceContext, ServiceFactory, ServiceSubscription, StateFormat, Traffic,
+};
+use trunkline_jetstream::stream::{
+    OutboundMessage, Publication, Rest, StreamEffect, StreamSubscription,
+};
+
+/// Registers MQTT with JetStream.
+#[derive(Debug)]
+pub struct MqttFactory;
+
+impl ServiceFactory for MqttFactory {
+    fn claims(&self, stream: &str) -> bool {
+        index_of(stream).is_some()
+    }
+
+    fn create(&self, stream: &str) -> Box<dyn Service> {
+        Box::new(MqttService {
+            index: index_of(stream).expect("it has claimed the stream"),
+            ..MqttService::default()
+        })
+    }
+
+    fn state_format(&self) -> Option<StateFormat> {
+        Some(StateFormat {
+            has_name: is_state,
+            is_readable,
+            noun: "MQTT session",
+            if_set_back: "may lack a subscription, or get some messages again",
+        })
+    }
+}
+
+/// The frames of agents, under the session store's own subject and under that of the domain.
+const AGENTS: StreamSubscription = subscription(0, Traffic::Frames);
+const AGENTS_OF_DOMAIN: StreamSubscription = subscription(1, Traffic::Frames);
+/// Messages of MQTT clients elsewhere: for queues, and retained ones.
+const QUEUED_COPIES: StreamSubscription = subscription(2, Traffic::Copies);
+const RETAINED_COPIES: StreamSubscription = subscription(3, Traffic::Copies);
+/// The words of other session stores: those to all, and those to this one.
+const PEERS_TO_ALL: StreamSubscription = subscription(4, Traffic::Copies);
+const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
+/// It gets no messages. Agents see by it that this run of the session store lasts.
+const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
+/// The other stores of the account: their messages, their frames as givers and as receivers.
+const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
+const GIVERS: StreamSubscription = subscription(8, Traffic::Siblings);
+const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
+/// JetStream's answers about the account's limits, and to the creation of their streams.
+const CREATIONS: StreamSubscription = subscription(10, Traffic::Answers);
+/// A subject that any listener for all copies matches.
+const SOME_COPY: &[u8] = b"$MQTT.msgs.any";
+
+const fn subscription(kind: u8, traffic: Traffic) -> StreamSubscription {
+    StreamSubscription::Service(ServiceSubscription {
+        kind,
+        number: 0,
+        traffic,
+    })
+}
+
+/// It listens only while its session store has read the log.
+#[derive(Debug, Default)]
+struct MqttService {
+    /// `None` while the stream does not serve.
+    store: Option<SessionStore>,
+    index: u8,
+    is_listening: bool,
+    hears_siblings: bool,
+    /// The id under which it listens to other JetStreams, or 0.
+    peer_id: u64,
+    effects: VecDeque<StreamEffect>,
+}
+
+impl Service for MqttService {
+    fn run(&mut self, _account: &str, context: ServiceContext<'_>) -> Rest {
+        let (server, config, index) = (context.server, context.config, self.index);
+        let store = self.store.get_or_insert_with(|| {
+            let (created, seed) = (context.created.nanos(), context.random.next_u64());
+            let mut store = SessionStore::with_index(index, &context.log, created, seed);
+            server.site.into_iter().for_each(|site| store.join(site));
+            store
+        });
+        debug_assert!(store.is_loaded() || !self.is_listening);
+        if store.is_loaded() && !std::mem::replace(&mut self.is_listening, true) {
+            let domain = Some(&*server.domain).filter(|it| !it.is_empty());
+            self.effects.extend([
+                StreamEffect::Listen(AGENTS, Some(subject_of_store("", index))),
+                StreamEffect::Listen(
+                    AGENTS_OF_DOMAIN,
+                    domain.map(|it| subject_of_store(it, index)),
+                ),
+                StreamEffect::Listen(WITNESS, Some(witness_subject(store.core.leases.witness))),
+            ]);
+            let copies = [QUEUED_COPIES, RETAINED_COPIES]
+                .into_iter()
+                .zip(COPY_PREFIXES)
+                .filter(|_| index == 0);
+            let effects =
+                copies.map(|(it, prefix)| StreamEffect::Listen(it, Some(format!("{prefix}>"))));
+            let effects =
+                effects.chain([StreamEffect::Listen(PEERS_TO_ALL, Some(PEERS.to_owned()))]);
+            self.effects
+                .extend(effects.filter(|_| server.site.is_some()));
+        }
+        let has_listeners = index == 0
+            && store.core.partition.has_peers()
+            && context.clients.has_further_recipient(SOME_COPY);
+        let io = &mut io_of(context);
+        store
+            .core
+            .leases
+            .note_peers(&mut store.core.agents, has_listeners, io);
+        let rest = store.run(io);
+        if !self.is_listening {
+            return rest;
+        }
+        let witness = store.core.leases.witness;
+        if store.core.partition.has_peers()
+            && std::mem::replace(&mut self.peer_id, store.core.partition.peer_id()) != self.peer_id
+        {
+            let subject = peer_subject(self.peer_id);
+            self.effects
+                .push_back(StreamEffect::Listen(PEERS_TO_OWN, Some(subject)));
+        }
+        if store.spreading.has_siblings(&store.core.partition)
+            && !std::mem::replace(&mut self.hears_siblings, true)
+        {
+            self.effects.extend([
+                StreamEffect::Listen(SIBLINGS, Some(siblings_subject(index))),
+                StreamEffect::Listen(GIVERS, (index > 0).then(|| gifts_subject(index))),
+                StreamEffect::Listen(RECEIVERS, Some(agent_subject(witness))),
+                StreamEffect::Listen(CREATIONS, (index == 0).then(|| answers_subject(witness))),
+            ]);
+        }
+        if std::mem::take(&mut store.spreading.growth.wants_limits) {
+            self.effects.push_back(request_for_limits(witness));
+        }
+        let missing = each(store.spreading.take_streams_to_create());
+        self.effects
+            .extend(missing.map(|index| creation_of(index, config, witness)));
+        rest
+    }
+
+    fn handle_message(
+        &mut self,
+        subscription: ServiceSubscription,
+        message: &Publication<'_>,
+        context: ServiceContext<'_>,
+    ) {
+        let Some(store) = &mut self.store else {
+            return;
+        };
+        let replicas = context.config.num_replicas;
+        let io = &mut io_of(context);
+        match StreamSubscription::Service(subscription) {
+            _ if subscription.traffic == Traffic::Frames => return store.take(message.payload, io),
+            SIBLINGS => return store.take_from_sibling(message.payload, io),
+            GIVERS => return store.take_transfer(message.payload, io),
+            RECEIVERS => {
+                return store
+                    .spreading
+                    .take_from_receiver(message.payload, io.time.now);
+            }
+            CREATIONS => {
+                return store.spreading.take_api_answer(
+                    &mut store.core,
+                    message.payload,
+                    replicas,
+                    io.time.now,
+                );
+            }
+            _ => {}
+        }
+        let copy = Content {
+            subject: message.subject.as_bytes(),
+            headers: message.headers,
+            payload: message.payload,
+        };
+        store.take_copy(copy, io);
+    }
+
+    fn stop(&mut self) {
+        (self.store, self.is_listening) = (None, false);
+        (self.hears_siblings, self.peer_id) = (false, 0);
+        let all = [
+            AGENTS,
+            AGENTS_OF_DOMAIN,
+            QUEUED_COPIES,
+            RETAINED_COPIES,
+            PEERS_TO_ALL,
+            PEERS_TO_OWN,
+            WITNESS,
+            SIBLINGS,
+            GIVERS,
+            RECEIVERS,
+            CREATIONS,
+        ];
+        self.effects
+            .extend(all.map(|it| StreamEffect::Listen(it, None)));
+    }
+
+    fn poll_effect(&mut self) -> Option<StreamEffect> {
+        self.effects
+            .pop_front()
+            .or_else(|| self.store.as_mut()?.core.output.poll_log_line())
+    }
+
+    fn next_time(&self, time: Moment) -> Now {
+        (self.store.as_ref()).map_or(Now::NEVER, |store| store.next_time(time))
+    }
+
+    fn asset_bytes(&self) -> u64 {
+        self.store.as_ref().map_or(0, |store| store.bytes().1)
+    }
+
+    fn index_bytes(&self) -> u64 {
+        self.store.as_ref().map_or(0, |store| store.bytes().0)
+    }
+
+    fn owns_state(&self, name: &[u8]) -> bool {
+        is_state(name)
+    }
+
+    fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
+        self.store.as_ref()?.whole_state(name)
+    }
+
+    fn check_invariants(&self) {
+        self.store.iter().for_each(SessionStore::check_invariants);
+    }
+}
+
+fn request_for_limits(witness: u64) -> StreamEffect {
+    StreamEffect::Send(OutboundMessage {
+        to: b"$JS.API.INFO".to_vec(),
+        reply: answers_subject(witness),
+        headers: String::new(),
+        payload: Vec::new(),
+        is_for_origin: true,
+    })
+}
+
+/// The request for a further stream, with the replicas and the placement of the first.
+fn creation_of(index: u8, first: &StreamConfig, witness: u64) -> StreamEffect {
+    let mut config = stream_config_of(index, first.num_replicas.try_into().unwrap_or(1));
+    if let Some(placement) = &first.placement {
+        config["placement"] = json!(placement);
+    }
+    StreamEffect::Send(OutboundMessage {
+        to: format!("$JS.API.STREAM.CREATE.{}", stream_of(index)).into_bytes(),
+        reply: answers_subject(witness),
+        headers: format!("NATS/1.0\r\nNats-Required-Api-Level: {SPREAD_SESSIONS_LEVEL}\r\n\r\n"),
+        payload: config.to_string().into_bytes(),
+        is_for_origin: true,
+    })
+}
+
+#[inline]
+fn io_of(context: ServiceContext<'_>) -> Io<'_> {
+    let room = context.room();
+    Io {
+        log: context.log,
+        time: context.time,
+        room,
+        may_grow: *context.allowance > 0 && room > 0,
+        payload_max: context.server.max_payload,
+        say: context.publish,
+    }
+}

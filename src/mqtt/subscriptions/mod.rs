@@ -1,0 +1,305 @@
+//! The subscriptions of the sessions in the log. *Control path.*
+//!
+//! Those of QoS 1 and 2 get a queue. The members of a shared subscription have one together, which
+//! ends with the last of them. A clean session comes into the log when it asks for a queue, and
+//! still ends with its connection.
+//!
+//! Invariant: each subscription in the log is counted, for the memory of its account.
+
+pub(crate) mod retained_scans;
+mod unqueued_members;
+
+use crate::core::Core;
+use crate::federation::announcements::greet_peers;
+use crate::io::Io;
+use crate::sessions::shared::QUESTIONS_MAX;
+use crate::sessions::table::SessionTable;
+use crate::sessions::{Key, Subscribed, group_id};
+use crate::wire::records::{NEVER, Note, Record, Subscription};
+use retained_scans::begin_walk;
+use std::collections::BTreeSet;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
+use trunkline_protocols::protocol::mqtt::Reason;
+use unqueued_members::Guests;
+
+/// Subscriptions of one connection whose retained messages are still to come.
+const WALKS_MAX: usize = 16_384;
+
+#[derive(Debug, Default)]
+pub(crate) struct Subscriptions {
+    pub(crate) count: u64,
+    pub(crate) guests: Guests,
+}
+
+impl Subscriptions {
+    pub(crate) fn subscribe(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        subscription: Subscription<'_>,
+        wants_retained: bool,
+        io: &mut Io<'_>,
+    ) -> Reason {
+        let Subscription { group, pattern, .. } = subscription;
+        let wanted = Subscribed::of(&subscription, io.log.next_sequence());
+        io.log.meter.count(price::SUBSCRIPTION + pattern.len());
+        let session = &core.sessions[key];
+        let kept = session.kept.as_ref();
+        let before =
+            kept.and_then(|kept| Some(kept.subscriptions[kept.find(group, pattern).ok()?].2));
+        let is_kept = kept.is_some() || wanted.options.asks_for_queue();
+        if Pattern::new(pattern).is_none() {
+            return Reason::INVALID_FILTER;
+        } else if session
+            .flow
+            .as_ref()
+            .is_some_and(|flow| flow.walks.len() >= WALKS_MAX)
+        {
+            return Reason::QUOTA_EXCEEDED;
+        } else if is_kept && before.is_none() && !io.may_grow {
+            core.output
+                .warn("has no room for a new subscription of an MQTT session".to_owned());
+            return Reason::QUOTA_EXCEEDED;
+        }
+        if is_kept && kept.is_none() {
+            core.sessions.keep(key, true, io);
+            core.sessions.save(key, &mut io.log);
+        }
+        let is_queued = is_kept && wanted.has_queue(group);
+        if is_queued {
+            self.guests.remove(key, group, pattern);
+        }
+        if is_kept {
+            self.change_subscription(core, key, subscription, before, io);
+        }
+        if is_queued {
+            core.leases.await_agents(key, io);
+        } else if !group.is_empty() {
+            self.guests.add(core, key, group, pattern, io);
+        }
+        if wants_retained {
+            begin_walk(core, key, subscription, io);
+        }
+        Reason::SUCCESS
+    }
+
+    /// Adds a subscription to a session in the log, or replaces the one `before`.
+    fn change_subscription(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        subscription: Subscription<'_>,
+        before: Option<Subscribed>,
+        io: &mut Io<'_>,
+    ) {
+        let Subscription { group, pattern, .. } = subscription;
+        if before.is_some_and(|own| own.to(group, pattern) == subscription) {
+            return;
+        }
+        let next = io.log.next_sequence();
+        let was_queued = before.is_some_and(|own| own.has_queue(group));
+        let is_queued = Subscribed::of(&subscription, next).has_queue(group);
+        let kept = core.sessions[key].kept.as_ref();
+        if was_queued && !is_queued && kept.is_some_and(|kept| kept.queue.is_empty()) {
+            // The replaced subscription has no messages that must be kept.
+            core.sessions.note(key, Note::Passed { next });
+        }
+        let goes_on = before.filter(|_| was_queued && is_queued);
+        let since = goes_on.map_or(next, |own| own.since);
+        core.sessions.note(
+            key,
+            Note::Subscribed {
+                subscription,
+                since,
+            },
+        );
+        self.count += u64::from(before.is_none());
+        match (was_queued, is_queued) {
+            (false, true) => self.begin_queueing(core, key, group, pattern, io),
+            (true, false) => self.end_queueing(core, key, group, pattern, io),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn unsubscribe(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        group: &[u8],
+        pattern: &[u8],
+        io: &mut Io<'_>,
+    ) -> Reason {
+        io.log.meter.count(price::SUBSCRIPTION + pattern.len());
+        self.guests.remove(key, group, pattern);
+        let kept = core.sessions[key].kept.as_ref();
+        let own = kept.and_then(|kept| Some(kept.subscriptions[kept.find(group, pattern).ok()?].2));
+        if let Some(own) = own {
+            core.sessions
+                .note(key, Note::Unsubscribed { group, pattern });
+            self.count -= 1;
+            if own.has_queue(group) {
+                self.end_queueing(core, key, group, pattern, io);
+            }
+        }
+        Reason::SUCCESS
+    }
+
+    /// Gives a session in the log the subscriptions that it has in the first store. A crash may
+    /// have come between the stores. No limit refuses them, because the first store has had room.
+    pub(crate) fn set_subscriptions(&mut self, core: &mut Core, key: Key, mut all: &[u8], io: &mut Io<'_>) {
+        let mut wanted = BTreeSet::new();
+        while let Some(kept) = &core.sessions[key].kept
+            && let Some(one) = Subscription::read(&mut all)
+        {
+            io.log.meter.count(price::SUBSCRIPTION + one.pattern.len());
+            let place = kept.find(one.group, one.pattern).ok();
+            let before = place.map(|at| kept.subscriptions[at].2);
+            if Pattern::new(one.pattern).is_some() {
+                wanted.insert((one.group, one.pattern));
+                self.change_subscription(core, key, one, before, io);
+            }
+        }
+        let own = core.sessions[key]
+            .kept
+            .iter()
+            .flat_map(|kept| &kept.subscriptions);
+        let unwanted = own.filter(|(group, pattern, _)| !wanted.contains(&(&**group, &**pattern)));
+        for (group, pattern, _) in unwanted.cloned().collect::<Vec<_>>() {
+            self.unsubscribe(core, key, &group, &pattern, io);
+        }
+    }
+
+    /// Removes all subscriptions of a session that ends.
+    pub(crate) fn unsubscribe_all(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
+        let all = core.sessions[key]
+            .kept
+            .as_mut()
+            .map(|kept| std::mem::take(&mut kept.subscriptions));
+        for (group, pattern, own) in all.into_iter().flatten() {
+            io.log.meter.count(price::SUBSCRIPTION);
+            self.count -= 1;
+            if own.has_queue(&group) {
+                self.end_queueing(core, key, &group, &pattern, io);
+            }
+        }
+    }
+
+    pub(crate) fn begin_queueing(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        group: &[u8],
+        pattern: &[u8],
+        io: &mut Io<'_>,
+    ) {
+        if group.is_empty() {
+            return core.add_patterns(key, pattern, io);
+        }
+        let id = group_id(group, pattern);
+        let shared = core.sessions.with_id(&id).unwrap_or_else(|| {
+            let shared = core.sessions.begin(&id, true, io);
+            let subscription = Subscription {
+                pattern,
+                options: 2,
+                ..Subscription::default()
+            };
+            let since = io.log.next_sequence();
+            core.sessions[shared].terms = core.sessions[key].terms;
+            core.sessions[shared].terms.expiry_seconds = NEVER;
+            core.sessions[shared].apply(&Note::Subscribed {
+                subscription,
+                since,
+            });
+            self.count += 1;
+            core.sessions.save(shared, &mut io.log);
+            self.begin_queueing(core, shared, b"", pattern, io);
+            self.guests.invite_all(core, group, pattern, io);
+            shared
+        });
+        for (own, other) in [(key, shared), (shared, key)] {
+            core.sessions[own]
+                .kept
+                .iter_mut()
+                .for_each(|kept| kept.partners.push_back(other));
+        }
+        core.sessions.wake(shared);
+        if core.sessions[key].address.is_some() {
+            greet_peers(core, shared, io);
+        }
+    }
+
+    pub(crate) fn end_queueing(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        group: &[u8],
+        pattern: &[u8],
+        io: &mut Io<'_>,
+    ) {
+        if group.is_empty() {
+            return core.remove_patterns(key, pattern, io);
+        }
+        let Some(shared) = core.sessions.with_id(&group_id(group, pattern)) else {
+            return;
+        };
+        for (own, other) in [(key, shared), (shared, key)] {
+            if let Some(kept) = &mut core.sessions[own].kept {
+                io.log.meter.count(kept.partners.len() / 8);
+                kept.partners.retain(|it| *it != other);
+            }
+        }
+        if core.sessions.partners(shared).next().is_none() {
+            self.desert(core, shared, io);
+        }
+    }
+
+    /// Ends a shared subscription that has lost its last member, now or when its messages are gone.
+    fn desert(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
+        let has_messages =
+            core.sessions.is_deserted(shared) && core.sessions.waiting(shared).next().is_some();
+        let relief = core.sessions.relief(shared);
+        if !has_messages || !relief.is_shared {
+            return self.end_shared(core, shared, io);
+        }
+        relief.questions = 0;
+        if !relief.awaits_receipt {
+            core.sessions.set_due(shared, None);
+        }
+        core.sessions.wake(shared);
+    }
+
+    /// The time for an answer or a receipt has passed.
+    pub(crate) fn review_handover(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
+        let is_empty = core.sessions.waiting(shared).next().is_none();
+        let relief = core.sessions.relief(shared);
+        (relief.awaits_receipt, relief.taker) = (false, None);
+        relief.silences = relief.silences.saturating_add(1);
+        let is_over = is_empty || relief.questions == QUESTIONS_MAX;
+        if !is_over || !core.sessions.is_deserted(shared) {
+            return core.sessions.wake(shared);
+        } else if !is_empty {
+            let id = String::from_utf8_lossy(&core.sessions[shared].id[1..]);
+            core.output.warn(format!(
+                "drops the messages of the shared subscription {id:.200?}: no member is left"
+            ));
+        }
+        self.end_shared(core, shared, io);
+    }
+
+    /// Ends a shared subscription, which has no connection and no will.
+    fn end_shared(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
+        core.sessions.set_due(shared, None);
+        self.unsubscribe_all(core, shared, io);
+        core.remove_session(shared, io);
+    }
+
+    pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
+        let in_log = sessions.iter().flat_map(|(_, it)| &it.kept);
+        assert_eq!(
+            self.count,
+            in_log.map(|it| it.subscriptions.len() as u64).sum::<u64>()
+        );
+        self.guests.check_invariants(sessions);
+    }
+}

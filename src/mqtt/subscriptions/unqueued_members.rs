@@ -1,0 +1,111 @@
+//! The members of shared subscriptions that have no queue. *Control path.*
+//!
+//! Such a member has a clean session or QoS 0, and gets its messages from the router. Once the
+//! subscription has a queue, for another member, each message would come on both ways. So the
+//! session store asks these members to join the queue. It also does if another session store has
+//! one.
+//!
+//! Invariant: such a member has a connection, which names its subscriptions again on a new channel.
+
+use crate::core::Core;
+use crate::federation::announcements::{ALL, send_to_peer};
+use crate::io::Io;
+use crate::sessions::table::SessionTable;
+use crate::sessions::{Key, Text, group_id};
+use crate::wire::records::{News, Word, packed};
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::budget::price;
+
+/// What an entry takes beside its two copies of the id.
+const ENTRY_BYTES: u64 = 128;
+
+#[derive(Debug, Default)]
+pub(crate) struct Guests {
+    /// By the ids of the shared subscriptions.
+    by_group: BTreeMap<Text, BTreeSet<Key>>,
+    by_session: BTreeMap<Key, BTreeSet<Text>>,
+    bytes: u64,
+}
+
+impl Guests {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    fn insert(&mut self, key: Key, id: Text) {
+        if self.by_session.entry(key).or_default().insert(id.clone()) {
+            self.bytes += bytes_of(&id);
+            self.by_group.entry(id).or_default().insert(key);
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: Key, group: &[u8], pattern: &[u8]) {
+        if let Some(ids) = self.by_session.get_mut(&key)
+            && let Some(id) = ids.take(&group_id(group, pattern)[..])
+        {
+            self.leave_group(key, &id);
+        }
+    }
+
+    pub(crate) fn remove_all_of(&mut self, key: Key) {
+        for id in self.by_session.remove(&key).into_iter().flatten() {
+            self.leave_group(key, &id);
+        }
+    }
+
+    fn leave_group(&mut self, key: Key, id: &[u8]) {
+        let keys = self.by_group.get_mut(id).expect("a guest is in both maps");
+        keys.remove(&key);
+        if keys.is_empty() {
+            self.by_group.remove(id);
+        }
+        self.bytes -= bytes_of(id);
+    }
+
+    pub(super) fn add(&mut self, core: &mut Core, key: Key, group: &[u8], pattern: &[u8], io: &Io<'_>) {
+        let id = group_id(group, pattern);
+        if core.sessions.with_id(&id).is_some() {
+            return invite(core, key, group, pattern);
+        } else if core.partition.has_peers() && !self.by_group.contains_key(&id[..]) {
+            send_to_peer(core, ALL, &packed(&Word::Guests { group, pattern }), io);
+        }
+        self.insert(key, id.into());
+    }
+
+    /// A shared subscription has got a queue, here or at another session store.
+    pub(crate) fn invite_all(&mut self, core: &mut Core, group: &[u8], pattern: &[u8], io: &Io<'_>) {
+        let keys = self.by_group.get(&group_id(group, pattern)[..]);
+        for key in keys.cloned().unwrap_or_default() {
+            io.log.meter.count(price::LOOK_UP);
+            self.remove(key, group, pattern);
+            invite(core, key, group, pattern);
+        }
+    }
+
+    pub(super) fn check_invariants(&self, sessions: &SessionTable) {
+        let mut bytes = 0;
+        for (id, members) in &self.by_group {
+            for key in members {
+                assert!(
+                    sessions[*key].address.is_some(),
+                    "an unqueued member is connected"
+                );
+                assert!(self.by_session[key].contains(id));
+                bytes += bytes_of(id);
+            }
+        }
+        assert_eq!(self.bytes, bytes);
+    }
+}
+
+fn invite(core: &mut Core, key: Key, group: &[u8], pattern: &[u8]) {
+    core.notify(key, |handle| News::Join {
+        handle,
+        group,
+        pattern,
+    });
+}
+
+fn bytes_of(id: &[u8]) -> u64 {
+    ENTRY_BYTES + 2 * id.len() as u64
+}

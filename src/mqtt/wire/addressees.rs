@@ -1,0 +1,32 @@
+//! The header that says which shared subscriptions a copied message is for. *Hot path* on a server
+//! with links.
+
+use trunkline_base::fnv::fnv_1a_64;
+
+/// `-` and the marks of the shared subscriptions that a message is not for, or `+` and the mark of
+/// the only one that it is for.
+pub(crate) const GROUPS: &str = "Nmqtt-Groups";
+
+/// The value of [`GROUPS`], which is empty for most messages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Addressees<'a>(pub(crate) &'a [u8]);
+
+impl Addressees<'_> {
+    /// Whether the message is for the session, or the shared subscription, with this id.
+    #[inline]
+    pub(crate) fn include(self, id: &[u8]) -> bool {
+        let is_among = |marks: &[u8]| {
+            id.starts_with(b"\0")
+                && memchr::memmem::find(marks, mark_of(id).trim_end().as_bytes()).is_some()
+        };
+        match self.0 {
+            [b'-', marks @ ..] => !is_among(marks),
+            [b'+', marks @ ..] => is_among(marks),
+            _ => true,
+        }
+    }
+}
+
+pub(crate) fn mark_of(id: &[u8]) -> String {
+    format!("{:016x} ", fnv_1a_64(id))
+}

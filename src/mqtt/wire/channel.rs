@@ -1,0 +1,355 @@
+//! A stream of bytes in each direction between an agent and its session store, as NATS messages.
+//! *Hot path.*
+//!
+//! ```text
+//! frame: kind | agent | generation | offset of its bytes | bytes taken of the other side | bytes
+//! bytes: records, each behind its length
+//! ```
+//!
+//! Nothing is sent twice. When a frame is lost or the session store is another one, the agent opens
+//! the next *generation*, and its connections claim their sessions again.
+//!
+//! Invariant: no more bytes are confirmed than were sent, whatever a frame claims.
+
+use super::records::Record;
+use trunkline_base::codec::{Put, Take};
+use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, SESSION_STORES_MAX};
+
+/// A side begins no new work while the other side has not taken this many of its bytes.
+const CREDIT_BYTES: u64 = 2 << 20;
+/// Each frame is a sign of life, so even a narrow link must carry one in a few seconds.
+const FRAME_BYTES_MAX: usize = 64 << 10;
+const HEAD_BYTES_MAX: usize = 41;
+/// An empty buffer with more room is freed.
+const BUFFER_BYTES_KEPT: usize = 64 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// The agent asks for a channel.
+    Open,
+    Data,
+    /// Data that the session store must answer with a frame.
+    Beat,
+    /// The session store has no such channel.
+    Reset,
+    /// As `Open`, with the layout of an account that is spread. Earlier releases ignore this kind
+    /// and the next ones.
+    OpenSpread,
+    /// The first store's answer to an agent that has another layout.
+    Layout,
+    /// The count of session stores that the agent's server asks for.
+    Wish,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Frame<'a> {
+    pub kind: Kind,
+    pub agent: u64,
+    pub generation: u64,
+    offset: u64,
+    taken: u64,
+    bytes: &'a [u8],
+}
+
+#[derive(Debug, Default)]
+pub struct Channel {
+    pub agent: u64,
+    pub generation: u64,
+    output: Vec<u8>,
+    /// How much has been sent, and how much of that the other side has taken.
+    sent: u64,
+    confirmed: u64,
+    input: Input,
+    received: u64,
+    /// The count of taken bytes in the last frame that was sent.
+    told: u64,
+}
+
+/// Received bytes. They can be lent out while their records are handled.
+#[derive(Debug, Default)]
+pub struct Input {
+    bytes: Vec<u8>,
+    read: usize,
+}
+
+/// Where the session store listens: for its own JetStream, or for a domain.
+pub fn store_subject(domain: &str) -> String {
+    match domain {
+        "" => format!("{PRIVATE_PREFIX}keeper"),
+        domain => format!("{PRIVATE_PREFIX}domain.{domain}"),
+    }
+}
+
+/// The same for the store with this index.
+pub fn subject_of_store(domain: &str, index: u8) -> String {
+    match index {
+        0 => store_subject(domain),
+        _ => format!("{}.{index}", store_subject(domain)),
+    }
+}
+
+/// Where a store listens to the other stores of its account.
+pub(crate) fn siblings_subject(index: u8) -> String {
+    format!("{}.{index}.siblings", store_subject(""))
+}
+
+/// Where a new store gets the frames of its givers.
+pub(crate) fn gifts_subject(index: u8) -> String {
+    format!("{}.{index}.gifts", store_subject(""))
+}
+
+/// The generation of a channel to the store with this index. So the answers of all stores can come
+/// on one subject.
+pub fn generation_of(number: u64, index: u8) -> u64 {
+    number * u64::from(SESSION_STORES_MAX) + u64::from(index)
+}
+
+pub fn store_of_generation(generation: u64) -> u8 {
+    generation.to_le_bytes()[0] % SESSION_STORES_MAX
+}
+
+pub fn agent_subject(agent: u64) -> String {
+    format!("{PRIVATE_PREFIX}agent.{agent:x}")
+}
+
+/// Where an agent or a session store gets the answers of JetStream's API.
+pub fn answers_subject(agent: u64) -> String {
+    agent_subject(agent) + ".api"
+}
+
+/// Where the agents of the session store with this subject listen to each other.
+pub fn notice_subject(store_subject: &str) -> String {
+    format!("{store_subject}.agents")
+}
+
+/// One run of a session store subscribes to it, to show that it lasts. Nothing is sent there.
+pub fn witness_subject(witness: u64) -> String {
+    format!("{PRIVATE_PREFIX}run.{witness:x}")
+}
+
+impl<'a> Frame<'a> {
+    pub fn read(mut bytes: &'a [u8]) -> Option<Frame<'a>> {
+        let kinds = [
+            Kind::Open,
+            Kind::Data,
+            Kind::Beat,
+            Kind::Reset,
+            Kind::OpenSpread,
+            Kind::Layout,
+            Kind::Wish,
+        ];
+        let kind = *kinds.get(usize::from(bytes.byte()?))?;
+        let [agent, generation, offset, taken] = bytes.numbers()?;
+        Some(Frame {
+            kind,
+            agent,
+            generation,
+            offset,
+            taken,
+            bytes,
+        })
+    }
+
+    /// The record of [`Channel::signal_with`].
+    pub fn record<T: Record<'a>>(&self) -> Option<T> {
+        T::read(&mut { self.bytes })
+    }
+
+    /// The same frame as a plain request for a channel.
+    pub(crate) fn as_open(&self) -> Frame<'a> {
+        Frame {
+            kind: Kind::Open,
+            bytes: b"",
+            ..*self
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Whether it may be one of many that a long record takes.
+    pub fn is_large(&self) -> bool {
+        self.bytes.len() > FRAME_BYTES_MAX / 8
+    }
+}
+
+impl Input {
+    /// The next whole record.
+    #[inline]
+    pub fn next_record(&mut self) -> Option<&[u8]> {
+        let mut rest = &self.bytes[self.read..];
+        let length = u32::from_le_bytes(*rest.split_off(..4)?.first_chunk()?) as usize;
+        let record = rest.get(..length)?;
+        self.read += 4 + length;
+        Some(record)
+    }
+}
+
+impl Channel {
+    pub fn new(agent: u64, generation: u64) -> Channel {
+        Channel {
+            agent,
+            generation,
+            ..Channel::default()
+        }
+    }
+
+    #[inline]
+    pub fn push<'a>(&mut self, record: &impl Record<'a>) {
+        let start = self.output.len();
+        self.output.extend_from_slice(&[0; 4]);
+        record.write(&mut self.output);
+        let length = u32::try_from(self.output.len() - start - 4).expect("a message is shorter");
+        self.output[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// Writes over the record that ends at this offset. It is unsent, and has the same length.
+    pub fn amend(&mut self, end: u64, record: &[u8]) {
+        let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
+        let end: usize = end.expect("the record is not sent");
+        self.output[end - record.len()..end].copy_from_slice(record);
+    }
+
+    /// The offset behind all that was pushed.
+    pub fn end(&self) -> u64 {
+        self.sent + self.output.len() as u64
+    }
+
+    /// The offset up to which the other side has taken the bytes.
+    pub fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
+    #[inline]
+    pub fn is_congested(&self) -> bool {
+        self.end() - self.confirmed > CREDIT_BYTES
+    }
+
+    /// Whether there are bytes to send, or the other side may wait for credit.
+    pub fn has_news(&self) -> bool {
+        !self.output.is_empty() || self.taken() - self.told > CREDIT_BYTES / 4
+    }
+
+    fn taken(&self) -> u64 {
+        self.received - (self.input.bytes.len() - self.input.read) as u64
+    }
+
+    /// Takes a frame in. Returns `false` if one before it is lost.
+    pub fn receive(&mut self, frame: &Frame<'_>) -> bool {
+        let is_next = frame.offset == self.received && frame.taken <= self.sent;
+        if is_next {
+            self.input
+                .bytes
+                .drain(..std::mem::take(&mut self.input.read));
+            self.input.bytes.extend_from_slice(frame.bytes);
+            self.received += frame.bytes.len() as u64;
+            self.confirmed = self.confirmed.max(frame.taken);
+        }
+        debug_assert!(self.confirmed <= self.sent);
+        is_next
+    }
+
+    /// Bytes that have come, and are not taken.
+    pub fn unread_bytes(&self) -> u64 {
+        self.received - self.taken()
+    }
+
+    /// [`Channel::give_back`] must follow before the next frame comes or goes.
+    pub fn lend_input(&mut self) -> Input {
+        std::mem::take(&mut self.input)
+    }
+
+    pub fn give_back(&mut self, input: Input) {
+        if input.read < input.bytes.len() || input.bytes.capacity() <= BUFFER_BYTES_KEPT {
+            self.input = input;
+        }
+    }
+
+    /// A frame without bytes, which leaves the channel as it is.
+    pub fn signal(&self, kind: Kind) -> Vec<u8> {
+        let mut frame = vec![kind as u8];
+        frame.numbers(&[self.agent, self.generation, self.sent, self.told]);
+        frame
+    }
+
+    /// The same with a record that is no part of the stream of bytes.
+    pub fn signal_with<'a>(&self, kind: Kind, record: &impl Record<'a>) -> Vec<u8> {
+        let mut frame = self.signal(kind);
+        record.write(&mut frame);
+        frame
+    }
+
+    /// The records of a channel that has sent nothing.
+    pub fn into_unsent(self) -> Input {
+        assert_eq!(self.sent, 0, "the channel was never open");
+        Input {
+            bytes: self.output,
+            read: 0,
+        }
+    }
+
+    /// Sends all that was pushed, in one frame at least.
+    pub fn flush(&mut self, kind: Kind, payload_max: usize, mut send: impl FnMut(&[u8])) {
+        let each = payload_max
+            .saturating_sub(HEAD_BYTES_MAX)
+            .clamp(1, FRAME_BYTES_MAX);
+        self.told = self.taken();
+        let mut output = std::mem::take(&mut self.output);
+        for bytes in output
+            .chunks(each)
+            .chain(output.is_empty().then_some(&[][..]))
+        {
+            let mut frame = self.signal(kind);
+            frame.extend_from_slice(bytes);
+            self.sent += bytes.len() as u64;
+            send(&frame);
+        }
+        if output.capacity() <= BUFFER_BYTES_KEPT {
+            output.clear();
+            self.output = output;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::Request;
+
+    fn frames(channel: &mut Channel) -> Vec<Vec<u8>> {
+        let mut all = Vec::new();
+        channel.flush(Kind::Data, 50, |frame| all.push(frame.to_vec()));
+        all
+    }
+
+    #[test]
+    fn records_cross_frames_and_a_lost_frame_is_noticed() {
+        let (mut near, mut far) = (Channel::new(1, 2), Channel::new(1, 2));
+        let (group, pattern) = (&b"a group"[..], &[b'x'; 30][..]);
+        let record = Request::Unsubscribe {
+            token: 7,
+            group,
+            pattern,
+        };
+        near.push(&record);
+        for frame in frames(&mut near) {
+            assert!(frame.len() <= 50 && far.receive(&Frame::read(&frame).unwrap()));
+        }
+        let mut input = far.lend_input();
+        assert_eq!(
+            input
+                .next_record()
+                .and_then(|mut it| Request::read(&mut it)),
+            Some(record)
+        );
+        assert_eq!(input.next_record(), None);
+        far.give_back(input);
+        assert!(near.receive(&Frame::read(&frames(&mut far)[0]).unwrap()));
+        assert_eq!(near.confirmed(), near.end());
+
+        near.push(&record);
+        frames(&mut near);
+        assert!(!far.receive(&Frame::read(&frames(&mut near)[0]).unwrap()));
+    }
+}

@@ -1,0 +1,154 @@
+//! Which session store of an account has a topic or a packet identifier (docs/decisions/0042). *Hot
+//! path.*
+//!
+//! Invariants
+//! - The hash stays as it is. Stores rely on it, and so do other servers.
+//! - With a higher count, a topic stays where it is, or moves to one of the new stores.
+
+use super::records::Layout;
+use super::stream::STREAM;
+use std::ops::RangeInclusive;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_configuration::config::mqtt::{FURTHER_STREAM_PREFIX, SESSION_STORES_MAX};
+use trunkline_protocols::protocol::mqtt::sparkplug;
+use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
+
+/// One bit for each session store, by its index.
+pub type Stores = u32;
+
+/// The packet identifiers of two neighbouring stores begin so far apart.
+const IDS_APART: u16 = KEPT_ID_MAX / SESSION_STORES_MAX as u16 + 1;
+
+impl Layout {
+    /// The layout of an account that was never spread.
+    pub const ONE: Layout = Layout {
+        family: 0,
+        count: 1,
+    };
+
+    #[inline]
+    pub fn is_spread(self) -> bool {
+        self.count > 1
+    }
+
+    pub fn is_valid(self) -> bool {
+        self == Layout::ONE || (2..=SESSION_STORES_MAX).contains(&self.count)
+    }
+
+    #[inline]
+    pub fn all(self) -> Stores {
+        before(self.count)
+    }
+
+    /// The store of a topic.
+    #[inline]
+    pub fn store_of(self, subject: &[u8]) -> u8 {
+        match self.is_spread() {
+            true => store_among(self.count, subject),
+            false => 0,
+        }
+    }
+
+    /// The store that has sent the message with this identifier.
+    #[inline]
+    pub fn store_of_id(self, id: u16) -> u8 {
+        let index = u8::try_from(id / IDS_APART).ok();
+        index.filter(|it| *it < self.count).unwrap_or(0)
+    }
+}
+
+/// The stores with a lower index than this one.
+#[inline]
+pub fn before(index: u8) -> Stores {
+    Stores::MAX
+        .checked_shl(index.into())
+        .map_or(Stores::MAX, |rest| !rest)
+}
+
+/// The indexes of these stores, the lowest first.
+#[inline]
+pub fn each(mut stores: Stores) -> impl Iterator<Item = u8> {
+    std::iter::from_fn(move || {
+        let index = u8::try_from(stores.trailing_zeros()).ok();
+        let index = index.filter(|_| stores != 0)?;
+        stores &= stores - 1;
+        Some(index)
+    })
+}
+
+/// The jump consistent hash of Lamping and Veach. The certificate of a birth is with the birth.
+pub(crate) fn store_among(count: u8, subject: &[u8]) -> u8 {
+    let subject = subject
+        .strip_prefix(sparkplug::CERTIFICATES)
+        .unwrap_or(subject);
+    let hash = fnv_1a_64(subject);
+    let (mut state, mut index) = (hash ^ hash >> 32, 0);
+    loop {
+        state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
+        state ^= state >> 29;
+        let next = ((u64::from(index) + 1) << 31) / ((state >> 33) + 1);
+        match u8::try_from(next) {
+            Ok(next) if next < count => index = next,
+            _ => return index,
+        }
+    }
+}
+
+/// The packet identifiers of a store. `None`: it is the only one.
+#[inline]
+pub(crate) fn ids_of(index: Option<u8>) -> RangeInclusive<u16> {
+    match index.map(|index| u16::from(index) * IDS_APART) {
+        Some(start) => start + 1..=start + (IDS_APART - 1),
+        None => 1..=KEPT_ID_MAX,
+    }
+}
+
+pub fn stream_of(index: u8) -> String {
+    match index {
+        0 => STREAM.to_owned(),
+        _ => format!("{FURTHER_STREAM_PREFIX}{index}"),
+    }
+}
+
+/// The index of the session store that runs on the stream of this name.
+pub fn index_of(stream: &str) -> Option<u8> {
+    let further = trunkline_configuration::config::mqtt::further_store_of(stream);
+    further.or_else(|| (stream == STREAM).then_some(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topics_spread_evenly_and_move_only_to_new_stores() {
+        let mut counts = [0; 8];
+        for subject in (0..8000).map(|number| format!("dev.{number}")) {
+            let [few, many] = [3, 8].map(|count| store_among(count, subject.as_bytes()));
+            assert!(few < 3 && (many == few || many >= 3), "{subject}");
+            counts[usize::from(many)] += 1;
+        }
+        assert!(
+            counts.iter().all(|it| (850..1150).contains(it)),
+            "{counts:?}"
+        );
+    }
+
+    #[test]
+    fn the_hash_stays_as_it_is() {
+        let stores = ["a", "b", "t.0", "dev.7.cmd"].map(|it| store_among(32, it.as_bytes()));
+        assert_eq!(stores, [19, 13, 19, 2]);
+    }
+
+    #[test]
+    fn each_identifier_leads_back_to_its_store() {
+        let layout = Layout {
+            family: 1,
+            count: SESSION_STORES_MAX,
+        };
+        for index in each(layout.all()) {
+            let is_own = |id| id <= KEPT_ID_MAX && layout.store_of_id(id) == index;
+            assert!(ids_of(Some(index)).all(is_own));
+        }
+    }
+}
