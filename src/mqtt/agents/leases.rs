@@ -165,7 +165,13 @@ impl Leases {
         }
     }
 
-    pub(crate) fn cover(&mut self, agents: &mut Agents, pattern: &[u8], is_lasting: bool, io: &Io<'_>) {
+    pub(crate) fn cover(
+        &mut self,
+        agents: &mut Agents,
+        pattern: &[u8],
+        is_lasting: bool,
+        io: &Io<'_>,
+    ) {
         if let Some(added) = self.covers[usize::from(is_lasting)].add(pattern) {
             self.version += 1;
             let (version, pattern) = (self.version, &added[..]);
@@ -177,7 +183,13 @@ impl Leases {
         }
     }
 
-    pub(crate) fn uncover(&mut self, agents: &mut Agents, pattern: &[u8], is_lasting: bool, io: &Io<'_>) {
+    pub(crate) fn uncover(
+        &mut self,
+        agents: &mut Agents,
+        pattern: &[u8],
+        is_lasting: bool,
+        io: &Io<'_>,
+    ) {
         for pattern in &self.covers[usize::from(is_lasting)].remove(pattern) {
             let filter = QueuedFilter {
                 pattern,

@@ -140,7 +140,12 @@ impl Handovers {
 
     /// Does the next step of a handover. `None` if the members here may have the messages.
     #[inline]
-    pub(super) fn hand_over(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) -> Option<Step> {
+    pub(super) fn hand_over(
+        &mut self,
+        core: &mut Core,
+        shared: Key,
+        io: &mut Io<'_>,
+    ) -> Option<Step> {
         if !core.partition.has_peers() {
             return None;
         } else if core.sessions.relief(shared).awaits_receipt {

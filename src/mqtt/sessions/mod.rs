@@ -342,7 +342,11 @@ impl Kept {
     }
 
     /// The subscriptions for which this message is in its own queue.
-    pub(crate) fn wanting(&self, subject: &[u8], sequence: Sequence) -> impl Iterator<Item = Subscribed> {
+    pub(crate) fn wanting(
+        &self,
+        subject: &[u8],
+        sequence: Sequence,
+    ) -> impl Iterator<Item = Subscribed> {
         let unshared = self
             .subscriptions
             .iter()

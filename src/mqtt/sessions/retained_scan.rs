@@ -44,7 +44,11 @@ enum Search {
 }
 
 impl Walk {
-    pub(crate) fn new(subscription: &Subscription<'_>, since: Sequence, next: Option<Sequence>) -> Walk {
+    pub(crate) fn new(
+        subscription: &Subscription<'_>,
+        since: Sequence,
+        next: Option<Sequence>,
+    ) -> Walk {
         let stored: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
             .map(|it| [RETAINED, it].concat())
             .collect();

@@ -119,7 +119,13 @@ impl Spreading {
     }
 
     /// Takes JetStream's answer about the account, or to the creation of a further stream.
-    pub(crate) fn take_api_answer(&mut self, core: &mut Core, answer: &[u8], replicas: i64, now: Now) {
+    pub(crate) fn take_api_answer(
+        &mut self,
+        core: &mut Core,
+        answer: &[u8],
+        replicas: i64,
+        now: Now,
+    ) {
         let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
         let (error, code) = (&answer["error"], &answer["error"]["err_code"]);
         if answer["type"] == ACCOUNT_INFO {

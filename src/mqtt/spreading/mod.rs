@@ -146,7 +146,12 @@ impl Spreading {
 
     /// Does one slice of this store's part in a spreading.
     #[inline]
-    pub(crate) fn run(&mut self, core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) -> Rest {
+    pub(crate) fn run(
+        &mut self,
+        core: &mut Core,
+        connections: &mut Connections,
+        io: &mut Io<'_>,
+    ) -> Rest {
         let is_repeat = self.repeat_at <= io.time.now;
         if std::mem::take(&mut self.has_news) || is_repeat {
             let pause = match core.partition.index {

@@ -147,7 +147,13 @@ impl Subscriptions {
 
     /// Gives a session in the log the subscriptions that it has in the first store. A crash may
     /// have come between the stores. No limit refuses them, because the first store has had room.
-    pub(crate) fn set_subscriptions(&mut self, core: &mut Core, key: Key, mut all: &[u8], io: &mut Io<'_>) {
+    pub(crate) fn set_subscriptions(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        mut all: &[u8],
+        io: &mut Io<'_>,
+    ) {
         let mut wanted = BTreeSet::new();
         while let Some(kept) = &core.sessions[key].kept
             && let Some(one) = Subscription::read(&mut all)

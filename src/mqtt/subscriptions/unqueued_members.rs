@@ -62,7 +62,14 @@ impl Guests {
         self.bytes -= bytes_of(id);
     }
 
-    pub(super) fn add(&mut self, core: &mut Core, key: Key, group: &[u8], pattern: &[u8], io: &Io<'_>) {
+    pub(super) fn add(
+        &mut self,
+        core: &mut Core,
+        key: Key,
+        group: &[u8],
+        pattern: &[u8],
+        io: &Io<'_>,
+    ) {
         let id = group_id(group, pattern);
         if core.sessions.with_id(&id).is_some() {
             return invite(core, key, group, pattern);
@@ -73,7 +80,13 @@ impl Guests {
     }
 
     /// A shared subscription has got a queue, here or at another session store.
-    pub(crate) fn invite_all(&mut self, core: &mut Core, group: &[u8], pattern: &[u8], io: &Io<'_>) {
+    pub(crate) fn invite_all(
+        &mut self,
+        core: &mut Core,
+        group: &[u8],
+        pattern: &[u8],
+        io: &Io<'_>,
+    ) {
         let keys = self.by_group.get(&group_id(group, pattern)[..]);
         for key in keys.cloned().unwrap_or_default() {
             io.log.meter.count(price::LOOK_UP);

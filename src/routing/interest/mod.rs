@@ -44,6 +44,7 @@ mod once;
 mod patterns;
 mod popularity;
 mod prefixed;
+mod queries;
 mod reload;
 mod remote;
 mod shadows;

@@ -18,6 +18,7 @@ use super::forwarding::HANDED_ON;
 use super::watch::Watch;
 use crate::interest::{Audience, Fanout, FarStream, SYSTEM_QUEUE, is_for_replicas};
 use crate::links::LinkKind;
+use crate::router::Links;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trail::{Event, KEPT_FOR, Matching, PAGE_ENTRIES, SUBJECT_BYTES_MAX, Trail};
@@ -234,12 +235,6 @@ impl<W: Watch> Delivering<'_, W> {
 }
 
 impl Router {
-    /// Whether [`Router::note_answers`] has something to do.
-    #[inline]
-    pub fn awaits_answers(&self) -> bool {
-        !self.links.awaited.all.is_empty()
-    }
-
     /// Notes `count` equal messages of a link, if a stream may have said them.
     #[inline(never)]
     pub fn note_answers(
@@ -278,11 +273,6 @@ impl Router {
         self.interest.set_leader(account, pattern, link, leads);
     }
 
-    /// When [`Router::take_lost_requests`] has something to do.
-    pub fn lost_requests_due_at(&self) -> Option<Now> {
-        self.links.awaited.look_at
-    }
-
     /// Does one slice of looking for lost requests, if it is time. The caller answers them.
     pub fn take_lost_requests(&mut self) -> Vec<LostRequest> {
         let (awaited, now) = (&mut self.links.awaited, self.now);
@@ -313,6 +303,19 @@ impl Router {
             false => Some(now),
         };
         lost
+    }
+}
+
+impl Links {
+    /// Whether [`Router::note_answers`] has something to do.
+    #[inline]
+    pub fn awaits_answers(&self) -> bool {
+        !self.awaited.all.is_empty()
+    }
+
+    /// When [`Router::take_lost_requests`] has something to do.
+    pub fn lost_requests_due_at(&self) -> Option<Now> {
+        self.awaited.look_at
     }
 }
 

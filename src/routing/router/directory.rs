@@ -8,12 +8,18 @@
 //! one, because both travel on the same lane.
 
 use super::{LinkMail, Links, OpenLink, Router};
+use crate::interest::Interest;
 use crate::interest::{LinkLayer, LinkPlace};
+use crate::lanes::Lanes;
 use crate::links::{LinkKind, LinkName};
+use crate::router::Outboxes;
+use crate::router::announcer::Announcer;
+use crate::router::relay::ReplyRouter;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::slab::Slab;
@@ -162,10 +168,54 @@ impl Links {
     }
 }
 
+/// Opens and closes the links of this shard, and keeps its directory equal to those of the others.
+#[derive(Debug)]
+pub struct LinkRegistry<'a> {
+    pub(super) interest: &'a mut Interest,
+    pub(super) links: &'a mut Links,
+    pub(super) lanes: &'a mut Lanes,
+    pub(super) outboxes: &'a mut Outboxes,
+    pub(super) now: Now,
+}
+
 impl Router {
+    #[inline]
+    pub fn link_registry(&mut self) -> LinkRegistry<'_> {
+        LinkRegistry {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+}
+
+impl LinkRegistry<'_> {
+    #[inline]
+    fn reply_router(&mut self) -> ReplyRouter<'_> {
+        ReplyRouter {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    pub(super) fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
     /// Adds a link to this shard, and to the directories of the others.
     pub fn open_link(&mut self, link: OpenLink) {
-        debug_assert!(self.is_prepared(), "a link waits until its shard is");
+        debug_assert!(self.links.takes_links(), "a link waits until its shard is");
         let slot = link.id.slot;
         self.links.add(link);
         self.share_link(slot);
@@ -183,20 +233,20 @@ impl Router {
         self.links.awaited.end_link(slot, self.now);
         if let Some(name) = self.remove_link(slot) {
             self.mail_all(|| LinkMail::Closed(slot));
-            self.renew_ways_back_on(name);
+            self.reply_router().renew_ways_back_on(name);
         }
     }
 
     /// Follows [`LinkMail::Open`].
     pub fn note_open_link(&mut self, shard: ShardId, link: Arc<OpenLink>) {
-        self.charge(price::SUBSCRIPTION);
+        self.interest.budget.charge(price::SUBSCRIPTION);
         self.links.directory.set(shard, Arc::clone(&link));
         self.follow_directory(shard, &link);
     }
 
     /// Follows [`LinkMail::Closed`].
     pub fn note_closed_link(&mut self, place: LinkPlace) {
-        self.charge(price::SUBSCRIPTION);
+        self.interest.budget.charge(price::SUBSCRIPTION);
         if let Some(link) = self.links.directory.remove(place) {
             self.follow_directory(place.shard, &link);
         }
@@ -204,7 +254,7 @@ impl Router {
 
     /// A link has come to another shard, or is not there any more.
     fn follow_directory(&mut self, shard: ShardId, link: &OpenLink) {
-        self.renew_ways_back_on(link.name());
+        self.reply_router().renew_ways_back_on(link.name());
         if let Some(layer) = link.layer() {
             let count = self.links.directory.counts.get((shard, layer));
             let has_links = count.is_some_and(|count| *count > 0);

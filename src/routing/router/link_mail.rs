@@ -1,8 +1,9 @@
 //! News about links, from one shard to another. It travels in order with their messages. *Control
 //! path.*
 
-use super::{LinkMove, MarkedReply, OpenLink, Router};
+use super::{LinkMove, MarkedReply, OpenLink};
 use crate::links::LinkOrder;
+use crate::router::directory::LinkRegistry;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
@@ -29,9 +30,9 @@ pub enum LinkMail {
     Reply(MarkedReply),
 }
 
-impl Router {
+impl LinkRegistry<'_> {
     pub fn mail(&mut self, to: ShardId, mail: LinkMail) {
-        self.charge(price::OPERATION);
+        self.interest.budget.charge(price::OPERATION);
         self.lanes
             .send_host_message(to, AccountId::GLOBAL, Box::new(mail));
     }

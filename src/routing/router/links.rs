@@ -1,13 +1,5 @@
-//! The links of this shard to other servers, and the interest that goes over them in both
-//! directions. *When a subscription begins or ends.* `forwarding` has their messages.
-//!
-//! Invariants
-//! - New interest of any shard is written to the links before any message that is published later.
-//!   So a request never overtakes the subscription for its reply.
-//! - Interest that ends on another shard is taken back only after the drain. A connection that
-//!   moves ends its subscriptions on one shard and begins them on another, and the two lanes race.
-//! - A line of interest is written only if it changes what the other server knows. While a link
-//!   gets the list of all subscriptions, a line may come twice.
+//! The links of this shard to other servers. `announcer` tells them of subscriptions, and
+//! `forwarding` has their messages.
 
 use super::awaited::Awaited;
 use super::directory::Directory;
@@ -17,17 +9,14 @@ use super::preparing::Preparation;
 use super::relay::{Edge, Relay};
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants, led_subject};
+use crate::interest::{Entry, Wants, led_subject};
 use crate::links::{Family, LinkKind, LinkName, Share};
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_protocols::protocol::route::marks::NameHash;
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
-/// Ends of interest that may wait for the end of a drain. Further ones push others out.
-const FADING_MAX: usize = 4096;
 /// For a weight that the links were told: it differs from any other.
 const UNKNOWN: u32 = u32::MAX;
 /// The verb, the blanks, the weight and the end of a line of interest.
@@ -47,7 +36,7 @@ pub const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
 pub struct Links {
     pub(super) shard: ShardId,
     /// The routes, in the order of their slots.
-    all: Vec<OpenLink>,
+    pub(super) all: Vec<OpenLink>,
     /// Leaf nodes and gateways, by slot. There may be very many.
     edges: Vec<Option<Box<OpenLink>>>,
     /// The slots of both.
@@ -61,13 +50,13 @@ pub struct Links {
     pub(super) awaited: Awaited,
     /// Changes of this shard's subscriptions that the links have not been told, and whether none of
     /// these subscriptions is left.
-    noted: Vec<(Change, bool)>,
+    pub(super) noted: Vec<(Change, bool)>,
     /// Interest that has ended on another shard, with the weight that the links were told last.
-    fading: BTreeMap<Change, u32>,
+    pub(super) fading: BTreeMap<Change, u32>,
     /// The links that have got a part of the list of all subscriptions.
-    listing: BTreeSet<Slot>,
+    pub(super) listing: BTreeSet<Slot>,
     /// A list may have told a link something else than `fading` says.
-    has_listed: bool,
+    pub(super) has_listed: bool,
     /// Since the start. Accounts without any are not here.
     traffic: KeyMap<AccountId, [LinkTraffic; 3]>,
     /// The last one that the log has not had.
@@ -118,7 +107,7 @@ pub struct OpenLink {
 
 /// Subscriptions of one shard that have begun or ended.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Change {
+pub(super) struct Change {
     account: AccountId,
     pattern: Box<[u8]>,
     queue: Box<[u8]>,
@@ -212,7 +201,7 @@ impl Links {
         !self.all.is_empty()
     }
 
-    /// Whether [`Router::take_back_faded`] has something to do.
+    /// Whether `take_back_faded` has something to do.
     pub fn has_fading(&self) -> bool {
         !self.fading.is_empty()
     }
@@ -246,7 +235,7 @@ impl Links {
     }
 
     /// What the links were told of interest whose end waits. It waits no longer.
-    fn take_fading(&mut self, change: &Change) -> Option<u32> {
+    pub(super) fn take_fading(&mut self, change: &Change) -> Option<u32> {
         if self.fading.is_empty() {
             self.has_listed = !self.listing.is_empty();
         }
@@ -255,7 +244,7 @@ impl Links {
     }
 
     #[inline]
-    fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
+    pub(super) fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
         (!self.all.is_empty() || self.keeps_books()) && !wants.layer.is_links()
     }
 
@@ -275,165 +264,6 @@ impl Router {
     pub fn write_to_link(&mut self, slot: Slot, line: &[u8]) {
         if let Some(link) = self.links.get(slot) {
             link.write(&mut self.outboxes, |into| into.extend_from_slice(line));
-        }
-    }
-
-    /// Notes what a link wants, and announces it to the other shards. Returns whether the link had
-    /// wanted it before.
-    ///
-    /// # Errors
-    /// If the pattern or the group is one too many.
-    pub fn set_link_interest(
-        &mut self,
-        wanted: &mut LinkInterest,
-        wish: &RemoteWish<'_>,
-        weight: u32,
-    ) -> Result<bool, TooMuch> {
-        let Router {
-            interest, lanes, ..
-        } = self;
-        wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
-    }
-
-    /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
-    pub fn end_some_link_interest(&mut self, wanted: &mut LinkInterest) -> bool {
-        let Router {
-            interest, lanes, ..
-        } = self;
-        while wanted.end_one(interest, &mut |wants| lanes.announce(wants))
-            && !interest.budget.is_spent()
-        {}
-        wanted.is_empty()
-    }
-
-    /// Tells a link of the next pattern of this server, unless `is_skipped`. Takes it back if only
-    /// the permissions `before` have imported it. Returns `false` at the end.
-    pub fn tell_link_next(
-        &mut self,
-        slot: Slot,
-        cursor: &mut Cursor,
-        before: Option<&LinkTerms>,
-        mut is_skipped: impl FnMut(Entry<'_>) -> bool,
-    ) -> bool {
-        let Router {
-            interest,
-            links,
-            outboxes,
-            ..
-        } = self;
-        let Some(link) = links.get(slot) else {
-            return false;
-        };
-        let mut steps = price::OPERATION;
-        let has_more = interest.walk_ledger(cursor, |entry, weight| {
-            steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
-            if link.terms.imports(entry.account, entry.pattern) {
-                if !is_skipped(entry) {
-                    link.tell(entry, b"", weight, interest.accounts(), outboxes);
-                }
-            } else if before.is_some_and(|before| before.imports(entry.account, entry.pattern)) {
-                link.tell(entry, b"", 0, interest.accounts(), outboxes);
-            }
-        });
-        interest.budget.charge(steps);
-        links.has_listed = true;
-        match has_more {
-            true => links.listing.insert(slot),
-            false => links.listing.remove(&slot),
-        };
-        has_more
-    }
-
-    /// Takes back some interest that has ended on another shard.
-    pub fn take_back_faded(&mut self) {
-        if let Some((change, _)) = self.links.fading.pop_first() {
-            self.links.moving.note_of_clients(change.entry());
-            let weight = self.weight_on_links(change.entry());
-            self.tell_links(change.entry(), weight);
-        }
-    }
-
-    /// Tells the links of the changes that [`Links::note`] has noted.
-    #[inline]
-    pub(super) fn tell_links_noted(&mut self) {
-        while let Some((change, has_ended)) = self.links.noted.pop() {
-            self.tell_links_own(&change, has_ended);
-        }
-    }
-
-    #[inline(never)]
-    fn tell_links_own(&mut self, change: &Change, has_ended: bool) {
-        let entry = change.entry();
-        self.links.moving.note_of_clients(entry);
-        let holders = self.interest.ledger_weight(entry);
-        self.charge(price::SUBSCRIPTION);
-        let weight = on_link(entry, holders);
-        let is_news = match self.links.take_fading(change) {
-            Some(told) => told != weight,
-            // Of plain subscriptions, only the first and the last one are news.
-            None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
-        };
-        if is_news {
-            self.tell_links(entry, weight);
-        }
-    }
-
-    /// The weight of the server, before it notes an announcement of another shard. `None` if that
-    /// concerns no link.
-    #[inline]
-    pub(super) fn weight_before(&mut self, wants: &Wants<'_>) -> Option<u32> {
-        let entry = Entry {
-            account: wants.layer.account(),
-            pattern: wants.pattern,
-            queue: wants.queue,
-        };
-        let is_concerned = self.links.are_concerned_by(wants);
-        is_concerned.then(|| self.weight_on_links(entry))
-    }
-
-    /// Tells the links what another shard has announced. `before` is [`Router::weight_before`].
-    #[inline(never)]
-    pub(super) fn tell_links_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
-        let change = Change::of(wants);
-        self.links.moving.note_of_clients(change.entry());
-        let weight = self.weight_on_links(change.entry());
-        let told = self.links.take_fading(&change).unwrap_or(before);
-        if told == weight {
-            return;
-        }
-        if wants.weight > 0 {
-            return self.tell_links(change.entry(), weight);
-        }
-        if self.links.fading.len() >= FADING_MAX {
-            self.take_back_faded();
-        }
-        self.links.fading.insert(change, told);
-    }
-
-    #[inline(never)]
-    pub(super) fn weight_on_links(&mut self, entry: Entry<'_>) -> u32 {
-        self.charge(price::SUBSCRIPTION / 2);
-        on_link(entry, self.interest.ledger_weight(entry))
-    }
-
-    /// Writes one line of interest to each link that has the account.
-    pub(super) fn tell_links(&mut self, entry: Entry<'_>, weight: u32) {
-        let Router {
-            interest,
-            links,
-            outboxes,
-            ..
-        } = self;
-        for link in links
-            .iter()
-            .filter(|link| link.terms.imports(entry.account, entry.pattern))
-        {
-            link.tell(entry, b"", weight, interest.accounts(), outboxes);
-        }
-        let each = price::OPERATION + entry.pattern.len() / price::COPIED;
-        interest.budget.charge(each * links.all.len());
-        if self.links.keeps_books() {
-            self.relay_of_clients(entry, weight);
         }
     }
 }
@@ -512,7 +342,7 @@ impl OpenLink {
 }
 
 impl Change {
-    fn of(wants: &Wants<'_>) -> Change {
+    pub(super) fn of(wants: &Wants<'_>) -> Change {
         Change {
             account: wants.layer.account(),
             pattern: wants.pattern.into(),
@@ -520,21 +350,11 @@ impl Change {
         }
     }
 
-    fn entry(&self) -> Entry<'_> {
+    pub(super) fn entry(&self) -> Entry<'_> {
         Entry {
             account: self.account,
             pattern: &self.pattern,
             queue: &self.queue,
         }
-    }
-}
-
-/// An [`Interest::ledger_weight`] as links are told it: any number of plain subscriptions is 1.
-///
-/// [`Interest::ledger_weight`]: crate::interest::Interest::ledger_weight
-fn on_link(entry: Entry<'_>, weight: u32) -> u32 {
-    match entry.queue {
-        b"" => weight.min(1),
-        _ => weight,
     }
 }

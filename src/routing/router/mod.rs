@@ -40,6 +40,7 @@
 //!
 //! [`QUEUE_HOPS_MAX`]: trunkline_base::limits::QUEUE_HOPS_MAX
 
+mod announcer;
 mod awaited;
 mod batch;
 mod budget;
@@ -71,9 +72,7 @@ mod watch;
 mod tests;
 
 use crate::account::Accounts;
-use crate::interest::{
-    Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
-};
+use crate::interest::{Entry, Interest, Layer, SubscriptionId, TooMuch, Wants, Wish};
 use crate::lanes::Lanes;
 use delivering::Scratch;
 use observed::Observed;
@@ -83,11 +82,10 @@ use std::sync::Arc;
 use strays::Unheard;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
+use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::GIVE_BACK_EVERY;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
-use trunkline_base::subject::PatternSet;
 use trunkline_protocols::protocol::train::Place;
 
 pub use crate::lanes::{Origin, Sender};
@@ -117,7 +115,7 @@ pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 /// Routing for one shard.
 #[derive(Debug)]
 pub struct Router {
-    interest: Interest,
+    pub interest: Interest,
     pub outboxes: Outboxes,
     pub lanes: Lanes,
     pub links: Links,
@@ -231,7 +229,7 @@ impl Router {
             lanes.announce(wants);
             links.note(wants);
         });
-        self.tell_links_noted();
+        self.announcer().tell_links_noted();
         result
     }
 
@@ -264,15 +262,6 @@ impl Router {
         self.rng.below(below)
     }
 
-    /// Sets the memory for cached look-ups.
-    pub fn limit_look_ups(&mut self, bytes: usize) {
-        self.interest.limit_cache(bytes);
-    }
-
-    pub fn interest(&self) -> &Interest {
-        &self.interest
-    }
-
     /// Adds a subscription, and announces it to the other shards.
     pub fn subscribe(&mut self, wish: &Wish<'_>) -> Result<SubscriptionId, TooMuch> {
         self.change(|interest, mut announce| interest.subscribe(wish, &mut announce))
@@ -289,12 +278,7 @@ impl Router {
                 links.note(wants);
             }
         });
-        self.tell_links_noted();
-    }
-
-    /// Lets a subscription end with its `max`-th delivery. It has had fewer.
-    pub fn limit_deliveries(&mut self, id: SubscriptionId, max: u64) {
-        self.interest.limit_deliveries(id, max);
+        self.announcer().tell_links_noted();
     }
 
     /// A subscription that has had its last delivery. Its session ends it.
@@ -347,81 +331,6 @@ impl Router {
             || !self.scratch.tracked.is_empty()
     }
 
-    /// Sets whether [`Router::next_changed_account`] names an account.
-    pub fn watch_account(&mut self, account: AccountId, is_watched: bool) {
-        self.interest.watches.set(account, is_watched);
-    }
-
-    /// A watched account in which subscriptions have begun or ended, on any shard.
-    pub fn next_changed_account(&mut self) -> Option<AccountId> {
-        self.interest.watches.next_changed()
-    }
-
-    /// Makes all remembered answers outdated.
-    pub fn outdate_answers(&mut self) {
-        self.interest.outdate_all();
-    }
-
-    /// From now on, messages of these subjects are not delivered to a connection. If it has
-    /// subscriptions, the caller also calls [`Router::outdate_answers`].
-    pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
-        self.interest.hide(slot, hidden);
-    }
-
-    /// See [`Interest::limit_sight`].
-    pub fn limit_sight(&mut self, slot: Slot, permissions: Option<Arc<crate::auth::Permissions>>) {
-        self.interest.limit_sight(slot, permissions);
-    }
-
-    /// See [`Interest::hide_shown`].
-    pub fn hide_shown(&mut self, slot: Slot) {
-        self.interest.hide_shown(slot);
-    }
-
-    /// Whether messages of a subject have a recipient.
-    pub fn is_heard(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> bool {
-        let answer = self.interest.answer(scope, subject, memo);
-        answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
-    }
-
-    /// Whether messages of a subject may have several recipients, or one on another shard.
-    pub fn is_heard_widely(&mut self, scope: Scope, subject: &[u8]) -> bool {
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
-        known.is_some_and(|known| {
-            !matches!(
-                known.answer.recipients(),
-                Recipients::None | Recipients::One { .. }
-            )
-        })
-    }
-
-    /// Whether an account has a subscription of exactly this subject, on any shard or server.
-    /// Plain ones only, or those of queue groups too.
-    pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
-        self.interest.has_subscription(account, subject, is_plain)
-    }
-
-    /// Whether a member of a queue group gets messages of a subject.
-    pub fn is_heard_in_group(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
-        known.is_some_and(|known| match known.answer.recipients() {
-            Recipients::Many(fanout) => known.subscribers.group_named(fanout, name).is_some(),
-            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => false,
-        })
-    }
-
-    /// The ways into other accounts for messages of a subject. `None` if it is no valid subject.
-    pub fn hops(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Vec<Hop>> {
-        let known = self.interest.answer(scope, subject, memo)?;
-        Some(known.answer.hops().map_or_else(Vec::new, <[Hop]>::to_vec))
-    }
-
-    /// The other shards that get messages of a subject.
-    pub fn peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
-        known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
-    }
-
     /// Announces to the other shards and servers that messages of an account whose subjects begin
     /// with `prefix` are responses for this shard.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
@@ -434,7 +343,7 @@ impl Router {
             pattern,
             queue,
         };
-        self.tell_links(entry, 1);
+        self.announcer().tell_links(entry, 1);
     }
 
     /// Notes what another shard has announced.
@@ -442,10 +351,10 @@ impl Router {
         if !wants.layer.has_patterns() {
             return self.note_special(peer, wants);
         }
-        let before = self.weight_before(wants);
+        let before = self.announcer().weight_before(wants);
         self.interest.peer_wants(peer, wants);
         if let Some(before) = before {
-            self.tell_links_of_peer(wants, before);
+            self.announcer().tell_links_of_peer(wants, before);
         }
     }
 
@@ -454,37 +363,15 @@ impl Router {
     fn note_special(&mut self, peer: ShardId, wants: &Wants<'_>) {
         let (layer, account) = (wants.layer, wants.layer.account());
         if layer == Layer::pulls(account) {
-            self.note_pull(wants);
+            self.imported_pulls().note_pull(wants);
         } else if layer == Layer::book(account) {
-            self.note_shift(wants);
+            self.remote_subscriptions().note_shift(wants);
         } else if layer == Layer::ways_back(account) {
-            self.note_way_back(wants);
+            self.reply_router().note_way_back(wants);
         } else {
             debug_assert_eq!(layer, Layer::moved_groups(account));
             let this_shard = self.lanes.shard();
             self.interest.note_moved_group(peer, this_shard, wants);
-        }
-    }
-
-    /// The plain subscription of a connection that gets messages of `subject` in its account.
-    pub fn subscription_for(
-        &mut self,
-        account: AccountId,
-        slot: Slot,
-        subject: &[u8],
-    ) -> Option<SubscriptionId> {
-        let scope = Scope::published(account);
-        let known = self.interest.answer(scope, subject, &mut Memo::default())?;
-        match known.answer.recipients() {
-            Recipients::One {
-                slot: owner,
-                subscription,
-            } if *owner == slot => Some(*subscription),
-            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
-            Recipients::Many(fanout) => {
-                let mine = fanout.targets.iter().find(|target| target.slot == slot);
-                mine.map(|target| target.subscription)
-            }
         }
     }
 }

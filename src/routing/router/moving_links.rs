@@ -21,8 +21,13 @@ use super::{LinkMail, Links, OpenLink, Router, Watch};
 use crate::interest::{
     Answer, Entry, Interest, LinkInterest, LinkLayer, LinkPlace, OwnedWish, Wants,
 };
+use crate::lanes::Lanes;
 use crate::lanes::Move;
 use crate::links::{LinkKind, Source};
+use crate::router::Outboxes;
+use crate::router::announcer::Announcer;
+use crate::router::directory::LinkRegistry;
+use crate::router::relay::ReplyRouter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,15 +206,70 @@ impl<W: Watch> Delivering<'_, W> {
 }
 
 /// The old shard.
+/// Takes the steps of a move on the shard that a link leaves, and on those that hear of it.
+#[derive(Debug)]
+pub struct LinkMover<'a> {
+    interest: &'a mut Interest,
+    links: &'a mut Links,
+    lanes: &'a mut Lanes,
+    outboxes: &'a mut Outboxes,
+    now: Now,
+}
+
 impl Router {
+    #[inline]
+    pub fn link_mover(&mut self) -> LinkMover<'_> {
+        LinkMover {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+
     /// Whether the router lets a link move now.
     pub fn is_link_movable(&self, slot: Slot) -> bool {
         let has_room =
             |link: &OpenLink| self.outboxes.pending(slot) <= link.terms.pending_max / PENDING_PART;
         self.links.get(slot).is_some_and(has_room) && !self.links.awaited.is_down(slot)
     }
+}
 
-    /// The session of a link leaves. The link stays until [`Router::finish_link_move`].
+impl LinkMover<'_> {
+    #[inline]
+    fn link_registry(&mut self) -> LinkRegistry<'_> {
+        LinkRegistry {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    fn reply_router(&mut self) -> ReplyRouter<'_> {
+        ReplyRouter {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    /// The session of a link leaves. The link stays until `finish_link_move`.
     pub fn depart_link(&mut self, slot: Slot, wanted: &LinkInterest) -> MovedLink {
         let link = self.links.get(slot).expect("it was found movable").clone();
         self.links.begin_move(&link, true);
@@ -239,8 +299,8 @@ impl Router {
             self.now.after(HEARD_AFTER),
         );
         let dropped = links.get(slot).map_or(0, |link| link.dropped);
-        if let Some(name) = self.remove_link(slot) {
-            self.renew_ways_back_on(name);
+        if let Some(name) = self.link_registry().remove_link(slot) {
+            self.reply_router().renew_ways_back_on(name);
         }
         let (interest, lanes) = (&mut self.interest, &mut self.lanes);
         while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
@@ -249,7 +309,7 @@ impl Router {
 }
 
 /// All shards but the new one.
-impl Router {
+impl LinkMover<'_> {
     /// Follows [`LinkMail::Moved`].
     pub fn note_link_move(&mut self, news: &LinkMove) {
         let (old, new) = places_of(news.moved);
@@ -265,10 +325,12 @@ impl Router {
             }
         }
         if is_old_shard {
-            self.mail(new.shard, LinkMail::Closed(old.slot));
+            self.link_registry()
+                .mail(new.shard, LinkMail::Closed(old.slot));
         }
         self.links.directory.remove(old);
-        self.note_open_link(new.shard, Arc::clone(&news.link));
+        self.link_registry()
+            .note_open_link(new.shard, Arc::clone(&news.link));
     }
 }
 
@@ -311,31 +373,37 @@ impl Router {
         for wish in &wishes {
             interest.set_linked_elsewhere((wish.layer, &wish.pattern, &wish.queue), old, 0);
         }
-        self.renew_ways_back_on(shared.name());
+        self.reply_router().renew_ways_back_on(shared.name());
         let news = Arc::new(LinkMove {
             moved,
             link: shared,
             groups: wishes,
         });
-        self.mail_all(|| LinkMail::Moved(Arc::clone(&news)));
+        self.link_registry()
+            .mail_all(|| LinkMail::Moved(Arc::clone(&news)));
         wanted
     }
+}
 
-    /// The move of a link is over. Returns the names for [`Router::tell_again`].
+impl Links {
+    /// The move of a link is over. Returns the names for `tell_again`.
     pub fn settle_link(&mut self, slot: Slot, mut rest: LinkRest) -> Touched {
-        if let Some(link) = self.links.get_mut(slot) {
+        if let Some(link) = self.get_mut(slot) {
             link.dropped += rest.dropped;
         }
-        for (name, may_be_stale) in self.links.moving.end(slot).0 {
+        for (name, may_be_stale) in self.moving.end(slot).0 {
             rest.touched.add(name, may_be_stale);
         }
         rest.touched
     }
+}
 
+impl LinkMover<'_> {
     /// Tells a link the present weight of one of these names.
     pub fn tell_again(&mut self, slot: Slot, touched: &mut Touched) {
         if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
-            self.tell_weight(slot, (account, &name, origin.as_deref()), may_be_stale);
+            self.announcer()
+                .tell_weight(slot, (account, &name, origin.as_deref()), may_be_stale);
         }
     }
 }

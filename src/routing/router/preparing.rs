@@ -13,7 +13,13 @@
 
 use super::{LinkMail, Links, Router};
 use crate::interest::Cursor;
+use crate::interest::Interest;
+use crate::lanes::Lanes;
 use crate::links::FIRST_LINK_SHARD;
+use crate::router::Outboxes;
+use crate::router::announcer::Announcer;
+use crate::router::directory::LinkRegistry;
+use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 #[derive(Debug)]
@@ -71,13 +77,74 @@ impl Links {
         self.preparation.asked.contains(shard) && !self.is_prepared(shard)
     }
 
-    /// Whether [`Router::go_on_preparing`] has something to do.
+    /// Whether `go_on_preparing` has something to do.
     pub fn has_to_prepare(&self) -> bool {
         matches!(self.preparation.stage, Stage::Filling(_))
     }
 }
 
+impl Links {
+    /// Whether this shard takes links.
+    pub fn takes_links(&self) -> bool {
+        matches!(self.preparation.stage, Stage::Prepared)
+    }
+
+    /// Follows [`LinkMail::Introduce`]. The caller then makes the introduction.
+    pub fn note_reader(&mut self, shard: ShardId) {
+        self.preparation.readers.insert(shard);
+    }
+
+    /// Follows [`LinkMail::Prepared`].
+    pub fn note_prepared(&mut self, shard: ShardId) {
+        self.preparation.prepared.insert(shard);
+    }
+}
+
+/// Takes a shard through the steps before its first link.
+#[derive(Debug)]
+pub struct LinkPreparer<'a> {
+    interest: &'a mut Interest,
+    pub(super) links: &'a mut Links,
+    pub(super) lanes: &'a mut Lanes,
+    outboxes: &'a mut Outboxes,
+    now: Now,
+}
+
 impl Router {
+    #[inline]
+    pub fn link_preparer(&mut self) -> LinkPreparer<'_> {
+        LinkPreparer {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+}
+
+impl LinkPreparer<'_> {
+    #[inline]
+    fn link_registry(&mut self) -> LinkRegistry<'_> {
+        LinkRegistry {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    pub(super) fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
     /// Lets a new shard do without the names of most subscriptions, until it prepares for a link.
     pub fn do_without_names(&mut self) {
         self.interest.do_without_names();
@@ -85,11 +152,6 @@ impl Router {
         preparation.stage = Stage::Unprepared;
         preparation.readers.remove(own);
         preparation.prepared.remove(own);
-    }
-
-    /// Whether this shard takes links.
-    pub fn is_prepared(&self) -> bool {
-        matches!(self.links.preparation.stage, Stage::Prepared)
     }
 
     /// Begins to prepare this shard, unless it has.
@@ -102,18 +164,13 @@ impl Router {
         preparation.stage = Stage::Asking(peers.fold(ShardSet::EMPTY, ShardSet::union));
         preparation.readers.insert(own);
         self.interest.begin_naming();
-        self.mail_all(|| LinkMail::Introduce);
+        self.link_registry().mail_all(|| LinkMail::Introduce);
     }
 
     /// Has another shard prepare.
     pub fn ask_to_prepare(&mut self, shard: ShardId) {
         self.links.preparation.asked.insert(shard);
-        self.mail(shard, LinkMail::Prepare);
-    }
-
-    /// Follows [`LinkMail::Introduce`]. The caller then makes the introduction.
-    pub fn note_reader(&mut self, shard: ShardId) {
-        self.links.preparation.readers.insert(shard);
+        self.link_registry().mail(shard, LinkMail::Prepare);
     }
 
     /// One step of an introduction: see [`Interest::announce_again`].
@@ -138,23 +195,20 @@ impl Router {
         }
     }
 
-    /// Follows [`LinkMail::Prepared`].
-    pub fn note_prepared(&mut self, shard: ShardId) {
-        self.links.preparation.prepared.insert(shard);
-    }
-
     /// Puts some more clients into the books, if it is time for that.
     pub fn go_on_preparing(&mut self) {
         let Stage::Filling(mut cursor) = self.links.preparation.stage else {
             return;
         };
-        while self.links.relays() && self.book_next_clients(&mut cursor) {
-            if self.is_spent() {
+        while self.links.relays() && self.announcer().book_next_clients(&mut cursor) {
+            if self.interest.budget.is_spent() {
                 self.links.preparation.stage = Stage::Filling(cursor);
                 return;
             }
         }
         self.links.preparation.stage = Stage::Prepared;
-        self.mail_all(|| LinkMail::Prepared);
+        self.link_registry().mail_all(|| LinkMail::Prepared);
     }
 }
+
+impl LinkPreparer<'_> {}

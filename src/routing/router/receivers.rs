@@ -8,7 +8,9 @@
 //! Invariant: the announcement is on every lane before the pull is.
 
 use super::Router;
+use crate::interest::Interest;
 use crate::interest::{Hop, Layer, Memo, Recipients, Scope, Wants};
+use crate::lanes::Lanes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -30,7 +32,74 @@ pub enum OtherResponders {
     Subscribers,
 }
 
+/// Keeps the pulls that have passed a service import known on all shards.
+#[derive(Debug)]
+pub struct ImportedPulls<'a> {
+    interest: &'a mut Interest,
+    lanes: &'a mut Lanes,
+    pulls: &'a mut Pulls,
+}
+
 impl Router {
+    #[inline]
+    pub fn imported_pulls(&mut self) -> ImportedPulls<'_> {
+        ImportedPulls {
+            interest: &mut self.interest,
+            lanes: &mut self.lanes,
+            pulls: &mut self.pulls,
+        }
+    }
+
+    /// Who gets a request beside the connection in `slot`.
+    pub fn other_responders(
+        &mut self,
+        account: AccountId,
+        slot: Slot,
+        subject: &[u8],
+    ) -> OtherResponders {
+        let scope = Scope::published(account);
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        let fanout = match known.map(|known| known.answer.recipients()) {
+            None | Some(Recipients::None) => return OtherResponders::None,
+            Some(Recipients::One { slot: only, .. }) if *only == slot => {
+                return OtherResponders::None;
+            }
+            Some(Recipients::One { .. } | Recipients::Shards(_)) => {
+                return OtherResponders::Subscribers;
+            }
+            Some(Recipients::Many(fanout)) => fanout,
+        };
+        let has_others = fanout.has_links || !fanout.shards.is_empty() || !fanout.groups.is_empty();
+        if has_others || fanout.targets.iter().any(|target| target.slot != slot) {
+            return OtherResponders::Subscribers;
+        }
+        let hops = fanout.hops.clone().unwrap_or_default();
+        match self.heard_imports(account, &hops) {
+            0 => OtherResponders::None,
+            _ => OtherResponders::Imports,
+        }
+    }
+
+    /// How many of these ways out of an account are imports that lead to a recipient.
+    pub fn heard_imports(&mut self, account: AccountId, hops: &[Hop]) -> usize {
+        let accounts = Arc::clone(self.interest.accounts());
+        let is_heard = |hop: &&Hop| match hop {
+            Hop::Request { import, subject } => {
+                accounts.service(account, *import).is_some_and(|import| {
+                    self.interest.is_heard(
+                        Scope::served(import.from),
+                        subject,
+                        &mut Memo::default(),
+                    )
+                })
+            }
+            Hop::Response => false,
+        };
+        hops.iter().filter(is_heard).count()
+    }
+}
+
+impl ImportedPulls<'_> {
     /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
     pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
         if name_of_pull(subject).is_some() {
@@ -85,7 +154,7 @@ impl Router {
 
     #[inline(never)]
     pub(super) fn note_pull(&mut self, wants: &Wants<'_>) {
-        self.charge(price::SUBSCRIPTION);
+        self.interest.budget.charge(price::SUBSCRIPTION);
         let name = name_of_pull(wants.pattern).expect("services marks the subjects of pulls");
         if wants.weight > 0 {
             let requester = (wants.layer.account(), wants.queue.into());
@@ -93,50 +162,6 @@ impl Router {
         } else {
             self.pulls.remove(name);
         }
-    }
-
-    /// Who gets a request beside the connection in `slot`.
-    pub fn other_responders(
-        &mut self,
-        account: AccountId,
-        slot: Slot,
-        subject: &[u8],
-    ) -> OtherResponders {
-        let scope = Scope::published(account);
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
-        let fanout = match known.map(|known| known.answer.recipients()) {
-            None | Some(Recipients::None) => return OtherResponders::None,
-            Some(Recipients::One { slot: only, .. }) if *only == slot => {
-                return OtherResponders::None;
-            }
-            Some(Recipients::One { .. } | Recipients::Shards(_)) => {
-                return OtherResponders::Subscribers;
-            }
-            Some(Recipients::Many(fanout)) => fanout,
-        };
-        let has_others = fanout.has_links || !fanout.shards.is_empty() || !fanout.groups.is_empty();
-        if has_others || fanout.targets.iter().any(|target| target.slot != slot) {
-            return OtherResponders::Subscribers;
-        }
-        let hops = fanout.hops.clone().unwrap_or_default();
-        match self.heard_imports(account, &hops) {
-            0 => OtherResponders::None,
-            _ => OtherResponders::Imports,
-        }
-    }
-
-    /// How many of these ways out of an account are imports that lead to a recipient.
-    pub fn heard_imports(&mut self, account: AccountId, hops: &[Hop]) -> usize {
-        let accounts = Arc::clone(self.interest.accounts());
-        let is_heard = |hop: &&Hop| match hop {
-            Hop::Request { import, subject } => {
-                accounts.service(account, *import).is_some_and(|import| {
-                    self.is_heard(Scope::served(import.from), subject, &mut Memo::default())
-                })
-            }
-            Hop::Response => false,
-        };
-        hops.iter().filter(is_heard).count()
     }
 }
 

@@ -107,64 +107,6 @@ impl Series {
 }
 
 impl Router {
-    /// The way of the next message of a series.
-    #[inline(always)]
-    fn way_in(
-        &mut self,
-        series: &mut Series,
-        (subject, shown): (&[u8], Option<&[u8]>),
-        memo: &mut Memo,
-    ) -> Way {
-        if !same(subject, &series.subject[..series.len]) {
-            if shown.is_some()
-                && series.len > 0
-                && let Some(way) = self.way_in_turn(series, subject, memo)
-            {
-                return way;
-            }
-            series.way = self.way_of_new(series, subject, memo);
-        } else if series.way == Way::Unknown {
-            series.way = self.way_of(series.scope, subject, memo);
-        }
-        series.way
-    }
-
-    /// The way of another subject than the last one. If it cannot be short, the general way looks
-    /// the subject up once more. So only inboxes are looked up for their first message.
-    fn way_of_new(&mut self, series: &mut Series, subject: &[u8], memo: &mut Memo) -> Way {
-        if subject.len() > SUBJECT_BYTES_MAX {
-            series.forget();
-            return Way::General;
-        }
-        let (scope, is_alike) = (series.scope, series.turn_to(subject));
-        let is_inbox = subject.starts_with(INBOX_PREFIX);
-        let has_stem = series.stem_len > 0 && (is_alike || is_inbox);
-        if !has_stem || series.way_of_stem == Way::General || self.interest.hides_subjects() {
-            return Way::Unknown;
-        }
-        if self.interest.names(scope, subject) {
-            return match is_inbox {
-                true => self.way_of(scope, subject, memo),
-                false => Way::Unknown,
-            };
-        }
-        if series.way_of_stem == Way::Unknown {
-            let stem = &subject[..series.stem_len];
-            series.way_of_stem = match self.interest.recipients_below(scope, stem, is_alike) {
-                Some(recipients) => {
-                    let way = Way::to(recipients);
-                    self.if_short(way)
-                }
-                None if is_alike => Way::General,
-                None => Way::Unknown,
-            };
-        }
-        match series.way_of_stem {
-            Way::General => Way::Unknown,
-            way => way,
-        }
-    }
-
     /// The way of exactly this subject.
     #[inline(never)]
     fn way_of(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Way {
@@ -190,6 +132,66 @@ impl Router {
             Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => true,
         };
         if is_short { way } else { Way::General }
+    }
+}
+
+impl Series {
+    /// The way of the next message of a self.
+    #[inline(always)]
+    fn way_in(
+        &mut self,
+        router: &mut Router,
+        (subject, shown): (&[u8], Option<&[u8]>),
+        memo: &mut Memo,
+    ) -> Way {
+        if !same(subject, &self.subject[..self.len]) {
+            if shown.is_some()
+                && self.len > 0
+                && let Some(way) = self.way_in_turn(router, subject, memo)
+            {
+                return way;
+            }
+            self.way = self.way_of_new(router, subject, memo);
+        } else if self.way == Way::Unknown {
+            self.way = router.way_of(self.scope, subject, memo);
+        }
+        self.way
+    }
+
+    /// The way of another subject than the last one. If it cannot be short, the general way looks
+    /// the subject up once more. So only inboxes are looked up for their first message.
+    fn way_of_new(&mut self, router: &mut Router, subject: &[u8], memo: &mut Memo) -> Way {
+        if subject.len() > SUBJECT_BYTES_MAX {
+            self.forget();
+            return Way::General;
+        }
+        let (scope, is_alike) = (self.scope, self.turn_to(subject));
+        let is_inbox = subject.starts_with(INBOX_PREFIX);
+        let has_stem = self.stem_len > 0 && (is_alike || is_inbox);
+        if !has_stem || self.way_of_stem == Way::General || router.interest.hides_subjects() {
+            return Way::Unknown;
+        }
+        if router.interest.names(scope, subject) {
+            return match is_inbox {
+                true => router.way_of(scope, subject, memo),
+                false => Way::Unknown,
+            };
+        }
+        if self.way_of_stem == Way::Unknown {
+            let stem = &subject[..self.stem_len];
+            self.way_of_stem = match router.interest.recipients_below(scope, stem, is_alike) {
+                Some(recipients) => {
+                    let way = Way::to(recipients);
+                    router.if_short(way)
+                }
+                None if is_alike => Way::General,
+                None => Way::Unknown,
+            };
+        }
+        match self.way_of_stem {
+            Way::General => Way::Unknown,
+            way => way,
+        }
     }
 }
 

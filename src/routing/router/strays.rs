@@ -99,7 +99,11 @@ impl Router {
         }
         // Only the listener of another server can be heard of late.
         let may_wait = account != system && !copy.is_routed() && self.links.has_routes();
-        if !may_wait && !self.has_subscription(system, LISTENING.as_bytes(), true) {
+        if !may_wait
+            && !self
+                .interest
+                .has_subscription(system, LISTENING.as_bytes(), true)
+        {
             return;
         }
         let name = (account != system).then(|| self.interest.accounts().name(account));
@@ -158,8 +162,11 @@ impl Router {
     fn has_stray_listener(&mut self, subject: &[u8]) -> bool {
         let system = self.interest.accounts().system();
         self.charge(price::LOOK_UP);
-        self.has_subscription(system, LISTENING.as_bytes(), true)
-            && self.is_heard(Scope::published(system), subject, &mut Memo::default())
+        self.interest
+            .has_subscription(system, LISTENING.as_bytes(), true)
+            && self
+                .interest
+                .is_heard(Scope::published(system), subject, &mut Memo::default())
     }
 
     fn publish_stray(&mut self, scope: Scope, message: Message<'_>, memo: &mut Memo) {

@@ -216,7 +216,7 @@ fn members_of_a_group_too_large_to_be_listed_all_get_their_share() {
     let count = 64 * members as u64;
     assert_eq!(share_of(&mut router, count, &mut Memo::default()), count);
     for id in ids {
-        let delivered = router.interest().delivered(id);
+        let delivered = router.interest.delivered(id);
         assert!((16..160).contains(&delivered), "{delivered}");
     }
 }
@@ -390,7 +390,7 @@ fn spent_subscriptions_are_told_once_and_only_while_they_live() {
     let mut router = routers(1, 1 << 30).swap_remove(0);
     let ids: Vec<SubscriptionId> = (0..1000).map(|_| join(&mut router, "a", "")).collect();
     for id in &ids {
-        router.limit_deliveries(*id, 1);
+        router.interest.limit_deliveries(*id, 1);
     }
     share_of(&mut router, 1, &mut Memo::default());
     for id in ids.iter().step_by(2) {
@@ -408,8 +408,8 @@ fn spent_subscriptions_are_told_once_and_only_while_they_live() {
         spent,
         ids.iter().copied().skip(1).step_by(2).collect::<Vec<_>>()
     );
-    assert_eq!(router.interest().subscription_count(), 1);
-    assert!(!router.interest().is_spent(fresh));
+    assert_eq!(router.interest.subscription_count(), 1);
+    assert!(!router.interest.is_spent(fresh));
 }
 
 #[test]
@@ -460,7 +460,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
             ("$NRG.V._meta_", ""),
         ] {
             all.iter_mut()
-                .for_each(|router| router.watch_account(account, true));
+                .for_each(|router| router.interest.watches.set(account, true));
             let (text, queue) = (pattern.as_bytes(), queue.as_bytes());
             let pattern = Pattern::new(text).expect("valid");
             let wish = RemoteWish {
@@ -480,20 +480,28 @@ fn subscriptions_behind_links_count_on_each_shard() {
             let wants = Wants::new(Layer::links(account), text, &queue, weight);
             all[0].peer_wants(ShardId(1), &wants);
             for router in &mut all {
-                assert_eq!(router.next_changed_account(), Some(account));
+                assert_eq!(router.interest.watches.next_changed(), Some(account));
             }
         }
         for router in &mut all {
             let found = [
-                router.has_subscription(account, b"a", true),
-                router.has_subscription(account, b"b", false),
-                router.is_heard_in_group(Scope::published(account), b"b", b"q"),
-                router.is_wanted(account, b"_R_.there.pull_"),
+                router.interest.has_subscription(account, b"a", true),
+                router.interest.has_subscription(account, b"b", false),
+                router
+                    .interest
+                    .is_heard_in_group(Scope::published(account), b"b", b"q"),
+                router
+                    .imported_pulls()
+                    .is_wanted(account, b"_R_.there.pull_"),
                 router.foreign_jetstream(),
             ];
             assert_eq!(found, [weight > 0; 5]);
-            assert!(!router.has_subscription(account, b"b", true));
-            assert!(!router.is_wanted(account, b"_R_.here.pull_"));
+            assert!(!router.interest.has_subscription(account, b"b", true));
+            assert!(
+                !router
+                    .imported_pulls()
+                    .is_wanted(account, b"_R_.here.pull_")
+            );
         }
     }
 }
@@ -507,12 +515,17 @@ fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
         let wants = Wants::new(Layer::links(account), pattern.as_bytes(), b"", 1);
         router.peer_wants(shard, &wants);
     }
-    let wanted =
-        |router: &mut Router| ["a", "x.b"].map(|it| router.is_wanted(account, it.as_bytes()));
+    let wanted = |router: &mut Router| {
+        ["a", "x.b"].map(|it| router.imported_pulls().is_wanted(account, it.as_bytes()))
+    };
     for _ in 0..2 {
-        router.note_open_link(shard, Arc::new(route(slot, 1)));
+        router
+            .link_registry()
+            .note_open_link(shard, Arc::new(route(slot, 1)));
         assert_eq!(wanted(&mut router), [true; 2]);
-        router.note_closed_link(LinkPlace { shard, slot });
+        router
+            .link_registry()
+            .note_closed_link(LinkPlace { shard, slot });
         assert_eq!(wanted(&mut router), [false; 2]);
     }
 }
@@ -534,9 +547,13 @@ fn a_direct_get_without_a_replica_is_lost_at_once() {
                 hops: 0,
             },
         };
-        assert!(!router.is_heard(copy.routing.scope, subject.as_bytes(), &mut memo));
+        assert!(
+            !router
+                .interest
+                .is_heard(copy.routing.scope, subject.as_bytes(), &mut memo)
+        );
         router.hand_to_other_servers(copy, &[crate::interest::SYSTEM_QUEUE], &Unwatched);
         assert_eq!(router.take_lost_requests().len(), lost);
-        assert_eq!(router.lost_requests_due_at(), None);
+        assert_eq!(router.links.lost_requests_due_at(), None);
     }
 }

@@ -118,7 +118,7 @@ impl Router {
         let mut traffic = Traffic::default();
         for (message, place) in reader.by_ref() {
             if !admits(&message, &mut self.interest.budget)
-                || !self.follows(&mut course, message.subject, memo)
+                || !course.follows(self, message.subject, memo)
             {
                 break;
             }
@@ -141,7 +141,7 @@ impl Router {
         if len > 0 {
             self.send_train(&course, train, (routing, traffic), memo);
         }
-        if sender.origin() == Origin::Link && self.awaits_answers() {
+        if sender.origin() == Origin::Link && self.links.awaits_answers() {
             for message in train.messages() {
                 self.note_answers((sender.slot(), scope.account()), &message, 1);
             }
@@ -162,7 +162,7 @@ impl Router {
         };
         let (mut traffic, mut count) = (Traffic::default(), 0);
         for (subject, size) in train.subjects() {
-            if !self.follows(&mut course, subject, memo) {
+            if !course.follows(self, subject, memo) {
                 break;
             }
             traffic.count(size);
@@ -225,32 +225,6 @@ impl Router {
         }
     }
 
-    /// Whether the messages of a subject take the way of a course.
-    #[inline(always)]
-    fn follows<'a>(&mut self, course: &mut Course<'a>, subject: &'a [u8], memo: &mut Memo) -> bool {
-        course
-            .branch
-            .as_ref()
-            .is_some_and(|branch| branch.covers(subject))
-            || same(subject, course.subject)
-            || self.joins(course, subject, memo)
-    }
-
-    #[inline(never)]
-    fn joins<'a>(&mut self, course: &mut Course<'a>, subject: &'a [u8], memo: &mut Memo) -> bool {
-        if !std::mem::replace(&mut course.has_sought_branch, true) {
-            course.branch = self.interest.branch(course.scope, course.subject);
-            if course.branch.is_some_and(|branch| branch.covers(subject)) {
-                return true;
-            }
-        }
-        let is_same_way = self.way_for_train(course.scope, subject, memo) == Some(course.way);
-        if is_same_way {
-            course.subject = subject;
-        }
-        is_same_way
-    }
-
     fn send_train(
         &mut self,
         course: &Course<'_>,
@@ -275,6 +249,33 @@ impl Router {
                 self.forward_train((course, link), train, (routing, traffic), memo)
             }
         }
+    }
+}
+
+impl<'a> Course<'a> {
+    /// Whether the messages of a subject take the way of a self.
+    #[inline(always)]
+    fn follows(&mut self, router: &mut Router, subject: &'a [u8], memo: &mut Memo) -> bool {
+        self.branch
+            .as_ref()
+            .is_some_and(|branch| branch.covers(subject))
+            || same(subject, self.subject)
+            || self.joins(router, subject, memo)
+    }
+
+    #[inline(never)]
+    fn joins(&mut self, router: &mut Router, subject: &'a [u8], memo: &mut Memo) -> bool {
+        if !std::mem::replace(&mut self.has_sought_branch, true) {
+            self.branch = router.interest.branch(self.scope, self.subject);
+            if self.branch.is_some_and(|branch| branch.covers(subject)) {
+                return true;
+            }
+        }
+        let is_same_way = router.way_for_train(self.scope, subject, memo) == Some(self.way);
+        if is_same_way {
+            self.subject = subject;
+        }
+        is_same_way
     }
 }
 

@@ -368,7 +368,7 @@ impl Services {
     #[inline]
     fn end_pulls(&mut self, router: &mut Router) {
         while let Some((subject, importer)) = self.replies.next_ended_pull() {
-            router.end_pull(&subject, importer);
+            router.imported_pulls().end_pull(&subject, importer);
         }
     }
 
@@ -430,7 +430,7 @@ impl Services {
     ) -> bool {
         let account = scope.account();
         let mut memo = Memo::default();
-        let Some(hops) = router.hops(scope, message.subject, &mut memo) else {
+        let Some(hops) = router.interest.hops(scope, message.subject, &mut memo) else {
             return false;
         };
         let publisher = Publisher {
@@ -490,10 +490,10 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) {
-        if !router.interest().has_importers(exporter) {
+        if !router.interest.has_importers(exporter) {
             return;
         }
-        let accounts = Arc::clone(router.interest().accounts());
+        let accounts = Arc::clone(router.interest.accounts());
         for (importer, import) in accounts.streams_from(exporter) {
             router.charge(price::LOOK_UP);
             if import_path.has_been_in(importer) || !import.takes(message.subject) {
@@ -503,7 +503,7 @@ impl Services {
             // Other servers get the message in the exporting account, and do the same.
             let scope = Scope::new(importer, Audience::CLIENTS);
             let mut memo = Memo::default();
-            if !router.is_heard(scope, &subject, &mut memo) {
+            if !router.interest.is_heard(scope, &subject, &mut memo) {
                 continue;
             }
             let publisher = Publisher {
@@ -539,7 +539,7 @@ impl Services {
         account: AccountId,
         subject: &'s [u8],
     ) -> Option<Cow<'s, [u8]>> {
-        let accounts = Arc::clone(router.interest().accounts());
+        let accounts = Arc::clone(router.interest.accounts());
         let mappings = accounts.get(account).map(|account| &account.mappings);
         let steps = mappings.map_or(0, |mappings| mappings.price(subject));
         self.crossings_steps += steps;
@@ -560,7 +560,7 @@ impl Services {
         if self.replies.len() == 0 {
             return Vec::new();
         }
-        let (account, pattern) = router.interest().wish_of(id);
+        let (account, pattern) = router.interest.wish_of(id);
         Pattern::new(pattern).map_or_else(Vec::new, |pattern| self.replies.of(account, pattern))
     }
 
@@ -570,7 +570,7 @@ impl Services {
             return;
         };
         let scope = Scope::published(importer);
-        if !router.is_heard(scope, reply, &mut Memo::default())
+        if !router.interest.is_heard(scope, reply, &mut Memo::default())
             && let Some(awaited) = self.replies.remove(key)
         {
             self.report_failure(router, &awaited, Failure::InterestLost);

@@ -56,7 +56,7 @@ impl Services {
         message: &Message<'_>,
     ) -> bool {
         router.charge(price::IMPORT + message.tail.len() / price::COPIED);
-        let system = router.interest().accounts().system();
+        let system = router.interest.accounts().system();
         let mut reply = Vec::new();
         if !message.reply().is_empty() {
             let awaited = Awaited {

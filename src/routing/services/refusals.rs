@@ -52,7 +52,11 @@ impl Services {
         router.charge(price::LOOK_UP);
         let others = router.other_responders(account, slot, subject);
         if others == OtherResponders::Imports {
-            for peer in router.peers_for(Scope::published(account), reply).iter() {
+            for peer in router
+                .interest
+                .peers_for(Scope::published(account), reply)
+                .iter()
+            {
                 router.lanes.introduce(peer, account, reply, headers);
             }
             self.count_own_refusal(router, account, reply, subject);

@@ -128,7 +128,7 @@ impl Services {
         let Ok(half) = serde_json::from_slice::<Half<Responder>>(json) else {
             return;
         };
-        let account = router.interest().accounts().named(half.account.as_bytes());
+        let account = router.interest.accounts().named(half.account.as_bytes());
         let subject = half.req_id.as_bytes();
         let is_valid = subject.len() <= REPLY_BYTES_MAX && is_measured(subject);
         if let Some(account) = account.filter(|_| is_valid && half.m2.service.is_some()) {
@@ -145,7 +145,9 @@ impl Services {
         subject: &[u8],
         responder: Responder,
     ) {
-        let mut peers = router.peers_for(Scope::published(account), subject);
+        let mut peers = router
+            .interest
+            .peers_for(Scope::published(account), subject);
         if responder.service.is_none() {
             peers = peers.union(router.links.other_shards_with(LinkKind::GatewayIn));
         }
@@ -187,7 +189,7 @@ impl Services {
         responder: ClientInfo,
         arrived: Now,
     ) {
-        let accounts = router.interest().accounts();
+        let accounts = router.interest.accounts();
         let total = nanos(router.now().since(arrived));
         let half = Half {
             account: accounts.name(account).to_owned(),

@@ -27,7 +27,11 @@ impl Services {
         requester: Requester,
     ) {
         let steps = price::LOOK_UP + bytes_of(&requester.info) / price::HEADER_BYTES;
-        for peer in router.peers_for(Scope::published(account), subject).iter() {
+        for peer in router
+            .interest
+            .peers_for(Scope::published(account), subject)
+            .iter()
+        {
             router.charge(steps);
             router.lanes.burden(peer, steps);
             let value = Box::new(requester.clone());

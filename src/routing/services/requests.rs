@@ -49,7 +49,7 @@ impl Services {
         message: &Message<'_>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
-        let accounts = Arc::clone(router.interest().accounts());
+        let accounts = Arc::clone(router.interest.accounts());
         let Some(import) = accounts.service(importer, number) else {
             return false;
         };
@@ -107,7 +107,7 @@ impl Services {
         let to = subject.as_deref();
         let crossing = import_path.cross(import.from, message.subject, to, allows_trace);
         let headers = headers::with(message.headers(), REQUEST_INFO, requester.as_bytes());
-        let is_followed = import_path.journal.is_some() && router.interest().has_remote_interest();
+        let is_followed = import_path.journal.is_some() && router.interest.has_remote_interest();
         let way_back = is_followed.then(|| self.await_events(router, importer, import, message));
         let changed = crossing.headers(&headers, way_back.flatten().as_deref());
         let headers = changed.unwrap_or(headers);
@@ -128,10 +128,10 @@ impl Services {
             // The exporter must see the subject that it has exported, whatever a stream shows.
             let shown = import_path.shown.take();
             if needs_turn {
-                router.set_api_turn(ApiTurn::Taken);
+                router.line_facts().set_api_turn(ApiTurn::Taken);
             }
             let reached = self.travel(router, scope, &message, shared, import_path);
-            router.set_api_turn(turn);
+            router.line_facts().set_api_turn(turn);
             import_path.shown = shown;
             import_path.passed.pop();
             reached
@@ -158,7 +158,7 @@ impl Services {
         message: &Message<'_>,
         import_path: &ImportPath<'_>,
     ) -> Result<Option<u32>, TooManyAwaited> {
-        let accounts = Arc::clone(router.interest().accounts());
+        let accounts = Arc::clone(router.interest.accounts());
         let import = accounts.service(importer, number);
         let both = import.and_then(|import| Some((import, accounts.export(import.export)?)));
         let Some((import, export)) = both else {
@@ -199,7 +199,9 @@ impl Services {
         let key = self.wait_for(router, awaited)?;
         if is_pull {
             let (account, reply) = self.replies.requester(key);
-            router.begin_pull(&self.replies.subject(key), account, reply);
+            router
+                .imported_pulls()
+                .begin_pull(&self.replies.subject(key), account, reply);
         }
         Ok(Some(key))
     }
@@ -286,7 +288,7 @@ fn introduce(
     reply: &[u8],
     import_path: &mut ImportPath<'_>,
 ) -> String {
-    let accounts = router.interest().accounts();
+    let accounts = router.interest.accounts();
     let for_system = import.from == accounts.system();
     let is_first = import_path.passed.is_empty();
     let shares = match is_first {

@@ -260,7 +260,7 @@ impl Services {
 
 /// Describes a responder of which only the account is known.
 fn member_of(account: AccountId, router: &Router) -> impl Fn(Detail) -> ClientInfo + use<> {
-    let name = router.interest().accounts().name(account).to_owned();
+    let name = router.interest.accounts().name(account).to_owned();
     move |_| ClientInfo {
         account: name.clone(),
         ..ClientInfo::default()

@@ -265,7 +265,7 @@ impl Traces {
         server: &ServerInfo,
         connection: &dyn Fn(Slot) -> Connection,
     ) -> Option<TraceEvent> {
-        let written = journal.write(router.interest().accounts(), connection);
+        let written = journal.write(router.interest.accounts(), connection);
         let report = journal.report(&written);
         if journal.origin() == self.shard {
             return self.hear(report, router, server);
@@ -302,7 +302,7 @@ impl Traces {
     fn event(&self, trace: Trace, router: &Router, server: &ServerInfo) -> TraceEvent {
         let time = rfc3339(self.wall.at(router.now()));
         let server = EventServer::new(server, self.events.next_number(), &time);
-        let steps = trace.all_steps(router.interest().accounts());
+        let steps = trace.all_steps(router.interest.accounts());
         let Trace {
             traced,
             omitted,

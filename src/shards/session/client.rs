@@ -209,7 +209,7 @@ impl Client {
                 let scope = Scope::published(self.user.account());
                 let subjects =
                     || parser::subjects(&bytes[taken..], &limits).map(|subject| (scope, subject));
-                lookahead.look_ahead(context.router.interest(), self.user.member.memo, subjects);
+                lookahead.look_ahead(&context.router.interest, self.user.member.memo, subjects);
                 continue;
             }
             match parser::parse_other(left, &limits) {

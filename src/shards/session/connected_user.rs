@@ -193,7 +193,7 @@ impl ConnectedUser {
     pub(super) fn hide_shown(&mut self, context: &mut Context<'_>) {
         if let Some(granted) = &mut self.granted {
             granted.hides_shown = true;
-            context.router.hide_shown(self.endpoint.id.slot);
+            context.router.interest.hide_shown(self.endpoint.id.slot);
         }
     }
 
@@ -207,14 +207,17 @@ impl ConnectedUser {
             .cloned();
         let may_respond = granted.is_some_and(|granted| granted.responses().is_some());
         let with_grants = granted.filter(|granted| granted.grants().is_some());
-        let had_aliases = context.router.interest().gives_aliases(slot);
-        context.router.limit_sight(slot, with_grants.cloned());
-        if with_grants.is_some() && context.router.interest().gives_aliases(slot) != had_aliases {
+        let had_aliases = context.router.interest.gives_aliases(slot);
+        context
+            .router
+            .interest
+            .limit_sight(slot, with_grants.cloned());
+        if with_grants.is_some() && context.router.interest.gives_aliases(slot) != had_aliases {
             for id in self.member.subscriptions.ids() {
                 context.router.renew(id);
             }
         }
-        context.router.hide(slot, hidden);
+        context.router.interest.hide(slot, hidden);
         context.router.watch_replies(slot, may_respond);
     }
 
@@ -227,15 +230,15 @@ impl ConnectedUser {
     ) {
         self.endpoint.id = id;
         self.member.memo = Memo::default();
-        let interest = context.router.interest();
+        let interest = &context.router.interest;
         self.member.subscriptions.renumber(subscriptions, interest);
         if let Some(granted) = &self.granted {
             self.limit_deliveries(Some(granted.shared_permissions()), context);
             if granted.hides_shown {
-                context.router.hide_shown(id.slot);
+                context.router.interest.hide_shown(id.slot);
             }
             if granted.permissions().hidden().is_some() {
-                context.router.outdate_answers();
+                context.router.interest.outdate_all();
             }
         }
     }
@@ -333,7 +336,7 @@ impl ConnectedUser {
     ) -> bool {
         let steps = permissions.price_of_subscribe() + permissions.price_of_overlap();
         context.router.charge(price::LOOK_UP + steps);
-        let interest = context.router.interest();
+        let interest = &context.router.interest;
         // The subscription may have had its last delivery meanwhile, and another one may have its
         // number. That one is not this client's, because the client makes no subscriptions now.
         let is_own = |(_, slot)| slot == self.endpoint.id.slot;

@@ -77,6 +77,7 @@ impl Network for Surroundings<'_, '_> {
     fn has_receiver(&mut self, subject: &str) -> bool {
         self.context
             .router
+            .interest
             .has_subscription(self.system, subject.as_bytes(), true)
     }
 

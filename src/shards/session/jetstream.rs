@@ -163,22 +163,25 @@ impl Interest for Clients<'_> {
     fn exists(&mut self, subject: &[u8]) -> bool {
         self.router
             .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
-        self.router.is_wanted(self.account, subject)
+        self.router
+            .imported_pulls()
+            .is_wanted(self.account, subject)
     }
 
     fn has_further_recipient(&mut self, subject: &[u8]) -> bool {
         self.router
+            .interest
             .is_heard_widely(Scope::published(self.account), subject)
     }
 
     fn exists_in_system(&mut self, subject: &[u8]) -> bool {
-        let system = self.router.interest().accounts().system();
-        self.router.is_wanted(system, subject)
+        let system = self.router.interest.accounts().system();
+        self.router.imported_pulls().is_wanted(system, subject)
     }
 
     fn has_system_receiver(&mut self, subject: &[u8]) -> bool {
-        let system = self.router.interest().accounts().system();
-        self.router.has_subscription(system, subject, true)
+        let system = self.router.interest.accounts().system();
+        self.router.interest.has_subscription(system, subject, true)
     }
 
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
@@ -187,8 +190,13 @@ impl Interest for Clients<'_> {
             && !is_for_session_stores(subject)
             && self
                 .router
+                .interest
                 .has_subscription(self.account, subject, group.is_empty())
-            && (group.is_empty() || self.router.is_heard_in_group(scope, subject, group))
+            && (group.is_empty()
+                || self
+                    .router
+                    .interest
+                    .is_heard_in_group(scope, subject, group))
     }
 }
 

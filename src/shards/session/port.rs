@@ -287,7 +287,7 @@ impl Port {
         if self.is_resting() {
             return;
         }
-        let interest = context.router.interest();
+        let interest = &context.router.interest;
         let own = self.subscriptions.ids().map(|id| (id, Kind::Own));
         let all = own.chain(self.in_system.ids().map(|id| (id, Kind::InSystem)));
         let known = all.map(|(id, kind)| {

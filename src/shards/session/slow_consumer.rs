@@ -99,7 +99,7 @@ impl BacklogSample {
             subscription_percent,
         } = filler;
         let id = client.user.member.subscriptions.find(&sid, router);
-        let interest = router.interest();
+        let interest = &router.interest;
         BacklogSample {
             subject,
             sid,

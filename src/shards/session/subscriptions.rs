@@ -52,7 +52,7 @@ impl Subscriptions {
     }
 
     pub(super) fn find(&self, sid: &[u8], router: &Router) -> Option<SubscriptionId> {
-        let interest = router.interest();
+        let interest = &router.interest;
         let is_it = |id: u32| interest.subscription(id).sid.as_slice() == sid;
         self.by_sid.find(interest.hash(sid), is_it)
     }
@@ -87,7 +87,7 @@ impl Subscriptions {
         };
         let id = router.subscribe(&wish).map_err(refusal)?;
         self.deep_tokens += deep_tokens;
-        self.by_sid.insert(router.interest().hash(sid), id);
+        self.by_sid.insert(router.interest.hash(sid), id);
         Ok(())
     }
 
@@ -103,10 +103,12 @@ impl Subscriptions {
         let Some(id) = self.find(sid, context.router) else {
             return;
         };
-        let interest = context.router.interest();
+        let interest = &context.router.interest;
         let (delivered, is_spent) = (interest.delivered(id), interest.is_spent(id));
         match max {
-            Some(max) if max > delivered && !is_spent => context.router.limit_deliveries(id, max),
+            Some(max) if max > delivered && !is_spent => {
+                context.router.interest.limit_deliveries(id, max)
+            }
             _ => self.end(id, traced, context),
         }
     }
@@ -115,7 +117,7 @@ impl Subscriptions {
     pub(super) fn end_if_spent(&mut self, sid: &[u8], peer: &Endpoint, context: &mut Context<'_>) {
         if context.router.has_spent()
             && let Some(id) = self.find(sid, context.router)
-            && context.router.interest().is_spent(id)
+            && context.router.interest.is_spent(id)
         {
             self.end(id, Some(peer), context);
         }
@@ -127,7 +129,7 @@ impl Subscriptions {
     pub(super) fn end_all_spent(&mut self, peer: &Endpoint, context: &mut Context<'_>) -> bool {
         let before = self.len();
         for id in context.router.spent_of(peer.id.slot) {
-            if context.router.interest().is_spent(id) {
+            if context.router.interest.is_spent(id) {
                 self.end(id, Some(peer), context);
             }
         }
@@ -141,7 +143,7 @@ impl Subscriptions {
         traced: Option<&Endpoint>,
         context: &mut Context<'_>,
     ) {
-        let interest = context.router.interest();
+        let interest = &context.router.interest;
         let sid = interest.subscription(id).sid.clone();
         if self.deep_tokens > 0 {
             let (_, pattern) = interest.wish_of(id);
@@ -169,7 +171,7 @@ impl Subscriptions {
     ) -> bool {
         while let Some(id) = self.by_sid.pop() {
             if context.log.trace {
-                let sid = context.router.interest().subscription(id).sid.clone();
+                let sid = context.router.interest.subscription(id).sid.clone();
                 trace_end(sid.as_slice(), traced, context);
             }
             context.services.unsubscribe(context.router, id);

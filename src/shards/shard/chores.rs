@@ -46,7 +46,7 @@ impl Chores {
             || !sessions.requests.uplinks.due.is_empty()
             || sessions.router.outboxes.has_unread()
             || sessions.router.outboxes.has_overflowed()
-            || sessions.router.interest().watches.has_changed()
+            || sessions.router.interest.watches.has_changed()
             || sessions.router.has_spent()
             || sessions.router.links.has_fading()
             || sessions.has_work_for_links()
@@ -71,7 +71,7 @@ impl Chores {
         }
         sessions.run_uplink();
         sessions.end_subscriptions();
-        sessions.router.take_back_faded();
+        sessions.router.announcer().take_back_faded();
         sessions.work_for_links();
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.following_clock = (self.following_clock).and_then(|from| follow_clock(sessions, from));

@@ -185,7 +185,7 @@ impl Sessions {
 
     /// The subscriptions that are remembered with a client: as many as there is room for.
     fn worth_keeping(&self, client: Description<'_>) -> Vec<SubscriptionId> {
-        let interest = self.router.interest();
+        let interest = &self.router.interest;
         let mut room = CLOSED_SUBSCRIPTIONS_BYTES_MAX;
         let has_room = |id: &SubscriptionId| {
             let left = room.checked_sub(SubscriptionRecord::bytes_with(interest.text_bytes(*id)));

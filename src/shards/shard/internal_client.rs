@@ -31,7 +31,7 @@ impl Sessions {
 
     /// Subscriptions of clients and of other servers in an account.
     pub(super) fn subscriptions_of(&self, account: AccountId) -> usize {
-        let interest = self.router.interest();
+        let interest = &self.router.interest;
         interest.subscriptions_of(account) + interest.remote_subscriptions_of(account)
             - self.internal_subscriptions(account..=account)
     }

@@ -396,7 +396,7 @@ impl Sessions {
             .jetstream_accounts
             .by_account
             .insert(account, id);
-        self.router.watch_account(account, true);
+        self.router.interest.watches.set(account, true);
         self.enqueue(id);
         for inherited in self
             .members
@@ -429,7 +429,7 @@ impl Sessions {
 
     /// Tells JetStream sessions that clients of their accounts have begun or ended subscriptions.
     pub(super) fn tell_jetstream_of_clients(&mut self) {
-        while let Some(account) = self.router.next_changed_account() {
+        while let Some(account) = self.router.interest.watches.next_changed() {
             let jetstream_accounts = &self.members.jetstream_accounts;
             let coordinator = jetstream_accounts
                 .coordinator

@@ -133,7 +133,7 @@ impl Shard {
         let mut lookahead = Lookahead::default();
         let mut runs = 0;
         self.sessions.router.outboxes.set_source(peer);
-        self.sessions.router.pass_from(peer);
+        self.sessions.router.line_facts().pass_from(peer);
         let left = loop {
             let left = items.left();
             let Some(item) = items.next() else {
@@ -159,8 +159,7 @@ impl Shard {
                     }
                     delivered = 0;
                     runs += 1;
-                    lookahead
-                        .look_ahead(self.sessions.router.interest(), memo, || items.subjects());
+                    lookahead.look_ahead(&self.sessions.router.interest, memo, || items.subjects());
                 }
                 Item::Train(carried) => {
                     let rest = carried.behind(delivered);
@@ -213,7 +212,11 @@ impl Shard {
                     self.sessions.take_value(peer, account, value);
                     items = parcel.items_left(left);
                 }
-                Item::Passing(passing) => self.sessions.router.note_passing(peer, passing),
+                Item::Passing(passing) => self
+                    .sessions
+                    .router
+                    .line_facts()
+                    .note_passing(peer, passing),
                 Item::Move(moved) => self.sessions.note_move(peer, moved),
             }
             self.sessions.router.charge(price::OPERATION);
@@ -223,7 +226,7 @@ impl Shard {
         };
         let this_shard = self.id();
         self.sessions.router.outboxes.set_source(this_shard);
-        self.sessions.router.pass_from(this_shard);
+        self.sessions.router.line_facts().pass_from(this_shard);
         self.lane_memos[peer.index()] = memo;
         self.sessions.history.tally.runs_from_lanes += runs;
         self.sessions.settle();

@@ -64,16 +64,20 @@ impl Sessions {
         match mail {
             LinkMail::Open(link) => {
                 let is_new = router.links.shard_of(link.name()).is_none();
-                router.note_open_link(shard, Arc::clone(&link));
+                router
+                    .link_registry()
+                    .note_open_link(shard, Arc::clone(&link));
                 if is_new {
                     self.judge_twins_of(&link);
                 }
             }
-            LinkMail::Closed(slot) => router.note_closed_link(LinkPlace { shard, slot }),
+            LinkMail::Closed(slot) => router
+                .link_registry()
+                .note_closed_link(LinkPlace { shard, slot }),
             LinkMail::Moved(news) => self.note_link_move(&news),
-            LinkMail::Prepare => router.prepare(),
+            LinkMail::Prepare => router.link_preparer().prepare(),
             LinkMail::Introduce => {
-                router.note_reader(shard);
+                router.links.note_reader(shard);
                 let earlier = self.waiting.links.introduction.take();
                 let to = earlier.map_or(ShardSet::EMPTY, |earlier| earlier.to);
                 self.waiting.links.introduction = Some(Introduction {
@@ -82,15 +86,15 @@ impl Sessions {
                     slot: 0,
                 });
             }
-            LinkMail::Introduced => router.note_introduced(shard),
-            LinkMail::Prepared => router.note_prepared(shard),
+            LinkMail::Introduced => router.link_preparer().note_introduced(shard),
+            LinkMail::Prepared => router.links.note_prepared(shard),
             LinkMail::Order(number, order) => self.follow_link_order(number, &order),
             LinkMail::Reply(reply) => router.write_reply(&reply),
         }
     }
 
     fn note_link_move(&mut self, news: &LinkMove) {
-        self.router.note_link_move(news);
+        self.router.link_mover().note_link_move(news);
         self.note_move(news.moved.to, news.moved);
         for (number, order) in std::mem::take(&mut self.waiting.links.orders) {
             self.follow_link_order(number, &order);
@@ -123,7 +127,7 @@ impl Sessions {
         let work = &self.waiting.links;
         work.introduction.is_some()
             || self.router.links.has_to_prepare()
-            || !work.unopened.is_empty() && self.router.is_prepared()
+            || !work.unopened.is_empty() && self.router.links.takes_links()
     }
 
     /// Makes a small step of each kind of [`LinkWork`].
@@ -131,8 +135,8 @@ impl Sessions {
         if let Some(introduction) = self.waiting.links.introduction.take() {
             self.waiting.links.introduction = self.introduce_some(introduction);
         }
-        self.router.go_on_preparing();
-        if self.router.is_prepared()
+        self.router.link_preparer().go_on_preparing();
+        if self.router.links.takes_links()
             && let Some(id) = self.waiting.links.unopened.pop_front()
         {
             self.step(id, |session, context| session.tick(context));
@@ -147,7 +151,9 @@ impl Sessions {
     fn introduce_some(&mut self, mut own: Introduction) -> Option<Introduction> {
         if own.pattern.is_some() {
             for _ in 0..PATTERNS_AT_ONCE {
-                own.pattern = own.pattern.and_then(|id| self.router.announce_again(id));
+                own.pattern = own
+                    .pattern
+                    .and_then(|id| self.router.link_preparer().announce_again(id));
             }
             return Some(own);
         }
@@ -163,7 +169,9 @@ impl Sessions {
         });
         if next.is_none() {
             for shard in own.to.iter() {
-                self.router.mail(shard, LinkMail::Introduced);
+                self.router
+                    .link_registry()
+                    .mail(shard, LinkMail::Introduced);
             }
         }
         next.map(|slot| Introduction { slot, ..own })

@@ -201,9 +201,11 @@ impl Shard {
             settings.options.trace,
             secrets.child(),
         );
-        router.limit_look_ups(settings.options.look_ups_max(shards));
+        router
+            .interest
+            .limit_cache(settings.options.look_ups_max(shards));
         if router.lanes.shard() != FIRST_LINK_SHARD {
-            router.do_without_names();
+            router.link_preparer().do_without_names();
         }
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
@@ -227,7 +229,7 @@ impl Shard {
 
     /// How large its tables are, roughly. A session counts as eight subscriptions.
     pub fn table_entries(&self) -> usize {
-        let interest = self.sessions.router.interest();
+        let interest = &self.sessions.router.interest;
         8 * self.sessions.slots.len() + interest.subscription_count() + interest.pattern_count()
     }
 
@@ -455,7 +457,7 @@ impl Shard {
             self.stuck_check_at = sessions.close_stuck();
         }
         sessions.services.expire(&mut sessions.router);
-        sessions.router.end_old_ways_back();
+        sessions.router.reply_router().end_old_ways_back();
         sessions.router.report_waiting_strays();
         answer_lost_requests(&mut sessions.router, &mut sessions.services);
         sessions.router.give_back();
@@ -506,7 +508,7 @@ impl Shard {
             services.deadline(),
             router.links.way_back_ends_at(),
             router.strays_due_at(),
-            router.lost_requests_due_at(),
+            router.links.lost_requests_due_at(),
             router.give_back_at(),
             log.deadline(),
             self.sessions.members.jetstream_accounts.wal.deadline(),
@@ -557,7 +559,7 @@ impl Shard {
             traces,
             ..
         } = &self.sessions;
-        let interest = router.interest();
+        let interest = &router.interest;
         let of_server = self.sessions.internal_subscriptions(..);
         Snapshot {
             connections: self.sessions.client_count(),

@@ -159,7 +159,7 @@ impl Shard {
     pub fn last_recipient(&self, id: ConnectionId) -> Option<ConnectionId> {
         let slots = &self.sessions.slots;
         let memo = slots.client(id)?.memo();
-        let slot = self.sessions.router.interest().only_recipient(memo)?;
+        let slot = self.sessions.router.interest.only_recipient(memo)?;
         slots.client_in(slot).map(|_| slots.id_of(slot))
     }
 
@@ -220,7 +220,7 @@ impl Sessions {
             None => subscriptions_that_move(session)?,
         };
         // Two shards cannot count to a limit together.
-        let interest = self.router.interest();
+        let interest = &self.router.interest;
         let is_limited = subscriptions.iter().any(|id| interest.is_limited(*id));
         let is_moving =
             self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
@@ -237,7 +237,7 @@ impl Sessions {
     fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
         let subscriptions = self.check_move(id, to)?;
         if self.route(id).is_some() && !self.router.links.is_prepared(to) {
-            self.router.ask_to_prepare(to);
+            self.router.link_preparer().ask_to_prepare(to);
             return Err(Immovable::Busy);
         }
         let lanes = &self.router.lanes;
@@ -313,14 +313,14 @@ impl Sessions {
             news,
             ..
         } = departed.swap_remove(place);
-        let interest = self.router.interest();
+        let interest = &self.router.interest;
         let deliveries = subscriptions.iter().map(|id| interest.delivered(*id));
         let deliveries = deliveries.collect();
         for subscription in subscriptions {
             self.services.unsubscribe(&mut self.router, subscription);
         }
-        self.router.hide(id.slot, None);
-        self.router.limit_sight(id.slot, None);
+        self.router.interest.hide(id.slot, None);
+        self.router.interest.limit_sight(id.slot, None);
         self.router.watch_replies(id.slot, false);
         let link = link.map(|link| link.finish(moved, &mut self.router));
         let rest = Rest {

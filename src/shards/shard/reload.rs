@@ -135,7 +135,7 @@ impl Reloading {
                 sessions.settings_before = None;
                 if self.streams.first_from(AccountId::default()).is_some() {
                     // Some answers were made while the imports changed.
-                    sessions.router.outdate_answers();
+                    sessions.router.interest.outdate_all();
                 }
                 return false;
             }

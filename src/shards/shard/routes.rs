@@ -24,7 +24,9 @@ pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
     if options.has_edges() {
         let gateway = options.gateway.as_ref();
         let gateway = gateway.map(|own| (own.name.as_str(), settings.info.server_id.as_str()));
-        router.begin_relaying(gateway, options.leafnodes.is_some());
+        router
+            .link_preparer()
+            .begin_relaying(gateway, options.leafnodes.is_some());
     }
 }
 
@@ -80,7 +82,7 @@ impl Sessions {
             self.router.write_to_link(slot, line);
         } else if let Some(shard) = shard {
             let mail = LinkMail::Order(number, order.clone());
-            self.router.mail(shard, mail);
+            self.router.link_registry().mail(shard, mail);
         } else if leaving.is_some() {
             self.waiting.links.keep_order(number, order.clone());
         } else if let LinkOrder::Close(_) = order

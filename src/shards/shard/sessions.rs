@@ -397,7 +397,7 @@ impl Sessions {
     }
 
     fn end_spent(&mut self, id: SubscriptionId) {
-        let slot = self.router.interest().subscription(id).slot;
+        let slot = self.router.interest.subscription(id).slot;
         self.step(self.slots.id_of(slot), |session, context| {
             session.end_subscription(id, context);
             Ok(())

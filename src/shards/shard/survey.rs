@@ -594,7 +594,7 @@ impl<'a> Survey<'a> {
         skip: usize,
         take: usize,
     ) -> SurveyPage {
-        let interest = self.sessions.router.interest();
+        let interest = &self.sessions.router.interest;
         let bound = interest.subscription_bound();
         let end = from.saturating_add(SURVEYED_SUBSCRIPTIONS).min(bound);
         let (mut matching, mut bytes, mut compared) = (0, 0, 0);
@@ -629,7 +629,7 @@ impl<'a> Survey<'a> {
     }
 
     fn is_wanted(&self, id: SubscriptionId, slot: Slot, wanted: &WantedSubscriptions) -> bool {
-        let interest = self.sessions.router.interest();
+        let interest = &self.sessions.router.interest;
         let is_of = |owner: Description<'_>| {
             let account = wanted.account;
             account.is_none_or(|account| account == owner.account())
@@ -646,7 +646,7 @@ impl<'a> Survey<'a> {
 impl Sessions {
     /// Subscriptions of clients as the monitor shows them.
     pub(super) fn subscription_records(&self, ids: Vec<SubscriptionId>) -> Vec<SubscriptionRecord> {
-        let listed = self.router.interest().list(ids);
+        let listed = self.router.interest.list(ids);
         let records = listed.iter().filter_map(|listed| {
             let owner = self.slots.client_in(listed.slot)?;
             Some(record_of(listed, owner))

@@ -7,6 +7,7 @@
 //! Invariant: between two steps of a turn, all facts are empty.
 
 use super::{Links, Router};
+use crate::lanes::Lanes;
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::protocol::route::marks::Mark;
 
@@ -76,7 +77,24 @@ impl Links {
     }
 }
 
+/// Sets the facts of the next message, for the links here and on the lanes alike.
+#[derive(Debug)]
+pub struct LineFacts<'a> {
+    links: &'a mut Links,
+    lanes: &'a mut Lanes,
+}
+
 impl Router {
+    #[inline]
+    pub fn line_facts(&mut self) -> LineFacts<'_> {
+        LineFacts {
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+        }
+    }
+}
+
+impl LineFacts<'_> {
     /// Says which leaf node the next message of a route is from.
     #[inline]
     pub fn set_origin(&mut self, origin: &[u8]) {

@@ -69,7 +69,7 @@ impl Router {
             published: published_in.map(|account| (account, message.subject.into())),
         };
         match shard {
-            Some(shard) => self.mail(shard, LinkMail::Reply(reply)),
+            Some(shard) => self.link_registry().mail(shard, LinkMail::Reply(reply)),
             None => self.write_reply(&reply),
         }
         true

@@ -32,6 +32,9 @@ mod ways_back;
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Cursor;
 use crate::links::LinkKind;
+use crate::router::announcer::Announcer;
+use crate::router::directory::LinkRegistry;
+use crate::router::preparing::LinkPreparer;
 use book::{Book, Listener};
 use line_facts::Passing;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +54,7 @@ pub use marked_replies::MarkedReply;
 pub(super) use mqtt_copies::{NotedTail, imports_copy};
 pub use sharing::Relayed;
 pub use telling::RelayCursor;
+pub(super) use ways_back::ReplyRouter;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
@@ -68,7 +72,7 @@ pub(super) struct Relay {
     /// Of the next message from each shard.
     passing_from: Vec<Passing>,
     /// Only leaf nodes hear of the subscriptions of other clusters.
-    may_have_leafs: bool,
+    pub(super) may_have_leafs: bool,
 }
 
 /// The leaf nodes of an account.
@@ -193,6 +197,22 @@ impl Links {
 }
 
 impl Router {
+    /// Adds a link that has had its list on another shard. `renew` gives its account the implicit
+    /// interest, of which the link is not told again.
+    pub(super) fn add_listed_link(&mut self, mut link: OpenLink, renew: impl FnOnce(&mut Router)) {
+        let slot = link.id.slot;
+        if let Some(edge) = &mut link.edge {
+            edge.has_list_begun = false;
+        }
+        self.links.add(link);
+        renew(self);
+        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
+            edge.has_list_begun = true;
+        }
+    }
+}
+
+impl LinkPreparer<'_> {
     /// From now on the server can have leaf nodes, if it `may_have_leafs`, and gateways. At the
     /// first call it must have no routes yet. `gateway` has the name of the server's gateway and
     /// the id of the server.
@@ -208,9 +228,11 @@ impl Router {
             ..Relay::default()
         }));
         let mut cursor = Cursor::default();
-        while self.is_prepared() && self.book_next_clients(&mut cursor) {}
+        while self.links.takes_links() && self.announcer().book_next_clients(&mut cursor) {}
     }
+}
 
+impl Announcer<'_> {
     /// Puts the clients' subscriptions of the next pattern into the books. Returns `false` at the
     /// end.
     pub(super) fn book_next_clients(&mut self, cursor: &mut Cursor) -> bool {
@@ -218,27 +240,15 @@ impl Router {
         let has_more = self.interest.walk_ledger(cursor, |entry, weight| {
             found.push((entry.account, name_of(entry.pattern, entry.queue), weight));
         });
-        self.charge(price::NODE);
+        self.interest.budget.charge(price::NODE);
         for (account, name, weight) in found {
             self.relay_clients(account, &name, weight);
         }
         has_more
     }
+}
 
-    /// Adds a link that has had its list on another shard. `renew` gives its account the implicit
-    /// interest, of which the link is not told again.
-    pub(super) fn add_listed_link(&mut self, mut link: OpenLink, renew: impl FnOnce(&mut Router)) {
-        let slot = link.id.slot;
-        if let Some(edge) = &mut link.edge {
-            edge.has_list_begun = false;
-        }
-        self.links.add(link);
-        renew(self);
-        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
-            edge.has_list_begun = true;
-        }
-    }
-
+impl LinkRegistry<'_> {
     /// Takes a link away from this shard. Returns its name, if it was here.
     pub(super) fn remove_link(&mut self, slot: Slot) -> Option<LinkName> {
         let link = self.links.remove(slot)?;
@@ -253,7 +263,11 @@ impl Router {
         };
         if let Some(account) = edge.account.filter(is_deserted) {
             let leafs = relay.leafs.remove(&account).unwrap_or_default();
-            self.shift_implicit_interest(account, &leafs.implicit, &ImplicitInterest::default());
+            self.announcer().shift_implicit_interest(
+                account,
+                &leafs.implicit,
+                &ImplicitInterest::default(),
+            );
         }
         Some(link.name())
     }

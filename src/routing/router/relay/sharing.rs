@@ -11,12 +11,20 @@
 use super::book::{self, Name, Shift};
 use super::telling::entry_of;
 use super::{Links, Router};
+use crate::interest::Interest;
+use crate::interest::LinkInterest;
+use crate::interest::RemoteWish;
 use crate::interest::{Entry, Layer, Wants};
+use crate::lanes::Lanes;
 use crate::links::{LinkKind, Source};
+use crate::router::Outboxes;
+use crate::router::TooMuch;
+use crate::router::announcer::Announcer;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::{AccountId, ShardSet};
 
@@ -103,14 +111,47 @@ impl Links {
         }
     }
 
-    /// Whether [`Router::inform_readers`] has something to do.
+    /// Whether `inform_readers` has something to do.
     pub fn owes_readers(&self, relayed: &Relayed) -> bool {
         let uninformed = self.readers_for(relayed.kind).without(relayed.informed);
         !uninformed.is_empty() && !relayed.weights.is_empty()
     }
 }
 
+/// Takes the subscriptions that other servers announce, and tells the other shards of them.
+#[derive(Debug)]
+pub struct RemoteSubscriptions<'a> {
+    interest: &'a mut Interest,
+    links: &'a mut Links,
+    lanes: &'a mut Lanes,
+    outboxes: &'a mut Outboxes,
+    now: Now,
+}
+
 impl Router {
+    #[inline]
+    pub fn remote_subscriptions(&mut self) -> RemoteSubscriptions<'_> {
+        RemoteSubscriptions {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+}
+
+impl RemoteSubscriptions<'_> {
+    #[inline]
+    fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
     /// Passes on what a link has announced.
     pub fn relay(&mut self, relayed: &mut Relayed, entry: Entry<'_>, tag: &[u8], weight: u32) {
         if !self.links.relays() {
@@ -133,9 +174,9 @@ impl Router {
     /// all.
     pub fn end_some_relayed(&mut self, relayed: &mut Relayed) -> bool {
         while let Some((key, before)) = relayed.weights.pop_first() {
-            self.charge(price::OPERATION);
+            self.interest.budget.charge(price::OPERATION);
             self.share_shift(relayed, &key, [before, 0], relayed.readers_of(&key));
-            if self.is_spent() {
+            if self.interest.budget.is_spent() {
                 break;
             }
         }
@@ -144,7 +185,7 @@ impl Router {
 
     /// Gives new readers the next name of a link.
     pub fn inform_readers(&mut self, relayed: &mut Relayed) {
-        self.charge(price::OPERATION);
+        self.interest.budget.charge(price::OPERATION);
         let (readers, last) = relayed.catching_up.take().unzip();
         let all = self.links.readers_for(relayed.kind);
         let readers = readers.unwrap_or_else(|| all.without(relayed.informed));
@@ -178,7 +219,7 @@ impl Router {
             facts.extend_from_slice(origin.as_deref().unwrap_or_default());
             let wants = Wants::new(Layer::book(*account), name, &facts, after);
             self.lanes.announce_change(&wants);
-            self.charge(price::SUBSCRIPTION);
+            self.interest.budget.charge(price::SUBSCRIPTION);
         }
         if readers.contains(own) {
             let shift = Shift {
@@ -188,11 +229,11 @@ impl Router {
                 before,
                 after,
             };
-            self.shift(*account, &shift);
+            self.announcer().shift(*account, &shift);
         }
     }
 
-    /// Follows what another shard has announced in [`Router::share_shift`].
+    /// Follows what another shard has announced in `share_shift`.
     pub(in crate::router) fn note_shift(&mut self, wants: &Wants<'_>) {
         let mut facts = wants.queue;
         let [readers, source, before] = facts.numbers().expect("a shard has packed them");
@@ -208,6 +249,36 @@ impl Router {
             before: u32::try_from(before).expect("it was a weight"),
             after: wants.weight,
         };
-        self.shift(wants.layer.account(), &shift);
+        self.announcer().shift(wants.layer.account(), &shift);
+    }
+}
+
+impl RemoteSubscriptions<'_> {
+    /// Notes what a link wants, and announces it to the other shards. Returns whether the link had
+    /// wanted it before.
+    ///
+    /// # Errors
+    /// If the pattern or the group is one too many.
+    pub fn set_link_interest(
+        &mut self,
+        wanted: &mut LinkInterest,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+    ) -> Result<bool, TooMuch> {
+        let Self {
+            interest, lanes, ..
+        } = self;
+        wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
+    }
+
+    /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
+    pub fn end_some_link_interest(&mut self, wanted: &mut LinkInterest) -> bool {
+        let Self {
+            interest, lanes, ..
+        } = self;
+        while wanted.end_one(interest, &mut |wants| lanes.announce(wants))
+            && !interest.budget.is_spent()
+        {}
+        wanted.is_empty()
     }
 }

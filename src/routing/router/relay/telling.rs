@@ -4,10 +4,11 @@
 //! its list, a line may come twice.
 
 use super::book::{self, Book, BookCursor, Name, Shift};
-use super::{Links, OpenLink, Router};
+use super::{Links, OpenLink};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::Entry;
 use crate::links::{LinkKind, Source};
+use crate::router::announcer::Announcer;
 use crate::router::{LinkTerms, Outboxes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
     }
 }
 
-impl Router {
+impl Announcer<'_> {
     /// The clients of this server have this weight now.
     pub(in crate::router) fn relay_of_clients(&mut self, entry: Entry<'_>, weight: u32) {
         let name = book::name_of(entry.pattern, entry.queue);
@@ -191,7 +192,7 @@ impl Router {
             relay.books.remove(&account);
         }
         self.links.relay = Some(relay);
-        self.charge(steps);
+        self.interest.budget.charge(steps);
     }
 
     /// Tells a link the present weight of a name, although that may be no news. For a route, it is
@@ -234,7 +235,7 @@ impl Router {
         }
         let steps = telling.steps;
         self.links.relay = relay;
-        self.charge(steps);
+        self.interest.budget.charge(steps);
     }
 
     /// Tells a link of the next name in the books. Takes it back if only the permissions `before`
@@ -257,7 +258,7 @@ impl Router {
         let has_more = telling.list_next(&relay.books, &mut self.links, slot, cursor, before);
         let steps = telling.steps;
         self.links.relay = Some(relay);
-        self.charge(steps);
+        self.interest.budget.charge(steps);
         if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
             (edge.has_list_begun, edge.is_listed) = (true, has_more.is_none());
         }

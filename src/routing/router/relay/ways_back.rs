@@ -14,8 +14,12 @@
 
 use super::passing::UNKNOWN_FOR;
 use super::{LinkName, Links, OpenLink, Router};
+use crate::interest::Interest;
 use crate::interest::{Layer, Memo, Recipients, Scope, Wants, WayBack};
+use crate::lanes::Lanes;
 use crate::links::{LinkKind, Source};
+use crate::router::Outboxes;
+use crate::router::announcer::Announcer;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -71,7 +75,7 @@ impl Links {
         Some(ways.find(link.name(), account, subject)?.mark)
     }
 
-    /// When [`Router::end_old_ways_back`] has something to do.
+    /// When `end_old_ways_back` has something to do.
     #[inline]
     pub fn way_back_ends_at(&self) -> Option<Now> {
         Some(self.ways_back()?.ends.front()?.0)
@@ -90,7 +94,40 @@ impl Links {
     }
 }
 
+/// Begins, renews and ends the ways back.
+#[derive(Debug)]
+pub struct ReplyRouter<'a> {
+    pub(in crate::router) interest: &'a mut Interest,
+    pub(in crate::router) links: &'a mut Links,
+    pub(in crate::router) lanes: &'a mut Lanes,
+    pub(in crate::router) outboxes: &'a mut Outboxes,
+    pub(in crate::router) now: Now,
+}
+
 impl Router {
+    #[inline]
+    pub fn reply_router(&mut self) -> ReplyRouter<'_> {
+        ReplyRouter {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+}
+
+impl ReplyRouter<'_> {
+    #[inline]
+    fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
     /// A message with a marked reply subject has come on the link `from`.
     pub fn begin_way_back(&mut self, from: Slot, account: AccountId, reply: &[u8], mark: Mark) {
         let is_it =
@@ -161,7 +198,7 @@ impl Router {
         }
     }
 
-    /// Follows what [`Router::begin_way_back`] has announced, on any shard.
+    /// Follows what `begin_way_back` has announced, on any shard.
     pub(in crate::router) fn note_way_back(&mut self, wants: &Wants<'_>) {
         let (account, reply) = (wants.layer.account(), wants.pattern);
         let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
@@ -189,7 +226,8 @@ impl Router {
         *ways.counts.entry(link).or_default() += 1;
         ways.ends.push_back((ends_at, link, account, reply.into()));
         self.renew_way_back(account, reply);
-        self.shift_inner(account, reply, Source::Gateway, [0, is_in_book.into()]);
+        self.announcer()
+            .shift_inner(account, reply, Source::Gateway, [0, is_in_book.into()]);
         self.end_old_ways_back();
     }
 
@@ -256,7 +294,7 @@ impl Router {
                 .filter(|it| it.link == link && is_wanted(it, reply));
             found.extend(own.map(|way| (way.account, reply.clone())));
         }
-        self.charge(ways.all.len() * price::NODE);
+        self.interest.budget.charge(ways.all.len() * price::NODE);
         found
     }
 
@@ -303,6 +341,7 @@ impl Router {
         let left = counts.remove(&link).map_or(0, |count| count - 1);
         counts.extend((left > 0).then_some((link, left)));
         self.renew_way_back(account, reply);
-        self.shift_inner(account, reply, Source::Gateway, [way.is_in_book.into(), 0]);
+        self.announcer()
+            .shift_inner(account, reply, Source::Gateway, [way.is_in_book.into(), 0]);
     }
 }

@@ -17,29 +17,29 @@ pub(super) struct Turn {
     way: Way,
 }
 
-impl Router {
+impl Series {
     /// The way of a subject that the series has had before its last one. If it is new, the last one
     /// joins those earlier subjects, because the new one is about to replace it.
     pub(super) fn way_in_turn(
         &mut self,
-        series: &mut Series,
+        router: &mut Router,
         subject: &[u8],
         memo: &mut Memo,
     ) -> Option<Way> {
-        let mut turns = series.turns.iter_mut();
+        let mut turns = self.turns.iter_mut();
         if let Some(turn) = turns.find(|turn| same(subject, &turn.subject[..turn.len])) {
             if turn.way == Way::Unknown {
-                turn.way = self.way_of(series.scope, subject, memo);
+                turn.way = router.way_of(self.scope, subject, memo);
             }
             return Some(turn.way);
         }
-        if series.turns.len() == TURNS_MAX {
-            series.turns.clear();
+        if self.turns.len() == TURNS_MAX {
+            self.turns.clear();
         }
-        series.turns.push(Turn {
-            subject: series.subject,
-            len: series.len,
-            way: series.way,
+        self.turns.push(Turn {
+            subject: self.subject,
+            len: self.len,
+            way: self.way,
         });
         None
     }

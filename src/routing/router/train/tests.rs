@@ -96,7 +96,9 @@ impl Server {
                 pattern: Pattern::new(text.as_bytes()).expect("valid"),
                 queue: b"",
             };
-            let set = router.set_link_interest(&mut wanted, &wish, 1);
+            let set = router
+                .remote_subscriptions()
+                .set_link_interest(&mut wanted, &wish, 1);
             set.expect("not too much");
             router.set_leader(account, text.as_bytes(), slot, index == 0);
         }
@@ -110,7 +112,7 @@ impl Server {
             router.outboxes.sent(ROUTE, batch.len());
             router.outboxes.finished(ROUTE, batch);
         }
-        router.close_link(ROUTE);
+        router.link_registry().close_link(ROUTE);
         router.set_now(Now::ZERO.after(Duration::from_secs(1)));
         (0..8).for_each(|_| lost.extend(router.take_lost_requests()));
         (bytes, lost)
@@ -287,7 +289,7 @@ fn acks_and_the_subjects_of_a_stream_are_not_looked_up_one_by_one() {
             server.exchange(1 << 20);
             assert_eq!(server.in_trains, 500);
             assert_eq!(server.effects()[shard].0.len(), 500);
-            let misses = |router: &Router| router.interest().usage().misses;
+            let misses = |router: &Router| router.interest.usage().misses;
             assert!(server.routers.iter().all(|router| misses(router) <= 1));
         }
     }

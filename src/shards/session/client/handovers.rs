@@ -35,6 +35,7 @@ impl Client {
             let scope = Scope::published(account);
             context
                 .router
+                .interest
                 .is_heard(scope, subject, &mut Memo::default())
         };
         // The announcement ends on another route than the next leader's subscription begins.
@@ -50,5 +51,7 @@ impl Client {
 
 fn is_any_under_way(context: &Context<'_>) -> bool {
     let system = context.settings.accounts.system();
-    (context.router).has_subscription(system, UNDER_WAY.as_bytes(), true)
+    (context.router)
+        .interest
+        .has_subscription(system, UNDER_WAY.as_bytes(), true)
 }

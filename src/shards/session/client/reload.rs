@@ -147,7 +147,7 @@ impl Client {
         if revision.hides_shown {
             self.user.hide_shown(context);
         }
-        context.router.outdate_answers();
+        context.router.interest.outdate_all();
         true
     }
 

@@ -334,11 +334,12 @@ impl ConnectedUser {
         let subscribed = inbox.as_deref().unwrap_or(reply);
         let Some(id) = context
             .router
+            .interest
             .subscription_for(self.account(), slot, subscribed)
         else {
             return false;
         };
-        let sid = context.router.interest().subscription(id).sid.clone();
+        let sid = context.router.interest.subscription(id).sid.clone();
         context.router.charge(body.len() / price::COPIED);
         context.router.outboxes.write(slot, |into| {
             client::write_head_for(!headers.is_empty(), reply, sid.as_slice(), into);

@@ -341,10 +341,14 @@ impl ConnectedUser {
         let reply = message.reply();
         let slot = self.endpoint.id.slot;
         let account = self.member.rules.account;
-        let Some(id) = context.router.subscription_for(account, slot, reply) else {
+        let Some(id) = context
+            .router
+            .interest
+            .subscription_for(account, slot, reply)
+        else {
             return;
         };
-        let sid = context.router.interest().subscription(id).sid.clone();
+        let sid = context.router.interest.subscription(id).sid.clone();
         let headers = reply::no_responders_headers(message.subject);
         context.router.outboxes.write(slot, |into| {
             let known = user_inbox::unqualified(reply);

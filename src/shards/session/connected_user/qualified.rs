@@ -63,6 +63,7 @@ impl ConnectedUser {
             if granted.may_answer(reply)
                 && context
                     .router
+                    .interest
                     .subscription_for(account, slot, &own)
                     .is_none()
             {

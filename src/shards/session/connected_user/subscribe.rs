@@ -93,7 +93,7 @@ impl ConnectedUser {
         grants: Option<&Grants>,
         context: &mut Context<'_>,
     ) {
-        let interest = context.router.interest();
+        let interest = &context.router.interest;
         let (account, pattern) = interest.wish_of(id);
         let renamed = match grants {
             Some(grants) => user_inbox(grants).qualified(pattern),

@@ -320,9 +320,9 @@ impl Route {
             true => ApiTurn::Own,
             false => ApiTurn::OfAnother,
         };
-        context.router.set_api_turn(turn);
+        context.router.line_facts().set_api_turn(turn);
         let count = self.admit_and_map(account, run, shared, groups, context);
-        context.router.set_api_turn(ApiTurn::Alone);
+        context.router.line_facts().set_api_turn(ApiTurn::Alone);
         count
     }
 
@@ -563,7 +563,10 @@ impl Route {
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = terms;
         }
-        context.router.share_link(self.endpoint.id.slot);
+        context
+            .router
+            .link_registry()
+            .share_link(self.endpoint.id.slot);
         renew_implicit_interest(account, settings, context.router);
         if renews_shadows {
             self.renew_shadows(context);
@@ -638,7 +641,9 @@ pub(super) fn renew_implicit_interest(
     router: &mut Router,
 ) {
     let (subject, group) = (loop_subject(account, settings), api_group(settings));
-    router.renew_implicit_interest(account, &subject, &group);
+    router
+        .announcer()
+        .renew_implicit_interest(account, &subject, &group);
 }
 
 /// The queue group by which a hub chooses the server of this JetStream cluster that imports a

@@ -75,7 +75,9 @@ impl Listing {
     /// Tells the link of the next pattern. Returns `false` at the end.
     pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
         if let Some(cursor) = &mut self.relayed {
-            return router.tell_relayed_next(slot, cursor, self.before.as_ref());
+            return router
+                .announcer()
+                .tell_relayed_next(slot, cursor, self.before.as_ref());
         }
         let (before, mut steps) = (self.before.as_ref(), 0);
         let is_skipped = |entry: Entry<'_>| match &self.wanted {
@@ -94,7 +96,10 @@ impl Listing {
                 verdicts(before) == [true; 2] || is_literal && verdicts(now) == [false; 2]
             }
         };
-        let has_more = router.tell_link_next(slot, &mut self.cursor, before, is_skipped);
+        let has_more =
+            router
+                .announcer()
+                .tell_link_next(slot, &mut self.cursor, before, is_skipped);
         router.charge(steps);
         self.relayed = (!has_more && router.links.relays()).then(RelayCursor::default);
         has_more || self.relayed.is_some()

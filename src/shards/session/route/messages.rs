@@ -47,7 +47,7 @@ impl Route {
             } else {
                 self.publish_unmarked(account, run, shared, groups, context)
             };
-            if context.router.awaits_answers() {
+            if context.router.links.awaits_answers() {
                 let from = (self.endpoint.id.slot, account);
                 context.router.note_answers(from, first, count);
             }
@@ -238,7 +238,9 @@ impl Route {
         // Routes would pass the mark on, and lead replies to a cluster of the leaf node's choice.
         let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
         if let Some(mark) = mark {
-            router.begin_way_back(slot, account, reply, mark);
+            router
+                .reply_router()
+                .begin_way_back(slot, account, reply, mark);
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let unmarked = Message::write(
@@ -248,7 +250,7 @@ impl Route {
             message.payload(),
             &mut tail,
         );
-        context.router.set_mark(mark);
+        context.router.line_facts().set_mark(mark);
         if to.is_some() && !is_usual {
             self.publish_mapped(account, (subject, &unmarked), context);
         } else {
@@ -264,7 +266,7 @@ impl Route {
                 .router
                 .forward_reply((name, to), &message, Some(account));
         }
-        context.router.set_mark(None);
+        context.router.line_facts().set_mark(None);
     }
 
     /// Publishes a message for which the other server has picked no queue groups: a leaf node's

@@ -260,7 +260,7 @@ impl Route {
     ) -> (Vec<RemoteSubscription>, Option<u32>) {
         let mut found = Vec::new();
         let applied = self.remote_interest.applied();
-        let next = applied.describe(router.interest(), from, count, |account, pattern, queue| {
+        let next = applied.describe(&router.interest, from, count, |account, pattern, queue| {
             let (pattern, queue) = (pattern.into(), queue.into());
             found.push(RemoteSubscription {
                 account,
@@ -291,9 +291,9 @@ impl Route {
                 let mut tail = std::mem::take(&mut self.tail);
                 let run = Run::of_one(message.tighten(&mut tail));
                 context.router.charge(run.first.tail.len() / price::COPIED);
-                context.router.set_origin(origin);
+                context.router.line_facts().set_origin(origin);
                 self.publish(account, &run, None, groups, context);
-                context.router.set_origin(b"");
+                context.router.line_facts().set_origin(b"");
                 if tail.capacity() <= BATCH_BYTES {
                     self.tail = tail;
                 }
@@ -333,6 +333,7 @@ impl Route {
             let slot = self.endpoint.id.slot;
             context
                 .router
+                .reply_router()
                 .replace_ways_back(slot, account, announced.pattern);
         }
         Ok(())
@@ -455,7 +456,10 @@ impl Route {
             }
             // Each shard picks the nearest gateway for a queue group.
             if self.kind == LinkKind::GatewayOut {
-                context.router.share_link(self.endpoint.id.slot);
+                context
+                    .router
+                    .link_registry()
+                    .share_link(self.endpoint.id.slot);
             }
             self.choose_compression(context);
         }
@@ -527,7 +531,7 @@ impl Route {
             if self.stage != Stage::Open {
                 break Now::NEVER;
             } else if !self.touched.is_empty() {
-                router.tell_again(slot, &mut self.touched);
+                router.link_mover().tell_again(slot, &mut self.touched);
             } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_shadows) {
                 self.renew_shadows(context);
             } else if self.remote_interest.has_to_apply(router) {

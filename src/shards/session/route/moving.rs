@@ -50,7 +50,9 @@ impl Route {
     /// The session leaves its shard. Returns its last record there too.
     pub(crate) fn depart(&mut self, router: &mut Router) -> (MovedLink, DepartedLink, RouteRecord) {
         let record = self.record(router);
-        let moved = router.depart_link(self.endpoint.id.slot, self.remote_interest.applied());
+        let moved = router
+            .link_mover()
+            .depart_link(self.endpoint.id.slot, self.remote_interest.applied());
         (self.stage, self.memo, self.series) = (Stage::Arriving, Memo::default(), None);
         (moved, DepartedLink(self.remote_interest.leave()), record)
     }
@@ -87,7 +89,10 @@ impl Route {
     /// The move is over.
     pub(crate) fn settle_in(&mut self, rest: LinkRest, context: &mut Context<'_>) -> Handled {
         self.end_arrival();
-        self.touched = context.router.settle_link(self.endpoint.id.slot, rest);
+        self.touched = context
+            .router
+            .links
+            .settle_link(self.endpoint.id.slot, rest);
         self.work(context);
         context.requests.changed.push(self.endpoint.id);
         self.judge_twins(context)

@@ -126,8 +126,8 @@ impl Route {
         if self.stage != Stage::Waiting {
             return Ok(());
         }
-        if !context.router.is_prepared() {
-            context.router.prepare();
+        if !context.router.links.takes_links() {
+            context.router.link_preparer().prepare();
             return Ok(());
         }
         self.stage = Stage::Open;
@@ -172,7 +172,7 @@ impl Route {
             begun: BTreeSet::new(),
         });
         let cluster = facts.edge.as_ref().map(|edge| &edge.cluster);
-        context.router.open_link(OpenLink {
+        context.router.link_registry().open_link(OpenLink {
             id: self.endpoint.id,
             number: facts.link.number,
             kind: self.kind,

@@ -131,7 +131,7 @@ impl RemoteInterest {
             pattern,
             queue,
         };
-        self.applied.weight(router.interest(), &wish) > 0
+        self.applied.weight(&router.interest, &wish) > 0
     }
 
     /// Takes in one line. `account` is `None` if this server has no account of that name.
@@ -158,14 +158,14 @@ impl RemoteInterest {
             Some(_) if announced.origin.is_empty() && !is_kept => announced.weight,
             _ => {
                 router.charge(price::SUBSCRIPTION);
-                self.keep(name(), announced, wish.as_ref(), router.interest())?
+                self.keep(name(), announced, wish.as_ref(), &router.interest)?
             }
         };
         let Some(wish) = wish else {
             return Ok(());
         };
         self.apply(&wish, weight, router)?;
-        router.relay(
+        router.remote_subscriptions().relay(
             &mut self.relayed,
             entry_of(&wish),
             announced.origin,
@@ -227,10 +227,13 @@ impl RemoteInterest {
         let own = self.bytes_of.entry(wish.account).or_default();
         let is_assured = *own + bytes <= self.bytes_max / ASSURED_PART;
         let is_full = weight > 0 && self.bytes + bytes > self.bytes_max && !is_assured;
-        if is_full && self.applied.weight(router.interest(), wish) == 0 {
+        if is_full && self.applied.weight(&router.interest, wish) == 0 {
             return Err(TOO_MANY_BYTES);
         }
-        let was_there = router.set_link_interest(&mut self.applied, wish, weight);
+        let was_there =
+            router
+                .remote_subscriptions()
+                .set_link_interest(&mut self.applied, wish, weight);
         let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
         for sum in [own, &mut self.bytes] {
             *sum += bytes * usize::from(weight > 0);
@@ -287,7 +290,7 @@ impl RemoteInterest {
         };
         self.to_check = self
             .applied
-            .describe(router.interest(), from, CHECKED_AT_ONCE, check);
+            .describe(&router.interest, from, CHECKED_AT_ONCE, check);
         router.charge(steps);
         for (account, pattern, queue) in &refused {
             let wish = RemoteWish {
@@ -329,7 +332,9 @@ impl RemoteInterest {
     /// Gives new readers of the books some names. Returns whether they have all.
     pub(super) fn inform_some(&mut self, router: &mut Router) -> bool {
         while router.links.owes_readers(&self.relayed) {
-            router.inform_readers(&mut self.relayed);
+            router
+                .remote_subscriptions()
+                .inform_readers(&mut self.relayed);
             if router.is_spent() {
                 return false;
             }
@@ -341,7 +346,9 @@ impl RemoteInterest {
     /// account that has come.
     pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
         if router.links.owes_readers(&self.relayed) {
-            router.inform_readers(&mut self.relayed);
+            router
+                .remote_subscriptions()
+                .inform_readers(&mut self.relayed);
             return Ok(());
         }
         if let Some(from) = self.to_check {
@@ -353,7 +360,7 @@ impl RemoteInterest {
             return Ok(());
         };
         let (name, weight, origins) = (name.clone(), origins.weight(), origins.weights.clone());
-        let account = router.interest().accounts().named(&name.account);
+        let account = router.interest.accounts().named(&name.account);
         let mut applied = Ok(());
         if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
             let wish = RemoteWish {
@@ -363,7 +370,12 @@ impl RemoteInterest {
             };
             applied = self.apply(&wish, weight, router);
             for (origin, weight) in origins.iter().filter(|_| applied.is_ok()) {
-                router.relay(&mut self.relayed, entry_of(&wish), origin, *weight);
+                router.remote_subscriptions().relay(
+                    &mut self.relayed,
+                    entry_of(&wish),
+                    origin,
+                    *weight,
+                );
             }
         }
         self.to_apply.push(name);
@@ -390,8 +402,15 @@ impl RemoteInterest {
         {
             router.set_leader(account, &subject, self.link, false);
         }
-        let has_ended = router.end_some_link_interest(&mut self.applied) && self.led.is_empty();
-        router.end_some_relayed(&mut self.relayed) && has_ended && self.kept.is_empty()
+        let has_ended = router
+            .remote_subscriptions()
+            .end_some_link_interest(&mut self.applied)
+            && self.led.is_empty();
+        router
+            .remote_subscriptions()
+            .end_some_relayed(&mut self.relayed)
+            && has_ended
+            && self.kept.is_empty()
     }
 }
 
@@ -423,7 +442,7 @@ impl LeftBehind {
         for (account, subject) in &self.led {
             router.set_leader(*account, subject, moved.old_id.slot, false);
         }
-        router.finish_link_move(moved, self.applied)
+        router.link_mover().finish_link_move(moved, self.applied)
     }
 }
 

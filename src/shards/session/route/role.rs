@@ -141,7 +141,10 @@ impl Role for Route {
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = settings.terms.clone();
         }
-        context.router.share_link(self.endpoint.id.slot);
+        context
+            .router
+            .link_registry()
+            .share_link(self.endpoint.id.slot);
         if before.options.is_replicated() != context.settings.options.is_replicated() {
             self.review_fronts(context);
         }
@@ -188,7 +191,10 @@ impl Role for Route {
         if reason == CloseReason::DuplicateLeafnode && !self.facts.is_dialled {
             self.send(format!("-ERR '{reason}'\r\n").as_bytes(), context);
         }
-        context.router.close_link(self.endpoint.id.slot);
+        context
+            .router
+            .link_registry()
+            .close_link(self.endpoint.id.slot);
         self.end_leaf(ending, context);
         let remote = &self.facts.server_name;
         let text = match self.kind {

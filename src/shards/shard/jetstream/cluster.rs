@@ -38,7 +38,7 @@ impl crate::shard::Shard {
             Session::coordinator(id, system, coordinator, context)
         });
         sessions.members.jetstream_accounts.coordinator = Some(id);
-        sessions.router.watch_account(system, true);
+        sessions.router.interest.watches.set(system, true);
         sessions.enqueue(id);
     }
 }

@@ -53,7 +53,7 @@ impl Below {
 
 impl Survey<'_> {
     pub(super) fn subjects(&self, from: SubscriptionId, below: &Below) -> SurveyPage {
-        let interest = self.sessions.router.interest();
+        let interest = &self.sessions.router.interest;
         let bound = interest.subscription_bound();
         let end = from.saturating_add(SURVEYED_SUBJECTS).min(bound);
         let mut branches: BTreeMap<&[u8], (usize, usize)> = BTreeMap::new();

@@ -307,7 +307,11 @@ impl Client {
         let mut has_members = || {
             let scope = Scope::published(account);
             let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
-            is_open_to_nats && context.router.is_heard_in_group(scope, pattern, group)
+            is_open_to_nats
+                && context
+                    .router
+                    .interest
+                    .is_heard_in_group(scope, pattern, group)
         };
         let name = settings.accounts.name(account);
         device.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()

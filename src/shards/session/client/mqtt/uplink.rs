@@ -346,7 +346,7 @@ impl Uplink {
     pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
         let (scope, memo) = (Scope::published(account), &mut self.witness_memo);
         let witness = self.lease.witness_at(router.now());
-        witness.is_some_and(|subject| router.is_heard(scope, subject, memo))
+        witness.is_some_and(|subject| router.interest.is_heard(scope, subject, memo))
     }
 
     /// Whether a message with a QoS, which is not retained, must go to the session store.

@@ -1,0 +1,66 @@
+//! Questions about the recipients of a subject, without a message to deliver.
+
+use super::{Hop, Interest, Memo, Recipients, Scope, SubscriptionId};
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
+
+impl Interest {
+    /// Whether messages of a subject have a recipient.
+    pub fn is_heard(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> bool {
+        let answer = self.answer(scope, subject, memo);
+        answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
+    }
+
+    /// Whether messages of a subject may have several recipients, or one on another shard.
+    pub fn is_heard_widely(&mut self, scope: Scope, subject: &[u8]) -> bool {
+        let known = self.answer(scope, subject, &mut Memo::default());
+        known.is_some_and(|known| {
+            !matches!(
+                known.answer.recipients(),
+                Recipients::None | Recipients::One { .. }
+            )
+        })
+    }
+
+    /// Whether a member of a queue group gets messages of a subject.
+    pub fn is_heard_in_group(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
+        let known = self.answer(scope, subject, &mut Memo::default());
+        known.is_some_and(|known| match known.answer.recipients() {
+            Recipients::Many(fanout) => known.subscribers.group_named(fanout, name).is_some(),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => false,
+        })
+    }
+
+    /// The ways into other accounts for messages of a subject. `None` if it is no valid subject.
+    pub fn hops(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Vec<Hop>> {
+        let known = self.answer(scope, subject, memo)?;
+        Some(known.answer.hops().map_or_else(Vec::new, <[Hop]>::to_vec))
+    }
+
+    /// The other shards that get messages of a subject.
+    pub fn peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
+        let known = self.answer(scope, subject, &mut Memo::default());
+        known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
+    }
+
+    /// The plain subscription of a connection that gets messages of `subject` in its account.
+    pub fn subscription_for(
+        &mut self,
+        account: AccountId,
+        slot: Slot,
+        subject: &[u8],
+    ) -> Option<SubscriptionId> {
+        let scope = Scope::published(account);
+        let known = self.answer(scope, subject, &mut Memo::default())?;
+        match known.answer.recipients() {
+            Recipients::One {
+                slot: owner,
+                subscription,
+            } if *owner == slot => Some(*subscription),
+            Recipients::None | Recipients::One { .. } | Recipients::Shards(_) => None,
+            Recipients::Many(fanout) => {
+                let mine = fanout.targets.iter().find(|target| target.slot == slot);
+                mine.map(|target| target.subscription)
+            }
+        }
+    }
+}
