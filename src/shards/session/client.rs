@@ -75,7 +75,7 @@ pub struct Client {
     throttle: Option<Box<Throttle>>,
     /// It has had a policy that drops messages, which keeps it on its shard.
     may_lose: bool,
-    unacked: Option<Box<unacked::Unacked>>,
+    unacked: unacked::Unacked,
     /// Its next message waits for the new leader of a stream.
     awaits_leader_since: Option<Now>,
 }
@@ -108,7 +108,7 @@ impl Client {
             device: kind.is_mqtt().then(|| mqtt::Device::new(now)),
             throttle: None,
             may_lose: false,
-            unacked: None,
+            unacked: unacked::Unacked::default(),
             awaits_leader_since: None,
         };
         if kind.as_named() != ConnectionType::Websocket && !kind.is_leaf() {

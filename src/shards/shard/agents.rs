@@ -75,7 +75,7 @@ impl Sessions {
                 .charge(price::STORED / 2 + bytes.len() / price::COPIED);
             if let Some(news) = News::read(&mut { bytes }) {
                 self.step_device(account, connection_of(news.handle()), |client, context| {
-                    client.hear_store(index, news, context)
+                    client.mqtt().hear_store(index, news, context)
                 });
             } else {
                 self.router.charge(bytes.len());
@@ -103,7 +103,7 @@ impl Sessions {
         {
             self.router.charge(price::LOOK_UP);
             self.step_device(account, connection_of(handle), |client, context| {
-                client.hear_of_rival(rival, context)
+                client.mqtt().hear_of_rival(rival, context)
             });
             if self.router.is_spent() {
                 return true;
@@ -133,7 +133,9 @@ impl Sessions {
         };
         let only = Concerned::Accounts(Arc::new(BTreeSet::from([account])));
         let next = self.visit_some(&only, (account, from), |sessions, id| {
-            sessions.step_device(account, id, Client::follow_uplink);
+            sessions.step_device(account, id, |client, context| {
+                client.mqtt().follow_uplink(context)
+            });
             true
         });
         let next = next

@@ -12,7 +12,7 @@ impl Client {
     /// Whether [`Client::waits_for_jetstream`] must see each message, whatever the user's grants.
     #[inline]
     pub(super) fn must_see_each(&self, context: &Context<'_>) -> bool {
-        self.unacked.is_some() || self.may_meet_handover(context)
+        !self.unacked.is_empty() || self.may_meet_handover(context)
     }
 
     /// Returns whether the client waits from now on.
@@ -27,7 +27,7 @@ impl Client {
             if self.may_meet_handover(context) && self.waits_for_leader(message.subject, context) {
                 return true;
             }
-            self.untrack_delivery(message);
+            self.unacked.untrack(message);
         }
         self.user.has_grants() && self.attempt_waits(message.into(), context)
     }

@@ -44,10 +44,10 @@ impl Client {
         let was_stamped = self.user.member.rules.stamps_sender;
         self.user.renew_rules(context.settings);
         if kind.is_mqtt() && !was_stamped && self.user.member.rules.stamps_sender {
-            self.stamp_will();
+            self.mqtt().stamp_will();
         }
         if self.device.is_some() {
-            self.renew_window(context)?;
+            self.mqtt().renew_window(context)?;
         }
         self.renew_flow_rules(context);
         self.user.check_revocation(context)?;

@@ -181,7 +181,9 @@ impl Role for Client {
 
     fn note_request(&mut self, asked: &Asked, context: &mut Context<'_>) {
         if asked.is_tracked {
-            self.track_delivery(&asked.reply);
+            if self.device.is_none() && !self.is_leaf() {
+                self.unacked.track(&asked.reply);
+            }
         } else if let Some(granted) = &mut self.user.granted {
             granted.note_reply(&asked.reply, context.now);
             context.router.charge(granted.take_steps());
@@ -224,7 +226,7 @@ impl Role for Client {
 
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
         if self.device.is_some() {
-            self.end_device(ending.reason, context);
+            self.mqtt().end_device(ending.reason, context);
         } else if let Some(farewell) = ending.reason.farewell() {
             self.user.endpoint.send_error(&farewell, context);
         }

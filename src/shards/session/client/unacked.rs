@@ -13,16 +13,20 @@ use trunkline_protocols::protocol::route::delivery::{DISCONNECTED, is_ack};
 /// A worker that never answers loses its oldest subjects when it has two such sets.
 const SUBJECTS_A_SET: usize = 16 << 10;
 
-/// The ack subjects, in a newer and an older set.
+/// The ack subjects, in a newer and an older set. It is `None` while both would be empty.
 #[derive(Debug, Default)]
-pub(super) struct Unacked([BTreeSet<Box<[u8]>>; 2]);
+pub(super) struct Unacked(Option<Box<[AckSubjects; 2]>>);
 
-impl Client {
-    pub(super) fn track_delivery(&mut self, ack_subject: &[u8]) {
-        if self.device.is_some() || self.is_leaf() {
-            return;
-        }
-        let [newer, older] = &mut self.unacked.get_or_insert_default().0;
+type AckSubjects = BTreeSet<Box<[u8]>>;
+
+impl Unacked {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub(super) fn track(&mut self, ack_subject: &[u8]) {
+        let [newer, older] = &mut **self.0.get_or_insert_default();
         if newer.len() >= SUBJECTS_A_SET {
             *older = std::mem::take(newer);
         }
@@ -30,21 +34,23 @@ impl Client {
     }
 
     /// Forgets the delivery that a message answers, unless it only reports progress.
-    pub(super) fn untrack_delivery(&mut self, message: &Message<'_>) {
-        if let Some(Unacked([newer, older])) = self.unacked.as_deref_mut()
+    pub(super) fn untrack(&mut self, message: &Message<'_>) {
+        if let Some([newer, older]) = self.0.as_deref_mut()
             && is_ack(message.subject)
             && message.payload() != b"+WPI"
             && (newer.remove(message.subject) || older.remove(message.subject))
             && newer.len() + older.len() == 0
         {
-            self.unacked = None;
+            self.0 = None;
         }
     }
+}
 
+impl Client {
     /// The connection ends, or is about to.
     pub(crate) fn give_back_deliveries(&mut self, context: &mut Context<'_>) {
-        let (all, mut tail) = (self.unacked.take(), Vec::new());
-        for subject in all.iter().flat_map(|it| it.0.iter().flatten()) {
+        let (all, mut tail) = (self.unacked.0.take(), Vec::new());
+        for subject in all.iter().flat_map(|it| it.iter().flatten()) {
             tail.clear();
             let message = Message::write(subject, b"", b"", DISCONNECTED, &mut tail);
             self.user.route(&Run::of_one(message), None, context);

@@ -9,7 +9,12 @@ use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, Stage, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
+use crate::session::client::mqtt::MqttSession;
 use crate::session::client::mqtt::agent;
+use crate::session::client::mqtt::cut_off::id_entry;
+use crate::session::client::mqtt::output::send_packet;
+use crate::session::client::mqtt::retainers::with_retainer;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -46,8 +51,8 @@ impl Client {
     pub(super) fn connect_device(&mut self, body: &[u8], context: &mut Context<'_>) -> Handled {
         context.router.charge(price::CONNECT);
         self.active_at = context.now;
-        let read = self.read_connect(body, context);
-        if !read.map_err(|fault| self.fail(fault, context))? {
+        let read = self.mqtt().read_connect(body, context);
+        if !read.map_err(|fault| self.mqtt().fail(fault, context))? {
             return self.log_in_device(context);
         }
         let (endpoint, mut properties) = (&self.user.endpoint, Vec::new());
@@ -67,7 +72,7 @@ impl Client {
             &mut properties,
         );
         let reason = Reason::CONTINUE_AUTHENTICATION;
-        self.send_packet(context, |into| {
+        send_packet(&self.user, context, |into| {
             write::with_reason(write::AUTH, reason, &properties, into)
         });
         self.device().stage = Stage::Challenged;
@@ -75,12 +80,195 @@ impl Client {
         Ok(())
     }
 
+    /// Handles `AUTH`, which has the signature of the nonce.
+    pub(super) fn authenticate(
+        &mut self,
+        reason: Reason,
+        properties: Properties<'_>,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let is_awaited = self.device().stage == Stage::Challenged
+            && reason == Reason::CONTINUE_AUTHENTICATION
+            && properties.bytes(kind::AUTHENTICATION_METHOD) == Some(NKEY_METHOD);
+        let Some(signature) = properties
+            .bytes(kind::AUTHENTICATION_DATA)
+            .filter(|_| is_awaited)
+        else {
+            return Err(self.mqtt().fail(
+                Fault(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
+                context,
+            ));
+        };
+        self.user.profile.options.signature = Secret::new(&*String::from_utf8_lossy(signature));
+        self.log_in_device(context)
+    }
+
+    fn log_in_device(&mut self, context: &mut Context<'_>) -> Handled {
+        self.device().stage = Stage::LoggingIn;
+        self.log_in(context)
+    }
+
+    /// Whether it is a device that has yet to claim its session.
+    pub(in crate::session::client) fn is_device_logging_in(&self) -> bool {
+        self.device
+            .as_ref()
+            .is_some_and(|it| it.stage == Stage::LoggingIn)
+    }
+
+    /// Claims the session of a device that has logged in. With grants, it may first have to ask
+    /// which stream would store its will.
+    pub(in crate::session::client) fn admit_device(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        if lacks_jetstream(&self.user, context) {
+            let fault = Fault(
+                Reason::UNAVAILABLE,
+                "JetStream is not enabled for the account, and MQTT needs it",
+            );
+            return Err(self.mqtt().fail(fault, context));
+        }
+        let written = self.device().will.take();
+        if let Some(will) = written
+            .as_deref()
+            .and_then(|mut bytes| Will::read(&mut bytes))
+        {
+            if !has_room_for(&self.user, &will) {
+                return Err(self.mqtt().fail(TOO_LARGE, context));
+            }
+            let attempt = Attempt {
+                subject: will.content.subject,
+                headers: will.content.headers,
+                ..Attempt::default()
+            };
+            if self.user.has_grants() && self.attempt_waits(attempt, context) {
+                self.device().will = written;
+                return Ok(());
+            }
+            let mut headers = will.content.headers.to_vec();
+            let subject = self.user.admit(will.content.subject, context).ok();
+            let subject =
+                subject.filter(|it| self.user.admits_envelope(it, b"", &headers, context));
+            self.user.stamp(&mut headers);
+            if Envelope::read(&headers).is_retained {
+                let other_bytes = WILL_GROWTH_BYTES + will.content.payload.len();
+                headers =
+                    with_retainer(&self.user, &headers, other_bytes, context).unwrap_or(headers);
+            }
+            let with = |subject| {
+                packed(&Will {
+                    content: Content {
+                        subject,
+                        headers: &headers,
+                        ..will.content
+                    },
+                    ..will
+                })
+            };
+            self.device().will = subject.as_deref().map(with);
+        }
+        let (account, is_behind_link) = (
+            self.user.account(),
+            can_be_cut_off(self.user.account(), context),
+        );
+        let uplink = context.requests.uplinks.touch(account);
+        if uplink.is_overloaded() {
+            return Err(self.mqtt().fail(
+                Fault(
+                    Reason::BUSY,
+                    "too much waits for the keeper of MQTT sessions",
+                ),
+                context,
+            ));
+        } else if uplink.outage.is_cut_off && !self.device().is_clean() {
+            // Its claim would wait, and later displace the connection that it has found elsewhere.
+            return Err(self.mqtt().fail(NO_ANSWER, context));
+        }
+        uplink.connections += 1;
+        (uplink.outage.by_id).extend(is_behind_link.then(|| id_entry(&self.user)));
+        let device = self.device();
+        (device.stage, device.token) = (Stage::Claiming, agent::draw(context.router));
+        device.check_at = Now::NEVER;
+        // No other session can have an id that the server has made, so this claim cannot fail.
+        let is_certain = device.has_assigned_id
+            && device.is_clean()
+            && !is_behind_link
+            && uplink.has_lease(account, context.router);
+        if is_certain {
+            (device.store_id, device.can_queue) = (uplink.lease.store_id, true);
+            device.begin_layout(uplink.layout);
+            let all = uplink.layout.all();
+            self.mqtt().accept_device(false, context);
+            self.mqtt().claim_at(all, false, context);
+            return Ok(());
+        }
+        self.mqtt().begin_to_wait(context);
+        self.mqtt()
+            .seek_session(context)
+            .map_err(|fault| self.mqtt().fail(fault, context))
+    }
+}
+
+fn take_credentials(
+    user: &mut ConnectedUser,
+    connect: &Connect<'_>,
+    signs: bool,
+    context: &mut Context<'_>,
+) {
+    let password = connect.password;
+    let (endpoint, options) = (&user.endpoint, &mut user.profile.options);
+    let takes_tokens = context.settings.directory(endpoint.kind).takes_tokens();
+    (options.verbose, options.pedantic) = (false, false);
+    options.name = match connect.client_id {
+        "" => context.services.event_id().into(),
+        id => id.into(),
+    };
+    match signs && !takes_tokens {
+        true => options.nkey = connect.user.into(),
+        false => options.user = connect.user.into(),
+    }
+    if takes_tokens && password.starts_with(b"eyJ") {
+        options.jwt = Secret::of_bytes(password.to_vec());
+    } else if !password.is_empty() {
+        options.password = Secret::of_bytes(password.to_vec());
+        // With the same text in both, the user would count as a secret.
+        if password != connect.user.as_bytes() {
+            options.token = options.password.clone();
+        }
+    }
+    if let Some(introduction) = &endpoint.introduction {
+        options.fill_in(&introduction.cookies);
+    }
+    if !takes_tokens {
+        options.jwt = Secret::default();
+    }
+}
+
+fn has_room_for(user: &ConnectedUser, will: &Will<'_>) -> bool {
+    WILL_GROWTH_BYTES + will.content.headers.len() + will.content.payload.len()
+        <= user.member.rules.payload_max
+}
+
+/// Whether the account should use the server's own JetStream, and may not.
+fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
+    let (options, accounts, id) = (
+        &context.settings.options,
+        &context.settings.accounts,
+        user.account(),
+    );
+    !options.has_mqtt_elsewhere(accounts.name(id))
+        && accounts
+            .get(id)
+            .is_some_and(|account| account.jetstream.is_none())
+}
+
+impl MqttSession<'_> {
     /// Reads `CONNECT`. Returns whether the client wants to sign a nonce.
     fn read_connect(&mut self, body: &[u8], context: &mut Context<'_>) -> Result<bool, Fault> {
         let (version, options) = (packet::version(body)?, options_of(context));
-        self.device().version = version;
+        self.device.version = version;
         let connect = packet::connect(body, version)?;
-        let (properties, device) = (connect.properties, self.device());
+        let (properties, device) = (connect.properties, &mut *self.device);
         let wanted_expiry = match version {
             Version::V5 => properties.number(kind::SESSION_EXPIRY).unwrap_or(0),
             Version::V311 if connect.is_clean_start => 0,
@@ -143,202 +331,26 @@ impl Client {
                 ));
             }
         };
-        self.take_credentials(&connect, signs, context);
+        take_credentials(self.user, &connect, signs, context);
         Ok(signs)
-    }
-
-    fn take_credentials(&mut self, connect: &Connect<'_>, signs: bool, context: &mut Context<'_>) {
-        let password = connect.password;
-        let (endpoint, options) = (&self.user.endpoint, &mut self.user.profile.options);
-        let takes_tokens = context.settings.directory(endpoint.kind).takes_tokens();
-        (options.verbose, options.pedantic) = (false, false);
-        options.name = match connect.client_id {
-            "" => context.services.event_id().into(),
-            id => id.into(),
-        };
-        match signs && !takes_tokens {
-            true => options.nkey = connect.user.into(),
-            false => options.user = connect.user.into(),
-        }
-        if takes_tokens && password.starts_with(b"eyJ") {
-            options.jwt = Secret::of_bytes(password.to_vec());
-        } else if !password.is_empty() {
-            options.password = Secret::of_bytes(password.to_vec());
-            // With the same text in both, the user would count as a secret.
-            if password != connect.user.as_bytes() {
-                options.token = options.password.clone();
-            }
-        }
-        if let Some(introduction) = &endpoint.introduction {
-            options.fill_in(&introduction.cookies);
-        }
-        if !takes_tokens {
-            options.jwt = Secret::default();
-        }
-    }
-
-    /// Handles `AUTH`, which has the signature of the nonce.
-    pub(super) fn authenticate(
-        &mut self,
-        reason: Reason,
-        properties: Properties<'_>,
-        context: &mut Context<'_>,
-    ) -> Handled {
-        let is_awaited = self.device().stage == Stage::Challenged
-            && reason == Reason::CONTINUE_AUTHENTICATION
-            && properties.bytes(kind::AUTHENTICATION_METHOD) == Some(NKEY_METHOD);
-        let Some(signature) = properties
-            .bytes(kind::AUTHENTICATION_DATA)
-            .filter(|_| is_awaited)
-        else {
-            return Err(self.fail(
-                Fault(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
-                context,
-            ));
-        };
-        self.user.profile.options.signature = Secret::new(&*String::from_utf8_lossy(signature));
-        self.log_in_device(context)
-    }
-
-    fn log_in_device(&mut self, context: &mut Context<'_>) -> Handled {
-        self.device().stage = Stage::LoggingIn;
-        self.log_in(context)
     }
 
     /// The account has begun to stamp messages. A will that has no room for the stamp is dropped.
     pub(in crate::session::client) fn stamp_will(&mut self) {
-        if !matches!(self.device().stage, Stage::Claiming | Stage::Connected) {
+        if !matches!(self.device.stage, Stage::Claiming | Stage::Connected) {
             return;
         }
-        let written = self.device().will.take();
+        let written = self.device.will.take();
         let will = (written.as_deref()).and_then(|mut bytes| Will::read(&mut bytes));
-        if let Some(will) = will.filter(|will| self.has_room_for(will)) {
+        if let Some(will) = will.filter(|will| has_room_for(self.user, will)) {
             let mut headers = will.content.headers.to_vec();
             self.user.stamp(&mut headers);
             let content = Content {
                 headers: &headers,
                 ..will.content
             };
-            self.device().will = Some(packed(&Will { content, ..will }));
+            self.device.will = Some(packed(&Will { content, ..will }));
         }
-    }
-
-    fn has_room_for(&self, will: &Will<'_>) -> bool {
-        WILL_GROWTH_BYTES + will.content.headers.len() + will.content.payload.len()
-            <= self.user.member.rules.payload_max
-    }
-
-    /// Whether it is a device that has yet to claim its session.
-    pub(in crate::session::client) fn is_device_logging_in(&self) -> bool {
-        self.device
-            .as_ref()
-            .is_some_and(|it| it.stage == Stage::LoggingIn)
-    }
-
-    /// Claims the session of a device that has logged in. With grants, it may first have to ask
-    /// which stream would store its will.
-    pub(in crate::session::client) fn admit_device(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Handled {
-        if self.lacks_jetstream(context) {
-            let fault = Fault(
-                Reason::UNAVAILABLE,
-                "JetStream is not enabled for the account, and MQTT needs it",
-            );
-            return Err(self.fail(fault, context));
-        }
-        let written = self.device().will.take();
-        if let Some(will) = written
-            .as_deref()
-            .and_then(|mut bytes| Will::read(&mut bytes))
-        {
-            if !self.has_room_for(&will) {
-                return Err(self.fail(TOO_LARGE, context));
-            }
-            let attempt = Attempt {
-                subject: will.content.subject,
-                headers: will.content.headers,
-                ..Attempt::default()
-            };
-            if self.user.has_grants() && self.attempt_waits(attempt, context) {
-                self.device().will = written;
-                return Ok(());
-            }
-            let mut headers = will.content.headers.to_vec();
-            let subject = self.user.admit(will.content.subject, context).ok();
-            let subject =
-                subject.filter(|it| self.user.admits_envelope(it, b"", &headers, context));
-            self.user.stamp(&mut headers);
-            if Envelope::read(&headers).is_retained {
-                let other_bytes = WILL_GROWTH_BYTES + will.content.payload.len();
-                headers = self
-                    .with_retainer(&headers, other_bytes, context)
-                    .unwrap_or(headers);
-            }
-            let with = |subject| {
-                packed(&Will {
-                    content: Content {
-                        subject,
-                        headers: &headers,
-                        ..will.content
-                    },
-                    ..will
-                })
-            };
-            self.device().will = subject.as_deref().map(with);
-        }
-        let (account, is_behind_link) = (
-            self.user.account(),
-            can_be_cut_off(self.user.account(), context),
-        );
-        let uplink = context.requests.uplinks.touch(account);
-        if uplink.is_overloaded() {
-            return Err(self.fail(
-                Fault(
-                    Reason::BUSY,
-                    "too much waits for the keeper of MQTT sessions",
-                ),
-                context,
-            ));
-        } else if uplink.outage.is_cut_off && !self.device().is_clean() {
-            // Its claim would wait, and later displace the connection that it has found elsewhere.
-            return Err(self.fail(NO_ANSWER, context));
-        }
-        uplink.connections += 1;
-        (uplink.outage.by_id).extend(is_behind_link.then(|| self.id_entry()));
-        let device = self.device();
-        (device.stage, device.token) = (Stage::Claiming, agent::draw(context.router));
-        device.check_at = Now::NEVER;
-        // No other session can have an id that the server has made, so this claim cannot fail.
-        let is_certain = device.has_assigned_id
-            && device.is_clean()
-            && !is_behind_link
-            && uplink.has_lease(account, context.router);
-        if is_certain {
-            (device.store_id, device.can_queue) = (uplink.lease.store_id, true);
-            device.begin_layout(uplink.layout);
-            let all = uplink.layout.all();
-            self.accept_device(false, context);
-            self.claim_at(all, false, context);
-            return Ok(());
-        }
-        self.begin_to_wait(context);
-        self.seek_session(context)
-            .map_err(|fault| self.fail(fault, context))
-    }
-
-    /// Whether the account should use the server's own JetStream, and may not.
-    fn lacks_jetstream(&self, context: &Context<'_>) -> bool {
-        let (options, accounts, id) = (
-            &context.settings.options,
-            &context.settings.accounts,
-            self.user.account(),
-        );
-        !options.has_mqtt_elsewhere(accounts.name(id))
-            && accounts
-                .get(id)
-                .is_some_and(|account| account.jetstream.is_none())
     }
 
     /// Sends `CONNACK` and opens the window, when the device has its session.
@@ -348,7 +360,7 @@ impl Client {
             self.user.member.rules.payload_max,
         );
         let id = self.user.profile.options.name.as_bytes();
-        let device = self.device.as_deref_mut().expect("it speaks MQTT");
+        let device = &mut *self.device;
         let has_session = has_session && !device.is_clean_start;
         device.is_persistent = has_session || device.terms.expiry_seconds > 0;
         (device.stage, device.is_kept) = (Stage::Connected, device.is_persistent);
@@ -400,7 +412,7 @@ impl Client {
             }
         }
         let version = device.version;
-        self.send_packet(context, |into| {
+        send_packet(self.user, context, |into| {
             write::connack(version, has_session, Reason::SUCCESS, &properties, into)
         });
         context.requests.changed.push(self.user.endpoint.id);

@@ -13,7 +13,9 @@
 use super::agent::publish_privately;
 use super::uplink::Uplink;
 use super::{Device, Stage, UNCLAIMED};
-use crate::session::client::Client;
+use crate::session::client::mqtt::MqttSession;
+use crate::session::client::mqtt::session_store::agent_handle;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -231,23 +233,23 @@ impl Device {
     }
 }
 
-impl Client {
+/// Its entry of [`Outage::by_id`].
+pub(super) fn id_entry(user: &ConnectedUser) -> (u64, u64) {
+    let id = user.profile.options.name.as_bytes();
+    (from_of(id), agent_handle(user))
+}
+
+impl MqttSession<'_> {
     /// Whether it has a clean session, on a server that is cut off.
     pub(super) fn is_served_alone(&mut self, context: &mut Context<'_>) -> bool {
         let uplink = context.requests.uplinks.of(self.user.account());
-        uplink.outage.is_cut_off && self.device().is_clean()
-    }
-
-    /// Its entry of [`Outage::by_id`].
-    pub(super) fn id_entry(&self) -> (u64, u64) {
-        let id = self.user.profile.options.name.as_bytes();
-        (from_of(id), self.agent_handle())
+        uplink.outage.is_cut_off && self.device.is_clean()
     }
 
     /// Tells the other agents of a new connection. It is accepted after [`ANNOUNCEMENT_WAIT`].
     pub(super) fn connect_alone(&mut self, context: &mut Context<'_>) {
         let store_id = (context.requests.uplinks.of(self.user.account()).lease).store_id;
-        let device = self.device();
+        let device = &mut *self.device;
         (device.alone_since, device.waits_since) = (wall_of(context).max(1), context.now);
         device.store_id = store_id;
         if let Some(spread) = &mut device.spread {
@@ -264,11 +266,11 @@ impl Client {
 
     fn announce_id(&mut self, context: &mut Context<'_>) {
         let notice = Notice::Connected {
-            id: self.id_entry().0,
-            since: self.device().alone_since,
-            token: self.device().token,
+            id: id_entry(self.user).0,
+            since: self.device.alone_since,
+            token: self.device.token,
         };
-        if !self.device().has_assigned_id {
+        if !self.device.has_assigned_id {
             announce(self.user.account(), &notice, context);
         }
     }
@@ -279,7 +281,7 @@ impl Client {
         rival: Rank,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = self.device();
+        let device = &mut *self.device;
         let own = (device.alone_since, device.token);
         if own.1 == rival.1 || device.stage == Stage::Claiming && own.0 == 0 {
             // A connection that still waits will be the later one.

@@ -8,7 +8,8 @@
 //! | this one | from bytes to packets; time limits; the end |
 //! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
 //! | `publish` | `PUBLISH` and acknowledgements |
-//! | `subscribe` | filters |
+//! | `subscribe`, `filters` | `SUBSCRIBE` and `UNSUBSCRIBE`; the filters that they leave |
+//! | `output` | packets for the client, and holds on its deliveries |
 //! | `retainers` | the publishers of retained messages, and whether they still may publish |
 //! | `session_store` | the claim of the session, and the news of the store |
 //! | `requests` | further requests, and the answers that wait for them |
@@ -26,6 +27,8 @@
 pub(crate) mod agent;
 mod connect;
 pub(in crate::session) mod cut_off;
+mod filters;
+mod output;
 mod publish;
 mod requests;
 mod retainers;
@@ -35,13 +38,15 @@ mod subscribe;
 pub(crate) mod uplink;
 
 use super::Client;
+use crate::session::client::mqtt::output::send_packet;
 use crate::session::close::CloseReason;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
+use filters::FilterSet;
 use requests::Pending;
 use spread::Spread;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use subscribe::Filter;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::limits::UNPROVEN_BYTES_MAX;
@@ -50,6 +55,7 @@ use trunkline_mqtt::records::SessionSettings;
 use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};
+use trunkline_routing::auth::Permissions;
 use trunkline_routing::router::Sender;
 use uplink::StoreChannel;
 
@@ -102,9 +108,7 @@ pub(super) struct Device {
     catches_up_at: Now,
     store_id: u64,
     will: Option<Box<[u8]>>,
-    /// Its filters, sorted by name.
-    filters: Vec<Filter>,
-    filters_made: u32,
+    filters: FilterSet,
     /// Lists of retained messages that are to come.
     walks: u32,
     pending: VecDeque<Pending>,
@@ -168,8 +172,7 @@ impl Device {
             catches_up_at: Now::NEVER,
             store_id: 0,
             will: None,
-            filters: Vec::new(),
-            filters_made: 0,
+            filters: FilterSet::default(),
             walks: 0,
             pending: VecDeque::new(),
             awaited: 0,
@@ -207,7 +210,23 @@ fn options_of<'a>(context: &Context<'a>) -> &'a Mqtt {
     options.expect("a reload does not remove the listener")
 }
 
+/// A device together with its user: the claim of its session, and its requests to the stores.
+/// It cannot touch the login or the rate limits of its client.
+#[derive(Debug)]
+pub(crate) struct MqttSession<'a> {
+    device: &'a mut Device,
+    user: &'a mut ConnectedUser,
+}
+
 impl Client {
+    #[inline]
+    pub(crate) fn mqtt(&mut self) -> MqttSession<'_> {
+        MqttSession {
+            device: self.device.as_deref_mut().expect("it speaks MQTT"),
+            user: &mut self.user,
+        }
+    }
+
     #[inline]
     fn device(&mut self) -> &mut Device {
         self.device.as_deref_mut().expect("it speaks MQTT")
@@ -224,7 +243,7 @@ impl Client {
         let device = self.device();
         device.heard_at = context.now;
         if is_checking && device.buffer.len() + bytes.len() > UNPROVEN_BYTES_MAX {
-            return Err(self.fail(
+            return Err(self.mqtt().fail(
                 Fault(
                     Reason::QUOTA_EXCEEDED,
                     "too much data before the password was checked",
@@ -272,10 +291,10 @@ impl Client {
         if self.device().buffer.is_empty() || !self.intake.is_open() {
             return;
         }
-        if self.must_wait(context) {
+        if self.mqtt().must_wait(context) {
             self.device().is_held = true;
             let (own, uplink) = (
-                self.as_sender(context),
+                as_sender(&self.user, context),
                 context.requests.uplinks.of(self.user.account()),
             );
             uplink.hold(own, context.router);
@@ -283,25 +302,6 @@ impl Client {
             self.intake.fall_behind();
             context.requests.changed.push(self.user.endpoint.id);
         }
-    }
-
-    fn as_sender(&self, context: &Context<'_>) -> Sender {
-        Sender::new(context.router.lanes.shard(), self.user.endpoint.id)
-    }
-
-    /// Whether the next packet must wait for the session store.
-    #[inline]
-    fn must_wait(&mut self, context: &mut Context<'_>) -> bool {
-        let account = self.user.account();
-        let device = self.device();
-        if device.pending.is_empty() || device.stage == Stage::Claiming {
-            return device.stage == Stage::Claiming;
-        }
-        let uplink = context.requests.uplinks.of(account);
-        // Messages of QoS 0 go on while the session store is away.
-        let counts = |store: &StoreChannel| store.is_open || device.awaited > 0;
-        device.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
-            || (uplink.stores.iter()).any(|store| store.channel.is_congested() && counts(store))
     }
 
     /// Returns how many bytes the whole packets have that could be handled.
@@ -312,11 +312,12 @@ impl Client {
     ) -> Result<usize, CloseReason> {
         let mut taken = 0;
         self.user.expire_passes(context);
-        while taken < bytes.len() && self.intake.is_open() && !self.must_wait(context) {
+        while taken < bytes.len() && self.intake.is_open() && !self.mqtt().must_wait(context) {
             let rest = &bytes[taken..];
             let head = self
+                .mqtt()
                 .check_head(rest)
-                .map_err(|fault| self.fail(fault, context))?;
+                .map_err(|fault| self.mqtt().fail(fault, context))?;
             let Some((head, body)) = head.and_then(|it| Some((it, rest.get(it.body_at..it.end)?)))
             else {
                 break;
@@ -344,140 +345,41 @@ impl Client {
     }
 
     #[inline]
-    fn check_head(&mut self, bytes: &[u8]) -> Result<Option<Head>, Fault> {
-        let mut bytes_max = self.user.member.rules.payload_max + PACKET_EXTRA_BYTES;
-        if self.device().stage < Stage::Connected {
-            bytes_max = bytes_max.min(CONNECT_BYTES_MAX);
-        }
-        let why = match bytes[0] {
-            _ if self.device().stage != Stage::New => "",
-            packet::CONNECT => "",
-            b'G' => {
-                "MQTT clients over websocket must connect to the Websocket port, not the MQTT port"
-            }
-            0x16 => "the client begins with TLS, and this port has none",
-            _ => "the first packet should be a CONNECT",
-        };
-        if !why.is_empty() {
-            return Err(Fault(Reason::PROTOCOL_ERROR, why));
-        }
-        match packet::head(bytes)? {
-            Some(head) if head.end > bytes_max => Err(publish::TOO_LARGE),
-            head => Ok(head),
-        }
-    }
-
-    #[inline]
     fn handle_packet(&mut self, first: u8, body: &[u8], context: &mut Context<'_>) -> Handled {
         let (version, stage) = (self.device().version, self.device().stage);
-        let packet = packet::parse(first, body, version).map_err(|it| self.fail(it, context))?;
+        let packet =
+            packet::parse(first, body, version).map_err(|it| self.mqtt().fail(it, context))?;
         if context.log.trace && !matches!(packet, Packet::Auth(..)) {
-            self.trace_packet(&packet, context);
+            trace_packet(&self.user, &packet, context);
         }
         let handled = match packet {
             Packet::Auth(reason, properties) => {
                 return self.authenticate(reason, properties, context);
             }
             Packet::Disconnect(reason, properties) => {
-                return Err(self.disconnect(reason, properties, context));
+                return Err(self.mqtt().disconnect(reason, properties, context));
             }
             _ if stage != Stage::Connected => {
                 Err(Fault(Reason::PROTOCOL_ERROR, "AUTH must come first"))
             }
-            Packet::Publish(publish) => self.publish_packet(publish, context),
-            Packet::Ack(ack, id, reason) => self.acknowledge(ack, id, reason, context),
-            Packet::Subscribe(id, properties, filters) => {
-                self.subscribe_all(id, properties, filters, context)
+            Packet::Publish(publish) => self.mqtt_publisher().publish_packet(publish, context),
+            Packet::Ack(ack, id, reason) => {
+                self.mqtt_publisher().acknowledge(ack, id, reason, context)
             }
-            Packet::Unsubscribe(id, filters) => self.unsubscribe_all(id, filters, context),
+            Packet::Subscribe(id, properties, filters) => self
+                .mqtt_subscriber()
+                .subscribe_all(id, properties, filters, context),
+            Packet::Unsubscribe(id, filters) => {
+                self.mqtt_subscriber().unsubscribe_all(id, filters, context)
+            }
             Packet::Ping => {
-                self.send_packet(context, |into| into.extend_from_slice(write::PINGRESP));
+                send_packet(&self.user, context, |into| {
+                    into.extend_from_slice(write::PINGRESP)
+                });
                 Ok(())
             }
         };
-        handled.map_err(|fault| self.fail(fault, context))
-    }
-
-    #[cold]
-    fn trace_packet(&self, packet: &Packet<'_>, context: &mut Context<'_>) {
-        let shown = |bytes: &[u8]| format!("{:.200?}", String::from_utf8_lossy(bytes));
-        let all = |filters: packet::Filters<'_>| {
-            filters
-                .take(16)
-                .map(|it| shown(it.0))
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
-        let text = match *packet {
-            Packet::Publish(it) => format!(
-                "PUBLISH {} QoS={} retain={} size={} pi={}",
-                shown(it.topic),
-                it.qos,
-                it.is_retained,
-                it.payload.len(),
-                it.id
-            ),
-            Packet::Ack(ack, id, _) => format!("{} pi={id}", format!("{ack:?}").to_uppercase()),
-            Packet::Subscribe(id, _, filters) => format!("SUBSCRIBE {} pi={id}", all(filters)),
-            Packet::Unsubscribe(id, filters) => format!("UNSUBSCRIBE {} pi={id}", all(filters)),
-            Packet::Ping => "PINGREQ".to_owned(),
-            Packet::Disconnect(..) | Packet::Auth(..) => "DISCONNECT".to_owned(),
-        };
-        context
-            .log
-            .trace(|| self.user.endpoint.line(&format!("<<- [{text}]")));
-    }
-
-    #[inline]
-    fn send_packet(&self, context: &mut Context<'_>, write: impl FnOnce(&mut Vec<u8>)) {
-        context
-            .router
-            .outboxes
-            .write(self.user.endpoint.id.slot, write);
-    }
-
-    fn disconnect(
-        &mut self,
-        reason: Reason,
-        properties: Properties<'_>,
-        context: &mut Context<'_>,
-    ) -> CloseReason {
-        if let Some(seconds) = properties.number(properties::SESSION_EXPIRY) {
-            if seconds > 0 && self.device().terms.expiry_seconds == 0 {
-                let text = "DISCONNECT cannot give an expiry to a session without one";
-                return self.fail(Fault(Reason::PROTOCOL_ERROR, text), context);
-            }
-            self.device().terms.expiry_seconds =
-                seconds.min(connect::expiry_max(options_of(context)));
-        }
-        self.device().will.take_if(|_| reason == Reason::SUCCESS);
-        CloseReason::ClientClosed
-    }
-
-    /// Logs why the connection must end. Its client hears it from [`Client::end_device`].
-    #[cold]
-    fn fail(&mut self, fault: Fault, context: &mut Context<'_>) -> CloseReason {
-        self.device().rare().fault = Some(fault);
-        let reason = match fault.0 {
-            Reason::TAKEN_OVER => return CloseReason::DuplicateClientId,
-            Reason::TOO_LARGE => CloseReason::MaximumPayloadExceeded,
-            Reason::UNAVAILABLE | Reason::BUSY | Reason::QUOTA_EXCEEDED => {
-                CloseReason::SessionUnavailable
-            }
-            _ => CloseReason::ProtocolViolation,
-        };
-        let uplink = context
-            .requests
-            .uplinks
-            .by_account
-            .get(&self.user.account());
-        let text =
-            match uplink.filter(|it| fault.0 == Reason::UNAVAILABLE && !it.trouble.is_empty()) {
-                Some(uplink) => format!("{}: {}", fault.1, uplink.trouble),
-                None => fault.1.to_owned(),
-            };
-        self.user.endpoint.log_seldom(&text, context);
-        reason
+        handled.map_err(|fault| self.mqtt().fail(fault, context))
     }
 
     /// Ends a connection whose login or permission a reload has taken. Only a device is told why.
@@ -507,20 +409,149 @@ impl Client {
             // The login has a time limit of its own.
             Stage::LoggingIn => Ok(()),
             Stage::Claiming | Stage::Connected => self
+                .mqtt()
                 .check_waits(context)
-                .map_err(|fault| self.fail(fault, context)),
+                .map_err(|fault| self.mqtt().fail(fault, context)),
         }
+    }
+
+    /// Whether it is a device with a filter that these permissions forbid.
+    pub(super) fn loses_filter(
+        &self,
+        permissions: &Permissions,
+        context: &mut Context<'_>,
+    ) -> bool {
+        (self.device.as_ref()).is_some_and(|it| it.filters.has_forbidden(permissions, context))
+    }
+}
+
+fn as_sender(user: &ConnectedUser, context: &Context<'_>) -> Sender {
+    Sender::new(context.router.lanes.shard(), user.endpoint.id)
+}
+
+#[cold]
+fn trace_packet(user: &ConnectedUser, packet: &Packet<'_>, context: &mut Context<'_>) {
+    let shown = |bytes: &[u8]| format!("{:.200?}", String::from_utf8_lossy(bytes));
+    let all = |filters: packet::Filters<'_>| {
+        filters
+            .take(16)
+            .map(|it| shown(it.0))
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    let text = match *packet {
+        Packet::Publish(it) => format!(
+            "PUBLISH {} QoS={} retain={} size={} pi={}",
+            shown(it.topic),
+            it.qos,
+            it.is_retained,
+            it.payload.len(),
+            it.id
+        ),
+        Packet::Ack(ack, id, _) => format!("{} pi={id}", format!("{ack:?}").to_uppercase()),
+        Packet::Subscribe(id, _, filters) => format!("SUBSCRIBE {} pi={id}", all(filters)),
+        Packet::Unsubscribe(id, filters) => format!("UNSUBSCRIBE {} pi={id}", all(filters)),
+        Packet::Ping => "PINGREQ".to_owned(),
+        Packet::Disconnect(..) | Packet::Auth(..) => "DISCONNECT".to_owned(),
+    };
+    context
+        .log
+        .trace(|| user.endpoint.line(&format!("<<- [{text}]")));
+}
+
+impl MqttSession<'_> {
+    /// Whether the next packet must wait for the session store.
+    #[inline]
+    fn must_wait(&mut self, context: &mut Context<'_>) -> bool {
+        let account = self.user.account();
+        let device = &mut *self.device;
+        if device.pending.is_empty() || device.stage == Stage::Claiming {
+            return device.stage == Stage::Claiming;
+        }
+        let uplink = context.requests.uplinks.of(account);
+        // Messages of QoS 0 go on while the session store is away.
+        let counts = |store: &StoreChannel| store.is_open || device.awaited > 0;
+        device.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
+            || (uplink.stores.iter()).any(|store| store.channel.is_congested() && counts(store))
+    }
+
+    #[inline]
+    fn check_head(&mut self, bytes: &[u8]) -> Result<Option<Head>, Fault> {
+        let mut bytes_max = self.user.member.rules.payload_max + PACKET_EXTRA_BYTES;
+        if self.device.stage < Stage::Connected {
+            bytes_max = bytes_max.min(CONNECT_BYTES_MAX);
+        }
+        let why = match bytes[0] {
+            _ if self.device.stage != Stage::New => "",
+            packet::CONNECT => "",
+            b'G' => {
+                "MQTT clients over websocket must connect to the Websocket port, not the MQTT port"
+            }
+            0x16 => "the client begins with TLS, and this port has none",
+            _ => "the first packet should be a CONNECT",
+        };
+        if !why.is_empty() {
+            return Err(Fault(Reason::PROTOCOL_ERROR, why));
+        }
+        match packet::head(bytes)? {
+            Some(head) if head.end > bytes_max => Err(publish::TOO_LARGE),
+            head => Ok(head),
+        }
+    }
+
+    fn disconnect(
+        &mut self,
+        reason: Reason,
+        properties: Properties<'_>,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        if let Some(seconds) = properties.number(properties::SESSION_EXPIRY) {
+            if seconds > 0 && self.device.terms.expiry_seconds == 0 {
+                let text = "DISCONNECT cannot give an expiry to a session without one";
+                return self.fail(Fault(Reason::PROTOCOL_ERROR, text), context);
+            }
+            self.device.terms.expiry_seconds =
+                seconds.min(connect::expiry_max(options_of(context)));
+        }
+        self.device.will.take_if(|_| reason == Reason::SUCCESS);
+        CloseReason::ClientClosed
+    }
+
+    /// Logs why the connection must end. Its client hears it from `end_device`.
+    #[cold]
+    fn fail(&mut self, fault: Fault, context: &mut Context<'_>) -> CloseReason {
+        self.device.rare().fault = Some(fault);
+        let reason = match fault.0 {
+            Reason::TAKEN_OVER => return CloseReason::DuplicateClientId,
+            Reason::TOO_LARGE => CloseReason::MaximumPayloadExceeded,
+            Reason::UNAVAILABLE | Reason::BUSY | Reason::QUOTA_EXCEEDED => {
+                CloseReason::SessionUnavailable
+            }
+            _ => CloseReason::ProtocolViolation,
+        };
+        let uplink = context
+            .requests
+            .uplinks
+            .by_account
+            .get(&self.user.account());
+        let text =
+            match uplink.filter(|it| fault.0 == Reason::UNAVAILABLE && !it.trouble.is_empty()) {
+                Some(uplink) => format!("{}: {}", fault.1, uplink.trouble),
+                None => fault.1.to_owned(),
+            };
+        self.user.endpoint.log_seldom(&text, context);
+        reason
     }
 
     /// Tells the client why its connection ends, and the session store that it does.
     pub(super) fn end_device(&mut self, why: CloseReason, context: &mut Context<'_>) {
-        let fault = self.device().rare.as_ref().and_then(|rare| rare.fault);
+        let fault = self.device.rare.as_ref().and_then(|rare| rare.fault);
         let Device {
             stage,
             version,
             packet_bytes_max,
             ..
-        } = *self.device();
+        } = *&mut *self.device;
         if let Some(reason) = fault
             .map(|it| it.0)
             .or_else(|| code_of(why, context.status.is_lame_duck))
@@ -536,7 +567,7 @@ impl Client {
                     &mut properties,
                 );
             }
-            self.send_packet(context, |into| match stage {
+            send_packet(self.user, context, |into| match stage {
                 Stage::Connected if version == Version::V5 => {
                     // `DISCONNECT` lacks this code, and clients check that.
                     let reason = match reason {

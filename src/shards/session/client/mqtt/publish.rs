@@ -13,10 +13,16 @@ use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
+use crate::session::client::mqtt::Device;
+use crate::session::client::mqtt::MqttSession;
+use crate::session::client::mqtt::filters::may_get;
+use crate::session::client::mqtt::retainers::with_retainer;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::connected_user::{Withheld, is_reserved_reply};
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_mqtt::from_of;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Added, Content, Request};
@@ -34,7 +40,24 @@ pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload ex
 /// A buffer with more room is freed after its message.
 const SCRATCH_BYTES_KEPT: usize = 128 << 10;
 
+/// Handles the `PUBLISH` packets and the acknowledgements of a device that is connected.
+#[derive(Debug)]
+pub(super) struct MqttPublisher<'a> {
+    device: &'a mut Device,
+    user: &'a mut ConnectedUser,
+    active_at: &'a mut Now,
+}
+
 impl Client {
+    #[inline]
+    pub(super) fn mqtt_publisher(&mut self) -> MqttPublisher<'_> {
+        MqttPublisher {
+            device: self.device.as_deref_mut().expect("it speaks MQTT"),
+            user: &mut self.user,
+            active_at: &mut self.active_at,
+        }
+    }
+
     /// Whether a packet of a device with grants must wait until JetStream has been asked. A packet
     /// that is not valid fails where it is handled.
     #[inline(never)]
@@ -48,7 +71,12 @@ impl Client {
             return false;
         };
         let mut subject = Vec::new();
-        if self.write_subject(&publish, &mut subject).is_err() || subject.starts_with(b"$JS.") {
+        if self
+            .mqtt_publisher()
+            .write_subject(&publish, &mut subject)
+            .is_err()
+            || subject.starts_with(b"$JS.")
+        {
             return false;
         }
         let attempt = Attempt {
@@ -56,6 +84,42 @@ impl Client {
             ..Attempt::default()
         };
         self.attempt_waits(attempt, context)
+    }
+}
+
+/// Whether the session store is away, and no further message of QoS 0 can wait for it.
+fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>) -> bool {
+    let uplink = context.requests.uplinks.of(user.account());
+    let store = uplink.store(uplink.layout.store_of(subject));
+    let is_full = !store.is_open && store.channel.is_congested();
+    if is_full {
+        let text = "A message of QoS 0 is not retained: the stream of MQTT sessions is away";
+        user.endpoint.log_seldom(text, context);
+    }
+    is_full
+}
+
+impl MqttSession<'_> {
+    /// Ends the queued messages that have expired while they waited in the window. Later ones wait
+    /// behind them.
+    pub(super) fn drop_expired(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let (slot, token) = (self.user.endpoint.id.slot, self.device.token);
+        while let Some(Some(id)) =
+            (context.router.outboxes).with_window(slot, |window, _, into| window.drop_expired(into))
+        {
+            self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
+        }
+        Ok(())
+    }
+}
+
+impl MqttPublisher<'_> {
+    #[inline]
+    fn mqtt(&mut self) -> MqttSession<'_> {
+        MqttSession {
+            device: self.device,
+            user: self.user,
+        }
     }
 
     #[inline]
@@ -89,11 +153,11 @@ impl Client {
             ..
         } = publish;
         self.write_subject(&publish, subject)?;
-        let (is_persistent, store_id) = (self.device().is_persistent, self.device().store_id);
+        let (is_persistent, store_id) = (self.device.is_persistent, self.device.store_id);
         if payload.len() > self.user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
-        self.active_at = context.now;
+        *self.active_at = context.now;
         self.user.member.published.count(payload.len());
         context.router.counters.published.count(payload.len());
         let answer = [
@@ -108,14 +172,14 @@ impl Client {
         if qos == 2 && !self.accept_id(id, context)? && !is_persistent
             || is_once && self.holders_of(id, context)? != 0
         {
-            return self.answer_in_turn(pending, context);
+            return self.mqtt().answer_in_turn(pending, context);
         }
         let subject = match self.user.admit(subject, context) {
             Ok(subject) => subject,
-            Err(Withheld::Unmapped) => return self.answer_in_turn(pending, context),
+            Err(Withheld::Unmapped) => return self.mqtt().answer_in_turn(pending, context),
             Err(Withheld::Forbidden) => {
                 let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.answer_in_turn(refusal, context);
+                return self.mqtt().answer_in_turn(refusal, context);
             }
         };
         let mut is_for_store = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
@@ -125,7 +189,7 @@ impl Client {
             let uplink = context.requests.uplinks.of(account);
             is_for_store = is_for_store
                 || is_once
-                || self.device().is_taken_over
+                || self.device.is_taken_over
                 || uplink.needs_store(account, &subject, context.router);
             // During an outage, clean sessions that have a queue must take it from the router.
             names_store = is_for_store || !uplink.outage.is_cut_off;
@@ -144,7 +208,7 @@ impl Client {
             is_retained: publish.is_retained,
             store_id: if names_store { store_id } else { 0 },
             subject: if qos > 0 { hash_of(&subject) } else { 0 },
-            from: if qos > 0 && self.device().is_kept {
+            from: if qos > 0 && self.device.is_kept {
                 from_of(self.user.profile.options.name.as_bytes())
             } else {
                 0
@@ -166,7 +230,7 @@ impl Client {
             true => None,
             false if !self.user.admits_envelope(&subject, b"", headers, context) => {
                 let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.answer_in_turn(refusal, context);
+                return self.mqtt().answer_in_turn(refusal, context);
             }
             false => (self.reply_subject(properties, context))
                 .filter(|reply| self.user.admits_envelope(&subject, reply, b"", context)),
@@ -176,20 +240,20 @@ impl Client {
             let message = Message::write(&subject, reply, headers, payload, tail);
             self.user.route(&Run::of_one(message), None, context);
         }
-        if qos == 0 && (!is_for_store || self.cannot_retain(&subject, context)) {
+        if qos == 0 && (!is_for_store || cannot_retain(self.user, &subject, context)) {
             return Ok(());
         } else if !is_for_store {
-            return self.answer_in_turn(pending, context);
+            return self.mqtt().answer_in_turn(pending, context);
         }
         if publish.is_retained
-            && let Some(named) = self.with_retainer(headers, payload.len(), context)
+            && let Some(named) = with_retainer(self.user, headers, payload.len(), context)
         {
             *headers = named;
         }
         let uplink = context.requests.uplinks.of(self.user.account());
         let made_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
         let request = Request::Publish {
-            token: self.device().token,
+            token: self.device.token,
             id: if is_once { id } else { 0 },
             content: Content {
                 subject: &subject,
@@ -199,8 +263,10 @@ impl Client {
             reply: Added(if is_once { reply } else { &[] }),
             made_at,
         };
-        let store = self.ask(To::Topic(&subject), &request, pending, context)?;
-        if is_once && let Some(spread) = &mut self.device().spread {
+        let store = self
+            .mqtt()
+            .ask(To::Topic(&subject), &request, pending, context)?;
+        if is_once && let Some(spread) = &mut self.device.spread {
             spread.hold_id(id, store);
         }
         Ok(())
@@ -208,20 +274,8 @@ impl Client {
 
     /// Of several session stores, those that hold this identifier of the client's QoS 2 message.
     fn holders_of(&mut self, id: u16, context: &mut Context<'_>) -> Result<Stores, Fault> {
-        self.renew(context)?;
-        (self.device().spread.as_ref()).map_or(Ok(0), |spread| spread.holders_of(id))
-    }
-
-    /// Whether the session store is away, and no further message of QoS 0 can wait for it.
-    fn cannot_retain(&self, subject: &[u8], context: &mut Context<'_>) -> bool {
-        let uplink = context.requests.uplinks.of(self.user.account());
-        let store = uplink.store(uplink.layout.store_of(subject));
-        let is_full = !store.is_open && store.channel.is_congested();
-        if is_full {
-            let text = "A message of QoS 0 is not retained: the stream of MQTT sessions is away";
-            self.user.endpoint.log_seldom(text, context);
-        }
-        is_full
+        self.mqtt().renew(context)?;
+        (self.device.spread.as_ref()).map_or(Ok(0), |spread| spread.holders_of(id))
     }
 
     /// Writes the subject of a message, from its topic or its alias.
@@ -236,7 +290,7 @@ impl Client {
                 "a topic alias must be 1 to 32",
             ));
         }
-        let aliases = &mut self.device().rare().aliases;
+        let aliases = &mut self.device.rare().aliases;
         aliases.resize(aliases.len().max(alias as usize), Vec::new());
         let known = &mut aliases[alias as usize - 1];
         if !publish.topic.is_empty() {
@@ -255,7 +309,7 @@ impl Client {
         if options_of(context).rejects_qos2 {
             return Err(QOS_2_REJECTED);
         }
-        let device = self.device();
+        let device = &mut *self.device;
         let is_new = device.rare().accepted.insert(id);
         match device.version == Version::V5 && device.rare().accepted.len() > PENDING_MAX.into() {
             true => Err(Fault(
@@ -281,12 +335,9 @@ impl Client {
                 && response.starts_with(trunkline_base::subject::INBOX_PREFIX);
             return (!is_reserved && !is_closed).then_some(response);
         };
-        self.may_get(&response, b"", context).then_some(())?;
+        may_get(self.user, &response, b"", context).then_some(())?;
         // The token is a secret, and this is not.
-        let inbox = format!(
-            "_INBOX.mqtt{:x}",
-            from_of(&self.device().token.to_le_bytes())
-        );
+        let inbox = format!("_INBOX.mqtt{:x}", from_of(&self.device.token.to_le_bytes()));
         let (all, slot, account) = (
             format!("{inbox}.>"),
             self.user.endpoint.id.slot,
@@ -313,15 +364,16 @@ impl Client {
         reason: Reason,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (token, slot) = (self.device().token, self.user.endpoint.id.slot);
+        let (token, slot) = (self.device.token, self.user.endpoint.id.slot);
         // A session that was imported from nats-server may wait for `PUBCOMP` with any identifier.
-        let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.device().is_persistent;
+        let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.device.is_persistent;
         let outboxes = &mut context.router.outboxes;
         match ack {
             Ack::Pubrel => self.release_id(id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {
                 outboxes.with_window(slot, |window, _, _| window.note_received(id));
-                self.tell_store(To::SenderOf(id), &Request::Received { token, id }, context)
+                self.mqtt()
+                    .tell_store(To::SenderOf(id), &Request::Received { token, id }, context)
                     .map(drop)
             }
             Ack::Pubrec if !reason.is_failure() => {
@@ -332,27 +384,19 @@ impl Client {
                 let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
                 context.router.charge(passed.unwrap_or(0) / 8);
                 if is_kept {
-                    self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
+                    self.mqtt().tell_store(
+                        To::SenderOf(id),
+                        &Request::Done { token, id },
+                        context,
+                    )?;
                 }
-                self.drop_expired(context)
+                self.mqtt().drop_expired(context)
             }
         }
     }
 
-    /// Ends the queued messages that have expired while they waited in the window. Later ones wait
-    /// behind them.
-    pub(super) fn drop_expired(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let (slot, token) = (self.user.endpoint.id.slot, self.device().token);
-        while let Some(Some(id)) =
-            (context.router.outboxes).with_window(slot, |window, _, into| window.drop_expired(into))
-        {
-            self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
-        }
-        Ok(())
-    }
-
     fn release_id(&mut self, id: u16, context: &mut Context<'_>) -> Result<(), Fault> {
-        let device = self.device();
+        let device = &mut *self.device;
         let was_accepted = device.rare().accepted.remove(&id);
         let reason = match was_accepted || device.is_persistent {
             true => Reason::SUCCESS,
@@ -363,12 +407,13 @@ impl Client {
             Pending::now(Answer::Ack(Ack::Pubcomp), id, reason),
         );
         if !device.is_persistent {
-            return self.answer_in_turn(pending, context);
+            return self.mqtt().answer_in_turn(pending, context);
         }
         // The first store answers for an identifier that none has.
         let holders = To::Stores(self.holders_of(id, context)?.max(1));
-        (self.device().spread.iter_mut()).for_each(|spread| spread.free_id(id));
-        self.ask(holders, &Request::Release { token, id }, pending, context)
+        (self.device.spread.iter_mut()).for_each(|spread| spread.free_id(id));
+        self.mqtt()
+            .ask(holders, &Request::Release { token, id }, pending, context)
             .map(drop)
     }
 }

@@ -2,7 +2,9 @@
 //! them. *Hot path* of QoS 1 and 2.
 
 use super::session_store::{FULL, NO_ANSWER};
-use crate::session::client::Client;
+use crate::session::client::mqtt::MqttSession;
+use crate::session::client::mqtt::output::release_for_suback;
+use crate::session::client::mqtt::output::send_packet;
 use crate::session::role::Context;
 use std::collections::VecDeque;
 use trunkline_mqtt::layout::Stores;
@@ -69,7 +71,7 @@ impl Pending {
     }
 }
 
-impl Client {
+impl MqttSession<'_> {
     /// Sends a request that gets no answer. Returns the stores that get it.
     #[inline]
     pub(super) fn tell_store(
@@ -81,7 +83,7 @@ impl Client {
         self.renew(context)?;
         let (uplink, device) = (
             context.requests.uplinks.touch(self.user.account()),
-            self.device(),
+            &mut *self.device,
         );
         if uplink.is_overloaded()
             && device.pending.is_empty()
@@ -110,11 +112,11 @@ impl Client {
         let asked = self.tell_store(to, request, context)?;
         debug_assert!(asked != 0, "a store answers");
         let pending = Pending { asked, ..pending };
-        if pending.is_awaited() && self.device().awaited == 0 {
+        if pending.is_awaited() && self.device.awaited == 0 {
             self.begin_to_wait(context);
         }
-        self.device().awaited += u32::from(pending.is_awaited());
-        self.device().pending.push_back(pending);
+        self.device.awaited += u32::from(pending.is_awaited());
+        self.device.pending.push_back(pending);
         Ok(asked)
     }
 
@@ -125,15 +127,15 @@ impl Client {
         pending: Pending,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        if self.device().pending.is_empty() {
+        if self.device.pending.is_empty() {
             return self.answer(pending, context);
-        } else if self.device().awaited == 0
+        } else if self.device.awaited == 0
             && !context.requests.uplinks.of(self.user.account()).is_open()
         {
             self.renew(context)?;
             return self.answer(pending, context);
         }
-        self.device().pending.push_back(pending);
+        self.device.pending.push_back(pending);
         Ok(())
     }
 
@@ -141,16 +143,16 @@ impl Client {
     #[inline]
     pub(super) fn answer_those_in_turn(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         while let Some(next) = self
-            .device()
+            .device
             .pending
             .front()
             .copied()
             .filter(|it| it.asked == 0)
         {
-            self.device().pending.pop_front();
+            self.device.pending.pop_front();
             self.answer(next, context)?;
         }
-        let (account, device) = (self.user.account(), self.device());
+        let (account, device) = (self.user.account(), &mut *self.device);
         if device.pending.is_empty() {
             device.pending = VecDeque::new();
         } else if device.awaited == 0 && !context.requests.uplinks.of(account).is_open() {
@@ -174,17 +176,19 @@ impl Client {
         }: Pending,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let version = self.device().version;
+        let version = self.device.version;
         match answer {
             Answer::None | Answer::Joined | Answer::CaughtUp => {}
             Answer::Ack(ack) => {
                 if ack == Ack::Pubrec && reason.is_failure() {
-                    self.device().rare().accepted.remove(&id);
-                    (self.device().spread.iter_mut()).for_each(|spread| spread.free_id(id));
+                    self.device.rare().accepted.remove(&id);
+                    (self.device.spread.iter_mut()).for_each(|spread| spread.free_id(id));
                 }
-                self.send_packet(context, |into| write::ack(version, ack, id, reason, into));
+                send_packet(self.user, context, |into| {
+                    write::ack(version, ack, id, reason, into)
+                });
             }
-            Answer::Code => self.device().rare().codes.push(reason.0),
+            Answer::Code => self.device.rare().codes.push(reason.0),
             Answer::Subscribed {
                 number, is_dormant, ..
             } => {
@@ -192,22 +196,22 @@ impl Client {
                     true => self.wake_filter(number, context).err().unwrap_or(reason),
                     false => reason,
                 };
-                self.device().rare().codes.push(reason.0);
+                self.device.rare().codes.push(reason.0);
                 if reason.is_failure() {
                     self.take_filter_back(number, context)?;
                 }
             }
             Answer::Filters(first) => {
-                let device = self.device();
+                let device = &mut *self.device;
                 let codes = std::mem::take(&mut device.rare().codes);
                 device.rare.take_if(|it| {
                     it.accepted.is_empty() && it.aliases.is_empty() && !it.awaits_drain
                 });
-                self.send_packet(context, |into| {
+                send_packet(self.user, context, |into| {
                     write::filters_ack(version, first, id, &codes, into)
                 });
                 if first == write::SUBACK {
-                    self.release_for_suback(context);
+                    release_for_suback(self.user, context);
                     self.drop_expired(context)?;
                 }
             }
@@ -225,7 +229,7 @@ impl Client {
     ) -> Result<(), Fault> {
         let (mut left, mut place) = (count, 0);
         while left > 0
-            && let device = self.device()
+            && let device = &mut *self.device
             && let Some(next) = device.pending.get_mut(place)
         {
             place += 1;
@@ -256,7 +260,7 @@ impl Client {
             }
         }
         context.router.charge(place / 8);
-        self.device().waits_since = context.now;
+        self.device.waits_since = context.now;
         self.answer_those_in_turn(context)?;
         self.go_on_if_held(context);
         Ok(())

@@ -4,7 +4,7 @@
 //! The stored message names the user, and the cluster whose configuration has that user. Servers of
 //! other clusters cannot judge it, and send it.
 
-use crate::session::client::Client;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use trunkline_base::fnv::fnv_1a_32;
 use trunkline_mqtt::records::Content;
@@ -13,61 +13,60 @@ use trunkline_protocols::protocol::mqtt::sparkplug::CERTIFICATES;
 
 const RETAINED_BY: &str = "Nmqtt-By";
 
-impl Client {
-    /// The headers with the name of the user, if that is one of the configuration, and if they fit
-    /// beside `other_bytes`.
-    pub(super) fn with_retainer(
-        &self,
-        block: &[u8],
-        other_bytes: usize,
-        context: &Context<'_>,
-    ) -> Option<Vec<u8>> {
-        let (user, directory) = (
-            &self.user,
-            context.settings.directory(self.user.endpoint.kind),
-        );
-        let name = user.profile.user();
-        let is_plain = user.profile.token_user().is_none() && !name.contains(char::is_control);
-        directory
-            .configured(name)
-            .filter(|_| is_plain && name.trim() == name)?;
-        let value = self.realm(context) + name;
-        let block = headers::with(block, RETAINED_BY, value.as_bytes());
-        Some(block).filter(|it| it.len() + other_bytes <= user.member.rules.payload_max)
-    }
+/// The headers with the name of the user, if that is one of the configuration, and if they fit
+/// beside `other_bytes`.
+pub(super) fn with_retainer(
+    user: &ConnectedUser,
+    block: &[u8],
+    other_bytes: usize,
+    context: &Context<'_>,
+) -> Option<Vec<u8>> {
+    let (user, directory) = (&user, context.settings.directory(user.endpoint.kind));
+    let name = user.profile.user();
+    let is_plain = user.profile.token_user().is_none() && !name.contains(char::is_control);
+    directory
+        .configured(name)
+        .filter(|_| is_plain && name.trim() == name)?;
+    let value = realm(user, context) + name;
+    let block = headers::with(block, RETAINED_BY, value.as_bytes());
+    Some(block).filter(|it| it.len() + other_bytes <= user.member.rules.payload_max)
+}
 
-    /// Whether the publisher of a retained message is gone, or has lost its permission.
-    pub(super) fn is_withdrawn(&self, content: &Content<'_>, context: &Context<'_>) -> bool {
-        let mut all = headers::iter(content.headers);
-        let value = all.find(|(name, _)| *name == RETAINED_BY.as_bytes());
-        let value = value.and_then(|(_, value)| std::str::from_utf8(value).ok());
-        let Some(name) = value.and_then(|it| it.strip_prefix(&self.realm(context))) else {
-            return false;
-        };
-        let subject = content
-            .subject
-            .strip_prefix(CERTIFICATES)
-            .unwrap_or(content.subject);
-        let directory = context.settings.directory(self.user.endpoint.kind);
-        directory.configured(name).is_none_or(|(_, identity)| {
-            // A grant may be for a whole stream, whose subjects are not known here.
-            identity
-                .permissions
-                .as_ref()
-                .is_some_and(|it| match it.grants() {
-                    Some(_) => it.denies_publish(subject),
-                    None => !it.may_publish(subject),
-                })
-        })
-    }
+/// Whether the publisher of a retained message is gone, or has lost its permission.
+pub(super) fn is_withdrawn(
+    user: &ConnectedUser,
+    content: &Content<'_>,
+    context: &Context<'_>,
+) -> bool {
+    let mut all = headers::iter(content.headers);
+    let value = all.find(|(name, _)| *name == RETAINED_BY.as_bytes());
+    let value = value.and_then(|(_, value)| std::str::from_utf8(value).ok());
+    let Some(name) = value.and_then(|it| it.strip_prefix(&realm(user, context))) else {
+        return false;
+    };
+    let subject = content
+        .subject
+        .strip_prefix(CERTIFICATES)
+        .unwrap_or(content.subject);
+    let directory = context.settings.directory(user.endpoint.kind);
+    directory.configured(name).is_none_or(|(_, identity)| {
+        // A grant may be for a whole stream, whose subjects are not known here.
+        identity
+            .permissions
+            .as_ref()
+            .is_some_and(|it| match it.grants() {
+                Some(_) => it.denies_publish(subject),
+                None => !it.may_publish(subject),
+            })
+    })
+}
 
-    /// Stands for the cluster and the account.
-    fn realm(&self, context: &Context<'_>) -> String {
-        let cluster = &context.settings.info.topology.cluster;
-        let account = context.settings.accounts.name(self.user.account());
-        format!(
-            "{:x}:",
-            fnv_1a_32(format!("{cluster} {account}").as_bytes())
-        )
-    }
+/// Stands for the cluster and the account.
+fn realm(user: &ConnectedUser, context: &Context<'_>) -> String {
+    let cluster = &context.settings.info.topology.cluster;
+    let account = context.settings.accounts.name(user.account());
+    format!(
+        "{:x}:",
+        fnv_1a_32(format!("{cluster} {account}").as_bytes())
+    )
 }

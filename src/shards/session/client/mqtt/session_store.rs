@@ -5,6 +5,14 @@ use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, publish_will, wall
 use super::requests::To;
 use super::{Stage, UNCLAIMED, options_of};
 use crate::session::client::Client;
+use crate::session::client::mqtt::MqttSession;
+use crate::session::client::mqtt::as_sender;
+use crate::session::client::mqtt::cut_off::id_entry;
+use crate::session::client::mqtt::filters::may_get;
+use crate::session::client::mqtt::output::hold_deliveries;
+use crate::session::client::mqtt::output::release_deliveries;
+use crate::session::client::mqtt::retainers::is_withdrawn;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -58,11 +66,31 @@ impl Client {
             .is_some_and(|it| it.stage >= Stage::Claiming)
             && self.user.account() == account
     }
+}
 
+/// By this number, the agent finds the connection.
+pub(super) fn agent_handle(user: &ConnectedUser) -> u64 {
+    let id = user.endpoint.id;
+    u64::from(id.slot.0) << 32 | u64::from(id.reuse)
+}
+
+fn log_takeover(user: &ConnectedUser, context: &mut Context<'_>) -> Fault {
+    let text = "Closed for a new connection with the same client ID";
+    let line = user.endpoint.line(text);
+    context
+        .log
+        .add_seldom_of_client(context.now, Level::Warn, line);
+    Fault(
+        Reason::TAKEN_OVER,
+        "another connection has the same client ID",
+    )
+}
+
+impl MqttSession<'_> {
     /// Claims its session again if the agent has another channel, or ends if it gets no stream.
-    pub fn follow_uplink(&mut self, context: &mut Context<'_>) -> Handled {
+    pub(crate) fn follow_uplink(&mut self, context: &mut Context<'_>) -> Handled {
         let uplink = context.requests.uplinks.of(self.user.account());
-        if uplink.is_refused() && self.device().stage == Stage::Claiming {
+        if uplink.is_refused() && self.device.stage == Stage::Claiming {
             return Err(self.fail(NO_STREAM, context));
         }
         self.seek_session(context)
@@ -72,7 +100,7 @@ impl Client {
     /// Claims its session unless it has. On a server that can be cut off, a new clean session waits
     /// for an open channel first, because it may have to begin alone.
     pub(super) fn seek_session(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let (account, device) = (self.user.account(), self.device());
+        let (account, device) = (self.user.account(), &mut *self.device);
         let is_new = device.stage == Stage::Claiming;
         let can_wait = device.is_clean()
             && (is_new || device.generation == UNCLAIMED)
@@ -92,17 +120,11 @@ impl Client {
             .map_err(|fault| self.fail(fault, context))
     }
 
-    /// By this number, the agent finds the connection.
-    pub(super) fn agent_handle(&self) -> u64 {
-        let id = self.user.endpoint.id;
-        u64::from(id.slot.0) << 32 | u64::from(id.reuse)
-    }
-
     /// Claims its session on each channel that is newer than its last claim.
     #[inline]
     pub(super) fn renew(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let generation = context.requests.uplinks.of(self.user.account()).generation;
-        match self.device().generation == generation {
+        match self.device.generation == generation {
             true => Ok(()),
             false => self.renew_now(context),
         }
@@ -111,7 +133,7 @@ impl Client {
     fn renew_now(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let (uplink, device) = (
             context.requests.uplinks.of(self.user.account()),
-            self.device(),
+            &mut *self.device,
         );
         let (layout, is_same_layout) = (uplink.layout, uplink.layout == device.layout());
         let lost = match is_same_layout && device.generation != UNCLAIMED {
@@ -142,7 +164,7 @@ impl Client {
     /// Claims its session at these stores. A new connection asks the first store, and the others
     /// when it has its grant.
     pub(super) fn claim_session(&mut self, mut stores: Stores, context: &mut Context<'_>) {
-        let device = self.device();
+        let device = &mut *self.device;
         let is_joining = (device.spread.as_ref()).is_some_and(|it| it.joining.is_some());
         if device.stage == Stage::Claiming && device.alone_since == 0 && !is_joining {
             stores &= 1;
@@ -158,10 +180,10 @@ impl Client {
         context: &mut Context<'_>,
     ) {
         let (handle, uplink) = (
-            self.agent_handle(),
+            agent_handle(self.user),
             context.requests.uplinks.touch(self.user.account()),
         );
-        let device = self.device.as_deref_mut().expect("it speaks MQTT");
+        let device = &mut *self.device;
         device.generation = uplink.generation;
         let claim = Claim {
             token: device.token,
@@ -203,9 +225,9 @@ impl Client {
         let uplink = context.requests.uplinks.touch(self.user.account());
         uplink.connections -= 1;
         if !uplink.outage.by_id.is_empty() {
-            uplink.outage.by_id.remove(&self.id_entry());
+            uplink.outage.by_id.remove(&id_entry(self.user));
         }
-        let device = self.device();
+        let device = &mut *self.device;
         let mut is_told = true;
         if device.generation == UNCLAIMED {
             let has_will = device.will.is_some();
@@ -218,7 +240,7 @@ impl Client {
                 self.claim_session(all, context);
             }
         }
-        let device = self.device.as_deref().expect("it speaks MQTT");
+        let device = &mut *self.device;
         let will = device
             .will
             .as_deref()
@@ -251,26 +273,26 @@ impl Client {
 
     /// No live message overtakes the retained ones that are to come.
     pub(super) fn expect_walks(&mut self, count: u32, context: &mut Context<'_>) {
-        self.device().walks += count;
-        (0..count).for_each(|_| self.hold_deliveries(context));
+        self.device.walks += count;
+        (0..count).for_each(|_| hold_deliveries(self.user, context));
     }
 
     pub(super) fn end_walk(&mut self, context: &mut Context<'_>) {
-        self.device().walks = self.device().walks.saturating_sub(1);
-        self.release_deliveries(context);
+        self.device.walks = self.device.walks.saturating_sub(1);
+        release_deliveries(self.user, context);
     }
 
     #[inline]
     pub(super) fn begin_to_wait(&mut self, context: &mut Context<'_>) {
-        self.device().waits_since = context.now;
+        self.device.waits_since = context.now;
         self.check_within(options_of(context).session_store_timeout(), context);
     }
 
     #[inline]
     pub(super) fn check_within(&mut self, time: Duration, context: &mut Context<'_>) {
         let at = context.now.after(time);
-        if at < self.device().check_at {
-            self.device().check_at = at;
+        if at < self.device.check_at {
+            self.device.check_at = at;
             context.requests.changed.push(self.user.endpoint.id);
         }
     }
@@ -282,16 +304,16 @@ impl Client {
         let uplink = context.requests.uplinks.of(self.user.account());
         let (heard_at, is_cut_off) = (uplink.heard_at(), uplink.outage.is_cut_off);
         let may_begin_alone = is_behind_link && (is_cut_off || uplink.may_become_cut_off());
-        let device = self.device();
+        let device = &mut *self.device;
         if device.is_taken_over {
-            return Err(self.log_takeover(context));
+            return Err(log_takeover(self.user, context));
         } else if device.stage == Stage::Claiming && device.alone_since != 0 {
             match device.waits_since.after(ANNOUNCEMENT_WAIT) {
                 at if at > context.now => device.check_at = at,
                 _ => {
                     self.accept_device(false, context);
                     // Of several stores, some may have granted it meanwhile.
-                    if self.device().spread.is_some() {
+                    if self.device.spread.is_some() {
                         self.renew(context)?;
                         self.resume_stores(context);
                     }
@@ -310,12 +332,12 @@ impl Client {
                 return Err(NO_ANSWER);
             }
         }
-        let device = self.device();
+        let device = &mut *self.device;
         if device.catches_up_at <= context.now {
             device.catches_up_at = Now::NEVER;
             self.catch_up(context)?;
         }
-        let device = self.device();
+        let device = &mut *self.device;
         device.check_at = device.check_at.min(device.catches_up_at);
         match device.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
             true => self.await_drain(context),
@@ -326,12 +348,12 @@ impl Client {
     fn await_drain(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let drained = DRAINED_BYTES.min(context.settings.outbox.pending / 8);
         let is_drained = context.router.outboxes.pending(self.user.endpoint.id.slot) <= drained;
-        self.device().rare().awaits_drain = !is_drained;
+        self.device.rare().awaits_drain = !is_drained;
         if !is_drained {
             self.check_within(DRAIN_CHECKED_EVERY, context);
             return Ok(());
         }
-        let token = self.device().token;
+        let token = self.device.token;
         let in_flight_max = Added(0);
         self.tell_store(
             To::ALL,
@@ -349,7 +371,7 @@ impl Client {
         &mut self,
         context: &mut Context<'_>,
     ) -> Handled {
-        let (slot, device) = (self.user.endpoint.id.slot, self.device());
+        let (slot, device) = (self.user.endpoint.id.slot, &mut *self.device);
         let max = device.receive_max.min(options_of(context).in_flight_max());
         if device.stage != Stage::Connected || device.terms.in_flight_max == max {
             return Ok(());
@@ -373,20 +395,20 @@ impl Client {
     }
 
     pub(super) fn go_on_if_held(&mut self, context: &mut Context<'_>) {
-        if self.device().is_held && !self.must_wait(context) {
-            self.device().is_held = false;
+        if self.device.is_held && !self.must_wait(context) {
+            self.device.is_held = false;
             context
                 .router
                 .outboxes
-                .pause(self.as_sender(context), Pause::Lifted);
+                .pause(as_sender(self.user, context), Pause::Lifted);
         }
     }
 
     /// Takes news of the session store with this index.
     #[inline]
-    pub fn hear_store(&mut self, index: u8, news: News<'_>, context: &mut Context<'_>) -> Handled {
+    pub(crate) fn hear_store(&mut self, index: u8, news: News<'_>, context: &mut Context<'_>) -> Handled {
         let slot = self.user.endpoint.id.slot;
-        if self.device().spread.is_some() {
+        if self.device.spread.is_some() {
             // The channel to another store may be a new one.
             self.renew(context)
                 .map_err(|fault| self.fail(fault, context))?;
@@ -401,21 +423,21 @@ impl Client {
                 grant,
                 ..
             } => {
-                let device = self.device();
+                let device = &mut *self.device;
                 (device.store_id, device.can_queue) = (store_id, can_queue.0);
-                if device.misses_retained() {
+                if device.filters.misses_retained() {
                     device.catches_up_at = context.now.after(CATCH_UP_AFTER);
                     self.check_within(CATCH_UP_AFTER, context);
                 }
                 let outboxes = &mut context.router.outboxes;
                 outboxes.with_window(slot, |window, _, _| window.set_store_id(store_id));
-                if self.device().stage == Stage::Connected
-                    && self.device().is_persistent
+                if self.device.stage == Stage::Connected
+                    && self.device.is_persistent
                     && !has_session
                 {
                     return Err(self.fail(Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
                 }
-                match grant.0.filter(|_| self.device().spread.is_some()) {
+                match grant.0.filter(|_| self.device.spread.is_some()) {
                     Some(grant) => self.hear_grant(
                         (index, grant),
                         (has_session, walks),
@@ -433,7 +455,7 @@ impl Client {
             News::Join { group, pattern, .. } => self.join_queue(group, pattern, context),
             News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
                 // Each of several stores says so.
-                match self.device().is_taken_over && self.device().spread.is_some() {
+                match self.device.is_taken_over && self.device.spread.is_some() {
                     true => Ok(()),
                     false => self.give_way(context),
                 }
@@ -467,8 +489,8 @@ impl Client {
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        self.device().alone_since = 0;
-        let is_new = self.device().stage == Stage::Claiming;
+        self.device.alone_since = 0;
+        let is_new = self.device.stage == Stage::Claiming;
         if is_new {
             self.accept_device(has_session, context);
         }
@@ -482,25 +504,13 @@ impl Client {
 
     /// Ends the connection for one with the same client id, now or after [`LAST_READ`].
     pub(super) fn give_way(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let device = self.device();
+        let device = &mut *self.device;
         if device.stage != Stage::Connected || device.will.is_none() || device.is_taken_over {
-            return Err(self.log_takeover(context));
+            return Err(log_takeover(self.user, context));
         }
         (device.is_taken_over, device.check_at) = (true, Now::NEVER);
         self.check_within(LAST_READ, context);
         Ok(())
-    }
-
-    fn log_takeover(&self, context: &mut Context<'_>) -> Fault {
-        let text = "Closed for a new connection with the same client ID";
-        let line = self.user.endpoint.line(text);
-        context
-            .log
-            .add_seldom_of_client(context.now, Level::Warn, line);
-        Fault(
-            Reason::TAKEN_OVER,
-            "another connection has the same client ID",
-        )
     }
 
     #[inline]
@@ -515,7 +525,7 @@ impl Client {
             reply: b"",
             headers: content.headers,
             payload: content.payload,
-            envelope: match self.device().version {
+            envelope: match self.device.version {
                 Version::V5 => Envelope::read(content.headers),
                 Version::V311 => Envelope::default(),
             },
@@ -528,8 +538,8 @@ impl Client {
         };
         let is_withheld = kept.is_retained
             && (kept.qos == 2 && options_of(context).rejects_qos2
-                || self.is_withdrawn(&content, context));
-        let is_allowed = !is_withheld && self.may_get(content.subject, kept.group, context);
+                || is_withdrawn(self.user, &content, context));
+        let is_allowed = !is_withheld && may_get(self.user, content.subject, kept.group, context);
         let router = &mut *context.router;
         let taken = match is_allowed {
             true => router.outboxes.with_window(slot, |window, scratch, into| {
@@ -545,7 +555,7 @@ impl Client {
             Some(Taken::Unfit) => {
                 router.counters.dropped_unfit += u64::from(is_allowed);
                 if kept.qos > 0 {
-                    let token = self.device().token;
+                    let token = self.device.token;
                     // The client may keep the identifier of a first copy until it is released.
                     let request = match kept.qos == 2 && kept.is_duplicate {
                         true => Request::Received { token, id: kept.id },
@@ -557,7 +567,7 @@ impl Client {
                 }
             }
             Some(Taken::Received) => {
-                let token = self.device().token;
+                let token = self.device.token;
                 let request = Request::Received { token, id: kept.id };
                 return self
                     .tell_store(To::SenderOf(kept.id), &request, context)

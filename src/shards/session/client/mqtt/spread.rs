@@ -8,7 +8,7 @@
 
 use super::session_store::LOST;
 use super::{Device, Stage, agent};
-use crate::session::client::Client;
+use crate::session::client::mqtt::MqttSession;
 use crate::session::role::Context;
 use std::collections::BTreeMap;
 use trunkline_mqtt::layout::{Stores, before, each};
@@ -103,7 +103,7 @@ impl Device {
     }
 }
 
-impl Client {
+impl MqttSession<'_> {
     /// One of several stores has granted the session. Only the first names its `subscriptions`.
     pub(super) fn hear_grant(
         &mut self,
@@ -112,7 +112,7 @@ impl Client {
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (store, device) = (1 << index, self.device());
+        let (store, device) = (1 << index, &mut *self.device);
         let (is_claiming, is_alone) = (device.stage == Stage::Claiming, device.alone_since != 0);
         let spread = device.spread();
         let is_first_grant = spread.known & store == 0;
@@ -161,7 +161,7 @@ impl Client {
         index: u8,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = self.device();
+        let device = &mut *self.device;
         let Some(spread) = device.spread.as_mut().filter(|it| it.joining.is_some()) else {
             return Err(LOST);
         };
@@ -171,7 +171,7 @@ impl Client {
     }
 
     fn finish_joining(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let spread = self.device().spread();
+        let spread = self.device.spread();
         let all = spread.layout.all();
         if spread.answered != all {
             return Ok(());
@@ -180,7 +180,7 @@ impl Client {
             return Ok(());
         }
         let joining = spread.joining.take();
-        self.device().alone_since = 0;
+        self.device.alone_since = 0;
         self.accept_device(joining.as_ref().is_some_and(|it| it.has_session), context);
         if let Some(joining) = joining {
             self.expect_walks(joining.walks, context);
@@ -196,7 +196,7 @@ impl Client {
     fn claim_anew(&mut self, context: &mut Context<'_>) {
         let text = "Its session begins anew, because one of the session stores does not have it";
         self.user.endpoint.log_seldom(text, context);
-        let token = std::mem::replace(&mut self.device().token, agent::draw(context.router));
+        let token = std::mem::replace(&mut self.device.token, agent::draw(context.router));
         let uplink = context.requests.uplinks.touch(self.user.account());
         uplink.say_farewell(&Request::Leave {
             token,
@@ -206,12 +206,12 @@ impl Client {
             is_published: Added(false),
             made_at: Added(0),
         });
-        self.device().begin_layout(uplink.layout);
+        self.device.begin_layout(uplink.layout);
         self.claim_session(1, context);
     }
 
     pub(super) fn hear_caught_up(&mut self, index: u8, context: &mut Context<'_>) {
-        let device = self.device();
+        let device = &mut *self.device;
         let is_connected = device.stage == Stage::Connected;
         if let Some(spread) = &mut device.spread {
             spread.caught_up |= 1 << index;
@@ -224,7 +224,7 @@ impl Client {
 
     /// Asks those stores for their messages whose turn has come.
     pub(super) fn resume_stores(&mut self, context: &mut Context<'_>) {
-        let (account, device) = (self.user.account(), self.device());
+        let (account, device) = (self.user.account(), &mut *self.device);
         let (token, Some(spread)) = (device.token, &mut device.spread) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! The filters of a device. *Per subscription.*
+//! `SUBSCRIBE` and `UNSUBSCRIBE` (MQTT 5 §3.8, §3.10). *Per subscription.*
 //!
 //! A filter is one NATS subscription, or two if it ends in `/#`. The session store hears of it if
 //! the session is in its log, if the filter is shared, or if retained messages are wanted.
@@ -12,83 +12,25 @@
 //! would depend on the copies of other session stores, and an older server does not say whether
 //! they come.
 
+use super::filters::Filter;
 use super::requests::{Answer, Pending, To};
 use super::{Device, options_of};
 use crate::session::client::Client;
+use crate::session::client::mqtt::MqttSession;
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
-use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
-use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
+use trunkline_base::clock::Now;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Record, Request, Subscription, packed};
-use trunkline_protocols::protocol::mqtt::delivery::{self, Queued};
+use trunkline_protocols::protocol::mqtt::delivery::Queued;
 use trunkline_protocols::protocol::mqtt::packet::Filters;
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, SubscriptionOptions, topic, write};
-use trunkline_routing::auth::Permissions;
 use trunkline_routing::interest::Scope;
 
-const FILTERS_MAX: usize = 16_384;
 /// The limit of filters in one packet, which is handled without a pause.
 const FILTERS_OF_PACKET_MAX: usize = 4096;
-
-#[derive(Clone, Debug)]
-pub(super) struct Filter {
-    /// The pattern, and behind a blank the group if there is one.
-    name: Box<[u8]>,
-    options: SubscriptionOptions,
-    queued: Queued,
-    identifier: u32,
-    number: u32,
-    /// It was made while the server was cut off, and has yet to get its retained messages.
-    misses_retained: bool,
-}
-
-impl Filter {
-    fn subscription(&self) -> Subscription<'_> {
-        let mut words = self.name.split(|byte| *byte == b' ');
-        let [pattern, group] = [(); 2].map(|()| words.next().unwrap_or_default());
-        Subscription {
-            group,
-            pattern,
-            options: self.options.0,
-            identifier: self.identifier,
-        }
-    }
-
-    /// The patterns of its subscriptions, each with its sid.
-    fn parts(&self) -> impl Iterator<Item = (&[u8], Vec<u8>)> {
-        let pattern = self.subscription().pattern;
-        let sid = move |is_parent| {
-            delivery::sid(
-                pattern,
-                (self.options, self.queued),
-                self.identifier,
-                (self.number, is_parent),
-            )
-        };
-        topic::patterns(pattern).zip([false, true].into_iter().map(sid))
-    }
-}
-
-impl Device {
-    fn filter(&self, group: &[u8], pattern: &[u8]) -> Option<&Filter> {
-        let name = name_of(group, pattern);
-        let place = self.filters.binary_search_by(|own| own.name.cmp(&name));
-        place.ok().map(|place| &self.filters[place])
-    }
-
-    pub(super) fn misses_retained(&self) -> bool {
-        self.filters.iter().any(|own| own.misses_retained)
-    }
-}
-
-fn name_of(group: &[u8], pattern: &[u8]) -> Box<[u8]> {
-    match group {
-        b"" => pattern.into(),
-        _ => [pattern, b" ", group].concat().into(),
-    }
-}
 
 fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
     match { filters }.nth(FILTERS_OF_PACKET_MAX) {
@@ -100,107 +42,7 @@ fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
     }
 }
 
-impl Client {
-    pub(super) fn subscribe_all(
-        &mut self,
-        id: u16,
-        properties: Properties<'_>,
-        filters: Filters<'_>,
-        context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        check_count(filters)?;
-        self.active_at = context.now;
-        self.hold_for_suback(context);
-        let identifier = properties.number(properties::SUBSCRIPTION_ID).unwrap_or(0);
-        for (filter, options) in filters {
-            self.subscribe_one(filter, options, identifier, context)?;
-        }
-        self.answer_in_turn(
-            Pending::now(Answer::Filters(write::SUBACK), id, Reason::SUCCESS),
-            context,
-        )
-    }
-
-    fn subscribe_one(
-        &mut self,
-        text: &[u8],
-        mut wanted: SubscriptionOptions,
-        identifier: u32,
-        context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        context.router.charge(price::LOOK_UP + text.len());
-        let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
-            let shown = format!(
-                "Invalid topic filter {:.200?}",
-                String::from_utf8_lossy(text)
-            );
-            self.user.endpoint.log_seldom(&shown, context);
-            return self.answer_in_turn(
-                Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
-                context,
-            );
-        };
-        if !group.is_empty() && wanted.is_no_local() {
-            return Err(Fault(
-                Reason::PROTOCOL_ERROR,
-                "a shared subscription cannot be \"no local\"",
-            ));
-        } else if self.device().is_bridge && group.is_empty() {
-            wanted.0 |= SubscriptionOptions::OF_BRIDGE;
-        }
-        let mut options = wanted.granted(if options_of(context).downgrades_qos2 {
-            1
-        } else {
-            2
-        });
-        let before = self.device().filter(group, &pattern);
-        let (had_queue, has_missed) = before.map_or((false, false), |own| {
-            (own.queued != Queued::None, own.misses_retained)
-        });
-        let is_alone = !had_queue && self.is_served_alone(context);
-        if !is_alone && self.wants_queue(group, &pattern, options.qos(), context) {
-            options.0 |= SubscriptionOptions::QUEUED;
-        }
-        let subscription = Subscription {
-            group,
-            pattern: &pattern,
-            options: options.0,
-            identifier,
-        };
-        let (number, is_new) = match self.add_filter(subscription, context) {
-            Ok(added) => added,
-            Err(reason) => {
-                return self.answer_in_turn(Pending::now(Answer::Code, 0, reason), context);
-            }
-        };
-        let wants_retained = group.is_empty() && wanted.wants_retained(is_new);
-        if is_alone {
-            let (name, filters) = (name_of(group, &pattern), &mut self.device().filters);
-            let place = filters.binary_search_by(|own| own.name.cmp(&name));
-            filters[place.expect("it was added")].misses_retained = wants_retained || has_missed;
-            let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
-            return self.answer_in_turn(granted, context);
-        }
-        let is_dormant = is_new && !group.is_empty() && self.rest_filter(group, &pattern, context);
-        let pending = Pending::now(
-            Answer::Subscribed {
-                number,
-                wants_retained,
-                is_dormant,
-            },
-            0,
-            Reason(options.qos()),
-        );
-        if !wants_retained
-            && !self.device().is_kept
-            && !options.asks_for_queue()
-            && group.is_empty()
-        {
-            return self.answer_in_turn(pending, context);
-        }
-        self.ask_to_subscribe((To::ALL, subscription), wants_retained, pending, context)
-    }
-
+impl MqttSession<'_> {
     /// Asks for the retained messages of the filters that were made while the server was cut off.
     /// These filters stay without a queue, because messages would be lost in the change.
     pub(super) fn catch_up(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
@@ -208,14 +50,9 @@ impl Client {
             // The grant on the next channel plans it anew.
             return Ok(());
         }
-        let (device, mut missed) = (self.device(), Vec::new());
-        for own in &mut device.filters {
-            if std::mem::take(&mut own.misses_retained) {
-                missed.push(own.clone());
-            }
-        }
+        let missed = self.device.filters.take_missing_retained();
         // With a higher QoS, the session store gives a queue to any session that is in its log.
-        let qos_max = if device.is_kept { 0 } else { 2 };
+        let qos_max = if self.device.is_kept { 0 } else { 2 };
         for own in missed {
             context.router.charge(price::LOOK_UP);
             let subscription = Subscription {
@@ -228,25 +65,14 @@ impl Client {
         Ok(())
     }
 
-    /// Takes a shared filter without a queue out of the router, and returns whether it has. If the
-    /// other members have a queue, it would get their messages too until the session store says so.
-    fn rest_filter(&mut self, group: &[u8], pattern: &[u8], context: &mut Context<'_>) -> bool {
-        let own = self.device().filter(group, pattern);
-        let Some(own) = own.filter(|own| own.queued == Queued::None).cloned() else {
-            return false;
-        };
-        self.end_parts(&own, context);
-        true
-    }
-
-    /// Undoes [`Client::rest_filter`], unless the filter has been replaced or removed.
+    /// Undoes `FilterSet::suspend`, unless the filter has been replaced or removed.
     pub(super) fn wake_filter(
         &mut self,
         number: u32,
         context: &mut Context<'_>,
     ) -> Result<(), Reason> {
-        let filters = &self.device().filters;
-        context.router.charge(filters.len() / 8);
+        let filters = &self.device.filters;
+        context.router.charge(filters.iter().len() / 8);
         match filters.iter().find(|own| own.number == number).cloned() {
             Some(own) => self.add_filter(own.subscription(), context).map(drop),
             None => Ok(()),
@@ -266,7 +92,7 @@ impl Client {
             subscription.options = options.granted(0).0;
         }
         let request = Request::Subscribe {
-            token: self.device().token,
+            token: self.device.token,
             subscription,
             wants_retained,
         };
@@ -274,47 +100,14 @@ impl Client {
         if wants_retained {
             self.expect_walks(stores.count_ones(), context);
         }
-        self.device().is_kept |= options.asks_for_queue();
+        self.device.is_kept |= options.asks_for_queue();
         Ok(())
     }
 
     /// Whether a member of this group leaves the router only when the session store tells it to.
     fn awaits_invitation(&mut self, group: &[u8], context: &Context<'_>) -> bool {
         let has_leaf_links = context.settings.options.leafnodes.is_some();
-        has_leaf_links && !group.is_empty() && !self.device().is_persistent
-    }
-
-    /// Whether a filter must ask for a queue. With QoS 1 or 2, a persistent session has one anyway.
-    fn wants_queue(
-        &mut self,
-        group: &[u8],
-        pattern: &[u8],
-        qos: u8,
-        context: &mut Context<'_>,
-    ) -> bool {
-        let (account, settings) = (self.user.account(), context.settings);
-        let awaits_invitation = self.awaits_invitation(group, context);
-        let device = self.device();
-        if qos == 0 || awaits_invitation {
-            // A member stays with the queue, which may have messages for it.
-            let before = device.filter(group, pattern).filter(|_| !group.is_empty());
-            return device.can_queue && before.is_some_and(|own| own.queued != Queued::None);
-        } else if device.is_kept {
-            return !device.is_persistent;
-        }
-        // The other members may be NATS clients, which know no queue. If they are devices with a
-        // queue, the session store says so.
-        let mut has_members = || {
-            let scope = Scope::published(account);
-            let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
-            is_open_to_nats
-                && context
-                    .router
-                    .interest
-                    .is_heard_in_group(scope, pattern, group)
-        };
-        let name = settings.accounts.name(account);
-        device.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
+        has_leaf_links && !group.is_empty() && !self.device.is_persistent
     }
 
     /// Asks for the queue that the other members of a shared subscription have.
@@ -324,7 +117,7 @@ impl Client {
         pattern: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let own = self.device().filter(group, pattern);
+        let own = self.device.filters.get(group, pattern);
         let Some(own) = own.filter(|own| own.queued == Queued::None) else {
             return Ok(());
         };
@@ -346,14 +139,14 @@ impl Client {
         stores: Stores,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = self.device();
-        let is_guest = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
-        let guests = device.filters.iter().filter(is_guest);
-        let guests: Vec<_> = guests.map(|own| packed(&own.subscription())).collect();
-        for bytes in guests {
+        let device = &mut *self.device;
+        let is_unqueued = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
+        let unqueued = device.filters.iter().filter(is_unqueued);
+        let unqueued: Vec<_> = unqueued.map(|own| packed(&own.subscription())).collect();
+        for bytes in unqueued {
             context.router.charge(price::LOOK_UP);
             let own = Subscription::read(&mut &bytes[..]).expect("it was written here");
-            if self.device().is_kept
+            if self.device.is_kept
                 && SubscriptionOptions(own.options).qos() > 0
                 && !self.awaits_invitation(own.group, context)
             {
@@ -367,95 +160,6 @@ impl Client {
         Ok(())
     }
 
-    /// Adds a filter, or gives it new options. Returns its number, and whether it is new.
-    fn add_filter(
-        &mut self,
-        wanted: Subscription<'_>,
-        context: &mut Context<'_>,
-    ) -> Result<(u32, bool), Reason> {
-        if wanted.pattern.starts_with(RESERVED_PREFIX.as_bytes()) {
-            let text = "Topic filters under $MQTT/ are reserved for the server";
-            self.user.endpoint.log_seldom(text, context);
-            return Err(Reason::NOT_AUTHORIZED);
-        }
-        let (group, device) = (wanted.group, self.device());
-        let options = SubscriptionOptions(wanted.options);
-        let filter = Filter {
-            name: name_of(group, wanted.pattern),
-            options,
-            queued: match options.asks_for_queue() {
-                true if group.is_empty() => Queued::Own,
-                false if options.qos() == 0 || !device.is_persistent => Queued::None,
-                _ => Queued::All,
-            },
-            identifier: wanted.identifier,
-            number: device.filters_made,
-            misses_retained: false,
-        };
-        device.filters_made = device.filters_made.wrapping_add(1);
-        let place = device
-            .filters
-            .binary_search_by(|own| own.name.cmp(&filter.name));
-        if place.is_err() && device.filters.len() >= FILTERS_MAX {
-            self.user
-                .endpoint
-                .log_seldom("maximum subscriptions exceeded", context);
-            return Err(Reason::QUOTA_EXCEEDED);
-        }
-        // The old subscriptions make room for the new ones, and no message comes in between.
-        if let Ok(place) = place {
-            self.remove_filter(place, context);
-        }
-        let queue = topic::queue_group(group, wanted.pattern);
-        for (part, (subject, sid)) in filter.parts().enumerate() {
-            let is_allowed = self.may_get(subject, group, context);
-            if part > 0 && !is_allowed {
-                // A permission for `a.>` is enough for `a/#`.
-                continue;
-            }
-            self.user.subscribe(
-                Subscribe {
-                    subject,
-                    queue: &queue,
-                    sid: &sid,
-                },
-                context,
-            );
-            if self
-                .user
-                .member
-                .subscriptions
-                .find(&sid, context.router)
-                .is_none()
-            {
-                self.end_parts(&filter, context);
-                return Err(if is_allowed {
-                    Reason::QUOTA_EXCEEDED
-                } else {
-                    Reason::NOT_AUTHORIZED
-                });
-            }
-        }
-        let (number, filters) = (filter.number, &mut self.device().filters);
-        filters.reserve_exact(usize::from(filters.is_empty()));
-        filters.insert(place.unwrap_or_else(|free| free), filter);
-        Ok((number, place.is_err()))
-    }
-
-    fn remove_filter(&mut self, place: usize, context: &mut Context<'_>) {
-        let filter = self.device().filters.remove(place);
-        self.end_parts(&filter, context);
-    }
-
-    fn end_parts(&mut self, filter: &Filter, context: &mut Context<'_>) {
-        for (_, sid) in filter.parts() {
-            self.user
-                .member
-                .subscriptions
-                .end_after(&sid, None, None, context);
-        }
-    }
-
     /// Removes the filter with this number, which a session store has refused. Other stores may
     /// have taken it.
     pub(super) fn take_filter_back(
@@ -463,13 +167,15 @@ impl Client {
         number: u32,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = self.device();
+        let device = &mut *self.device;
         let Some(place) = device.filters.iter().position(|own| own.number == number) else {
             return Ok(());
         };
-        let (token, own) = (device.token, device.filters[place].clone());
-        self.remove_filter(place, context);
-        if self.device().spread.is_some() {
+        let (token, own) = (
+            device.token,
+            device.filters.remove(self.user, place, context),
+        );
+        if self.device.spread.is_some() {
             let Subscription { group, pattern, .. } = own.subscription();
             let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
             self.ask(
@@ -495,6 +201,188 @@ impl Client {
         }
     }
 
+    /// Adds a filter, or gives it new options. Returns its number, and whether it is new.
+    fn add_filter(
+        &mut self,
+        wanted: Subscription<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<(u32, bool), Reason> {
+        let is_persistent = self.device.is_persistent;
+        self.device
+            .filters
+            .add(self.user, wanted, is_persistent, context)
+    }
+}
+
+/// Handles `SUBSCRIBE` and `UNSUBSCRIBE` of a device that is connected.
+#[derive(Debug)]
+pub(super) struct MqttSubscriber<'a> {
+    device: &'a mut Device,
+    user: &'a mut ConnectedUser,
+    active_at: &'a mut Now,
+}
+
+impl Client {
+    #[inline]
+    pub(super) fn mqtt_subscriber(&mut self) -> MqttSubscriber<'_> {
+        MqttSubscriber {
+            device: self.device.as_deref_mut().expect("it speaks MQTT"),
+            user: &mut self.user,
+            active_at: &mut self.active_at,
+        }
+    }
+}
+
+impl MqttSubscriber<'_> {
+    #[inline]
+    fn mqtt(&mut self) -> MqttSession<'_> {
+        MqttSession {
+            device: self.device,
+            user: self.user,
+        }
+    }
+
+    pub(super) fn subscribe_all(
+        &mut self,
+        id: u16,
+        properties: Properties<'_>,
+        filters: Filters<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        check_count(filters)?;
+        *self.active_at = context.now;
+        self.hold_for_suback(context);
+        let identifier = properties.number(properties::SUBSCRIPTION_ID).unwrap_or(0);
+        for (filter, options) in filters {
+            self.subscribe_one(filter, options, identifier, context)?;
+        }
+        self.mqtt().answer_in_turn(
+            Pending::now(Answer::Filters(write::SUBACK), id, Reason::SUCCESS),
+            context,
+        )
+    }
+
+    fn subscribe_one(
+        &mut self,
+        text: &[u8],
+        mut wanted: SubscriptionOptions,
+        identifier: u32,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        context.router.charge(price::LOOK_UP + text.len());
+        let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
+            let shown = format!(
+                "Invalid topic filter {:.200?}",
+                String::from_utf8_lossy(text)
+            );
+            self.user.endpoint.log_seldom(&shown, context);
+            return self.mqtt().answer_in_turn(
+                Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
+                context,
+            );
+        };
+        if !group.is_empty() && wanted.is_no_local() {
+            return Err(Fault(
+                Reason::PROTOCOL_ERROR,
+                "a shared subscription cannot be \"no local\"",
+            ));
+        } else if self.device.is_bridge && group.is_empty() {
+            wanted.0 |= SubscriptionOptions::OF_BRIDGE;
+        }
+        let mut options = wanted.granted(if options_of(context).downgrades_qos2 {
+            1
+        } else {
+            2
+        });
+        let before = self.device.filters.get(group, &pattern);
+        let (had_queue, has_missed) = before.map_or((false, false), |own| {
+            (own.queued != Queued::None, own.misses_retained)
+        });
+        let is_alone = !had_queue && self.mqtt().is_served_alone(context);
+        if !is_alone && self.wants_queue(group, &pattern, options.qos(), context) {
+            options.0 |= SubscriptionOptions::QUEUED;
+        }
+        let subscription = Subscription {
+            group,
+            pattern: &pattern,
+            options: options.0,
+            identifier,
+        };
+        let (number, is_new) = match self.mqtt().add_filter(subscription, context) {
+            Ok(added) => added,
+            Err(reason) => {
+                return self
+                    .mqtt()
+                    .answer_in_turn(Pending::now(Answer::Code, 0, reason), context);
+            }
+        };
+        let wants_retained = group.is_empty() && wanted.wants_retained(is_new);
+        if is_alone {
+            if wants_retained || has_missed {
+                self.device.filters.set_misses_retained(group, &pattern);
+            }
+            let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
+            return self.mqtt().answer_in_turn(granted, context);
+        }
+        let is_dormant = is_new
+            && !group.is_empty()
+            && self
+                .device
+                .filters
+                .suspend(self.user, group, &pattern, context);
+        let pending = Pending::now(
+            Answer::Subscribed {
+                number,
+                wants_retained,
+                is_dormant,
+            },
+            0,
+            Reason(options.qos()),
+        );
+        if !wants_retained && !self.device.is_kept && !options.asks_for_queue() && group.is_empty()
+        {
+            return self.mqtt().answer_in_turn(pending, context);
+        }
+        self.mqtt()
+            .ask_to_subscribe((To::ALL, subscription), wants_retained, pending, context)
+    }
+
+    /// Whether a filter must ask for a queue. With QoS 1 or 2, a persistent session has one anyway.
+    fn wants_queue(
+        &mut self,
+        group: &[u8],
+        pattern: &[u8],
+        qos: u8,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let (account, settings) = (self.user.account(), context.settings);
+        let awaits_invitation = self.mqtt().awaits_invitation(group, context);
+        let device = &mut *self.device;
+        if qos == 0 || awaits_invitation {
+            // A member stays with the queue, which may have messages for it.
+            let before = device
+                .filters
+                .get(group, pattern)
+                .filter(|_| !group.is_empty());
+            return device.can_queue && before.is_some_and(|own| own.queued != Queued::None);
+        } else if device.is_kept {
+            return !device.is_persistent;
+        }
+        // The other members may be NATS clients, which know no queue. If they are devices with a
+        // queue, the session store says so.
+        let mut has_members = || {
+            let scope = Scope::published(account);
+            let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
+            is_open_to_nats
+                && context
+                    .router
+                    .interest
+                    .is_heard_in_group(scope, pattern, group)
+        };
+        let name = settings.accounts.name(account);
+        device.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
+    }
+
     pub(super) fn unsubscribe_all(
         &mut self,
         id: u16,
@@ -502,25 +390,22 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         check_count(filters)?;
-        self.active_at = context.now;
+        *self.active_at = context.now;
         for (text, _) in filters {
             context.router.charge(price::LOOK_UP + text.len());
             let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
-                self.answer_in_turn(
+                self.mqtt().answer_in_turn(
                     Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
                     context,
                 )?;
                 continue;
             };
-            let (name, token) = (name_of(group, &pattern), self.device().token);
-            let place = self
-                .device()
-                .filters
-                .binary_search_by(|own| own.name.cmp(&name));
-            let had_queue = place.is_ok_and(|at| self.device().filters[at].queued != Queued::None);
-            place
-                .iter()
-                .for_each(|place| self.remove_filter(*place, context));
+            let (place, token) = (
+                self.device.filters.place_of(group, &pattern),
+                self.device.token,
+            );
+            let removed = place.map(|at| self.device.filters.remove(self.user, at, context));
+            let had_queue = removed.is_some_and(|it| it.queued != Queued::None);
             let pending = Pending::now(
                 Answer::Code,
                 0,
@@ -531,85 +416,29 @@ impl Client {
                 group,
                 pattern: &pattern,
             };
-            let is_known = self.device().is_kept || !group.is_empty();
-            if is_known && !self.is_served_alone(context) {
-                self.ask(To::ALL, &request, pending, context)?;
+            let is_known = self.device.is_kept || !group.is_empty();
+            if is_known && !self.mqtt().is_served_alone(context) {
+                self.mqtt().ask(To::ALL, &request, pending, context)?;
                 continue;
             } else if had_queue {
                 let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask(To::ALL, &request, unanswered, context)?;
+                self.mqtt().ask(To::ALL, &request, unanswered, context)?;
             }
-            self.answer_in_turn(pending, context)?;
+            self.mqtt().answer_in_turn(pending, context)?;
         }
-        self.answer_in_turn(
+        self.mqtt().answer_in_turn(
             Pending::now(Answer::Filters(write::UNSUBACK), id, Reason::SUCCESS),
             context,
         )
     }
 
-    /// Whether the user may get the messages of a pattern or a subject.
-    #[inline]
-    pub(super) fn may_get(&self, subject: &[u8], group: &[u8], context: &mut Context<'_>) -> bool {
-        self.user.granted.as_ref().is_none_or(|granted| {
-            context
-                .router
-                .charge(granted.permissions().price_of_subscribe());
-            granted.permissions().device_may_subscribe(subject, group)
-        })
-    }
-
-    /// Whether it is a device with a filter that these permissions forbid.
-    pub(in crate::session::client) fn loses_filter(
-        &self,
-        permissions: &Permissions,
-        context: &mut Context<'_>,
-    ) -> bool {
-        self.device
-            .iter()
-            .flat_map(|device| &device.filters)
-            .any(|filter| {
-                let Subscription { group, pattern, .. } = filter.subscription();
-                context.router.charge(permissions.price_of_subscribe());
-                !permissions.device_may_subscribe(pattern, group)
-            })
-    }
-
-    /// Holds messages back until [`Client::release_for_suback`]. Of several session stores, one may
+    /// Holds messages back until `release_for_suback`. Of several session stores, one may
     /// send before another has answered.
     fn hold_for_suback(&mut self, context: &mut Context<'_>) {
-        let (slot, is_spread) = (self.user.endpoint.id.slot, self.device().spread.is_some());
+        let (slot, is_spread) = (self.user.endpoint.id.slot, self.device.spread.is_some());
         context.router.outboxes.with_window(slot, |window, _, _| {
             window.holds += 1;
             window.kept_holds = window.kept_holds.saturating_add(is_spread.into());
         });
-    }
-
-    pub(super) fn release_for_suback(&self, context: &mut Context<'_>) {
-        context
-            .router
-            .outboxes
-            .with_window(self.user.endpoint.id.slot, |window, _, _| {
-                window.kept_holds = window.kept_holds.saturating_sub(1);
-            });
-        self.release_deliveries(context);
-    }
-
-    /// Holds live messages back until [`Client::release_deliveries`].
-    pub(super) fn hold_deliveries(&self, context: &mut Context<'_>) {
-        let slot = self.user.endpoint.id.slot;
-        context
-            .router
-            .outboxes
-            .with_window(slot, |window, _, _| window.holds += 1);
-    }
-
-    pub(super) fn release_deliveries(&self, context: &mut Context<'_>) {
-        context
-            .router
-            .outboxes
-            .with_window(self.user.endpoint.id.slot, |window, _, into| {
-                window.holds = window.holds.saturating_sub(1);
-                window.send_waiting(into);
-            });
     }
 }

@@ -1,0 +1,233 @@
+//! The topic filters of a device, and their subscriptions in the router. *Per subscription.*
+//!
+//! Invariant: the filters are sorted by name, and a filter that is removed leaves no subscription.
+
+use crate::session::connected_user::ConnectedUser;
+use crate::session::role::Context;
+use crate::session::subscriptions::Subscribe;
+use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
+use trunkline_mqtt::records::Subscription;
+use trunkline_protocols::protocol::mqtt::delivery::{self, Queued};
+use trunkline_protocols::protocol::mqtt::{Reason, SubscriptionOptions, topic};
+use trunkline_routing::auth::Permissions;
+
+const FILTERS_MAX: usize = 16_384;
+
+#[derive(Debug, Default)]
+pub(super) struct FilterSet {
+    all: Vec<Filter>,
+    /// The number of the next filter.
+    made: u32,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Filter {
+    /// The pattern, and behind a blank the group if there is one.
+    pub(super) name: Box<[u8]>,
+    pub(super) options: SubscriptionOptions,
+    pub(super) queued: Queued,
+    pub(super) identifier: u32,
+    pub(super) number: u32,
+    /// It was made while the server was cut off, and has yet to get its retained messages.
+    pub(super) misses_retained: bool,
+}
+
+impl Filter {
+    pub(super) fn subscription(&self) -> Subscription<'_> {
+        let mut words = self.name.split(|byte| *byte == b' ');
+        let [pattern, group] = [(); 2].map(|()| words.next().unwrap_or_default());
+        Subscription {
+            group,
+            pattern,
+            options: self.options.0,
+            identifier: self.identifier,
+        }
+    }
+
+    /// The patterns of its subscriptions, each with its sid.
+    fn parts(&self) -> impl Iterator<Item = (&[u8], Vec<u8>)> {
+        let pattern = self.subscription().pattern;
+        let sid = move |is_parent| {
+            delivery::sid(
+                pattern,
+                (self.options, self.queued),
+                self.identifier,
+                (self.number, is_parent),
+            )
+        };
+        topic::patterns(pattern).zip([false, true].into_iter().map(sid))
+    }
+
+    fn unsubscribe(&self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        for (_, sid) in self.parts() {
+            user.member
+                .subscriptions
+                .end_after(&sid, None, None, context);
+        }
+    }
+}
+
+impl FilterSet {
+    pub(super) fn place_of(&self, group: &[u8], pattern: &[u8]) -> Option<usize> {
+        let name = name_of(group, pattern);
+        self.all.binary_search_by(|own| own.name.cmp(&name)).ok()
+    }
+
+    pub(super) fn get(&self, group: &[u8], pattern: &[u8]) -> Option<&Filter> {
+        self.place_of(group, pattern).map(|place| &self.all[place])
+    }
+
+    pub(super) fn iter(&self) -> std::slice::Iter<'_, Filter> {
+        self.all.iter()
+    }
+
+    /// Adds a filter, or gives it new options. Returns its number, and whether it is new.
+    pub(super) fn add(
+        &mut self,
+        user: &mut ConnectedUser,
+        wanted: Subscription<'_>,
+        is_persistent: bool,
+        context: &mut Context<'_>,
+    ) -> Result<(u32, bool), Reason> {
+        if wanted.pattern.starts_with(RESERVED_PREFIX.as_bytes()) {
+            let text = "Topic filters under $MQTT/ are reserved for the server";
+            user.endpoint.log_seldom(text, context);
+            return Err(Reason::NOT_AUTHORIZED);
+        }
+        let group = wanted.group;
+        let options = SubscriptionOptions(wanted.options);
+        let filter = Filter {
+            name: name_of(group, wanted.pattern),
+            options,
+            queued: match options.asks_for_queue() {
+                true if group.is_empty() => Queued::Own,
+                false if options.qos() == 0 || !is_persistent => Queued::None,
+                _ => Queued::All,
+            },
+            identifier: wanted.identifier,
+            number: self.made,
+            misses_retained: false,
+        };
+        self.made = self.made.wrapping_add(1);
+        let place = self.all.binary_search_by(|own| own.name.cmp(&filter.name));
+        if place.is_err() && self.all.len() >= FILTERS_MAX {
+            user.endpoint
+                .log_seldom("maximum subscriptions exceeded", context);
+            return Err(Reason::QUOTA_EXCEEDED);
+        }
+        // The old subscriptions make room for the new ones, and no message comes in between.
+        if let Ok(place) = place {
+            self.remove(user, place, context);
+        }
+        let queue = topic::queue_group(group, wanted.pattern);
+        for (part, (subject, sid)) in filter.parts().enumerate() {
+            let is_allowed = may_get(user, subject, group, context);
+            if part > 0 && !is_allowed {
+                // A permission for `a.>` is enough for `a/#`.
+                continue;
+            }
+            user.subscribe(
+                Subscribe {
+                    subject,
+                    queue: &queue,
+                    sid: &sid,
+                },
+                context,
+            );
+            if user
+                .member
+                .subscriptions
+                .find(&sid, context.router)
+                .is_none()
+            {
+                filter.unsubscribe(user, context);
+                return Err(if is_allowed {
+                    Reason::QUOTA_EXCEEDED
+                } else {
+                    Reason::NOT_AUTHORIZED
+                });
+            }
+        }
+        let (number, filters) = (filter.number, &mut self.all);
+        filters.reserve_exact(usize::from(filters.is_empty()));
+        filters.insert(place.unwrap_or_else(|free| free), filter);
+        Ok((number, place.is_err()))
+    }
+
+    pub(super) fn remove(
+        &mut self,
+        user: &mut ConnectedUser,
+        place: usize,
+        context: &mut Context<'_>,
+    ) -> Filter {
+        let filter = self.all.remove(place);
+        filter.unsubscribe(user, context);
+        filter
+    }
+
+    /// Takes a shared filter without a queue out of the router, and returns whether it has. If the
+    /// other members have a queue, it would get their messages too until the session store says so.
+    pub(super) fn suspend(
+        &self,
+        user: &mut ConnectedUser,
+        group: &[u8],
+        pattern: &[u8],
+        context: &mut Context<'_>,
+    ) -> bool {
+        let own = self
+            .get(group, pattern)
+            .filter(|own| own.queued == Queued::None);
+        own.inspect(|own| own.unsubscribe(user, context)).is_some()
+    }
+
+    pub(super) fn misses_retained(&self) -> bool {
+        self.iter().any(|own| own.misses_retained)
+    }
+
+    pub(super) fn set_misses_retained(&mut self, group: &[u8], pattern: &[u8]) {
+        let place = self.place_of(group, pattern).expect("the filter was added");
+        self.all[place].misses_retained = true;
+    }
+
+    /// The filters that have yet to get their retained messages. Each is returned once.
+    pub(super) fn take_missing_retained(&mut self) -> Vec<Filter> {
+        let take = |own: &mut Filter| std::mem::take(&mut own.misses_retained).then(|| own.clone());
+        self.all.iter_mut().filter_map(take).collect()
+    }
+
+    /// Whether these permissions forbid one of the filters.
+    pub(super) fn has_forbidden(
+        &self,
+        permissions: &Permissions,
+        context: &mut Context<'_>,
+    ) -> bool {
+        self.iter().any(|filter| {
+            let Subscription { group, pattern, .. } = filter.subscription();
+            context.router.charge(permissions.price_of_subscribe());
+            !permissions.device_may_subscribe(pattern, group)
+        })
+    }
+}
+
+fn name_of(group: &[u8], pattern: &[u8]) -> Box<[u8]> {
+    match group {
+        b"" => pattern.into(),
+        _ => [pattern, b" ", group].concat().into(),
+    }
+}
+
+/// Whether the user may get the messages of a pattern or a subject.
+#[inline]
+pub(super) fn may_get(
+    user: &ConnectedUser,
+    subject: &[u8],
+    group: &[u8],
+    context: &mut Context<'_>,
+) -> bool {
+    user.granted.as_ref().is_none_or(|granted| {
+        context
+            .router
+            .charge(granted.permissions().price_of_subscribe());
+        granted.permissions().device_may_subscribe(subject, group)
+    })
+}

@@ -1,0 +1,42 @@
+//! Writes packets to the outbox of a device, and holds its deliveries back. *Hot path.*
+
+use crate::session::connected_user::ConnectedUser;
+use crate::session::role::Context;
+
+#[inline]
+pub(super) fn send_packet(
+    user: &ConnectedUser,
+    context: &mut Context<'_>,
+    write: impl FnOnce(&mut Vec<u8>),
+) {
+    context.router.outboxes.write(user.endpoint.id.slot, write);
+}
+
+pub(super) fn release_for_suback(user: &ConnectedUser, context: &mut Context<'_>) {
+    context
+        .router
+        .outboxes
+        .with_window(user.endpoint.id.slot, |window, _, _| {
+            window.kept_holds = window.kept_holds.saturating_sub(1);
+        });
+    release_deliveries(user, context);
+}
+
+/// Holds live messages back until [`Client::release_deliveries`].
+pub(super) fn hold_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
+    let slot = user.endpoint.id.slot;
+    context
+        .router
+        .outboxes
+        .with_window(slot, |window, _, _| window.holds += 1);
+}
+
+pub(super) fn release_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
+    context
+        .router
+        .outboxes
+        .with_window(user.endpoint.id.slot, |window, _, into| {
+            window.holds = window.holds.saturating_sub(1);
+            window.send_waiting(into);
+        });
+}
