@@ -4,19 +4,20 @@
 //! of an account across its servers, and its hosts have no front to report to.
 
 use super::FIRST_OF_HOST;
-use super::deleting::Deletions;
-use super::full::Refusals;
 use super::interests::{Interests, Role};
-use super::loading::Start;
 use super::responder::Responder;
 use super::scheduler::Scheduler;
 use super::slot::StreamSlot;
+use super::survey::Survey;
 use super::usage::Usage;
 use crate::api::Server;
 use crate::config::AccountLimits;
+use crate::host::deletions::Deletions;
 use crate::host::messages::ToFront;
 use crate::host::open_stream::OpenStream;
+use crate::host::refusals::Refusals;
 use crate::host::replica::ClusterContext;
+use crate::ids::StreamId;
 use crate::stream::service::Services;
 use crate::stream::{OutboundMessage, Publication, Quota};
 use std::collections::{BTreeSet, VecDeque};
@@ -44,6 +45,17 @@ pub(super) struct HostContext {
     pub(super) damaged: BTreeSet<String>,
     /// `None` on a single server.
     pub(super) cluster: Option<Box<ClusterContext>>,
+}
+
+/// The streams that load because the server starts.
+#[derive(Debug, Default)]
+pub(super) struct Start {
+    /// Those that wait for their turn.
+    pub(super) waiting: VecDeque<StreamId>,
+    /// Those that have begun, and are not open yet.
+    pub(super) loading: usize,
+    /// Lists that wait for these streams.
+    pub(super) surveys: Vec<Survey>,
 }
 
 impl HostContext {

@@ -10,6 +10,9 @@ use super::table::StreamTable;
 use super::view::StreamView;
 use crate::answers::Answers;
 use crate::consumer::Status;
+use crate::host::deletions::Deleting;
+use crate::host::deletions::Farewell;
+use crate::host::deletions::RETRY_AFTER;
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::stream::{Consumers, REVIEWS_MAX, error_in_place_of, error_of_unwritten};
@@ -18,97 +21,8 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp, FileResult, Log, Storage, Ticket};
 
-/// A stream whose files are being removed.
-#[derive(Debug)]
-pub(super) struct Deleting {
-    log: Log,
-    /// What the stream has not sent yet: above all to those who have published before the deletion.
-    answers: [Answers; 2],
-    farewell: Farewell,
-    /// When the removal is tried again, if it has failed.
-    retry_at: Option<Now>,
-    /// How often the removal has failed.
-    failures: u8,
-}
-
-/// The answer for the client that has deleted a stream.
-#[derive(Debug, Default)]
-pub(super) struct Farewell {
-    pub(super) to: Box<[u8]>,
-    pub(super) payload: Vec<u8>,
-    /// It promises nothing, so it needs no error in its place.
-    pub(super) is_refusal: bool,
-}
-
-/// The deleted streams of a host that are not gone yet.
-#[derive(Debug, Default)]
-pub(super) struct Deletions {
-    /// The streams whose files are being removed.
-    keys: BTreeSet<u32>,
-    /// Memory that is not freed yet.
-    logs: Vec<Log>,
-    consumers: Vec<Consumers>,
-}
-
-/// How long a file system gets to recover.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-
 /// Deletions that one step of a purge looks at. The others follow when these are done.
 const PURGED_A_STEP: usize = 64;
-
-impl Deleting {
-    pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
-        self.log.take_orders(orders);
-    }
-
-    /// Counts a failure of the removal. The requests that have waited long enough get an error, as
-    /// those to a stream whose writes fail, and no second answer later.
-    fn note_failure(&mut self, obstacle: FileError, responder: &mut Responder) {
-        let (error, durable) = (error_of_unwritten(obstacle), self.log.durable());
-        for answers in &mut self.answers {
-            while let Some(answer) = answers.pop(durable) {
-                responder.answer(answer.to, answer.headers, answer.payload);
-            }
-            answers.review(durable, |answer, is_report| match is_report {
-                true => responder.answer(answer.to, answer.headers, answer.payload),
-                false => {
-                    let payload = error_in_place_of(answer.payload, &error);
-                    responder.answer(answer.to, b"", &payload);
-                }
-            });
-        }
-        self.failures = self.failures.saturating_add(1);
-        if self.failures == REVIEWS_MAX {
-            let farewell = std::mem::take(&mut self.farewell);
-            let payload = match farewell.is_refusal {
-                true => farewell.payload,
-                false => error_in_place_of(&farewell.payload, &error),
-            };
-            responder.answer(&farewell.to, b"", &payload);
-        }
-    }
-}
-
-impl Deletions {
-    /// Whether all memory is freed.
-    #[inline]
-    pub(super) fn is_freed(&self) -> bool {
-        self.logs.is_empty() && self.consumers.is_empty()
-    }
-
-    pub(super) fn add_log(&mut self, log: Log) {
-        self.logs.push(log);
-    }
-
-    pub(super) fn add_consumers(&mut self, consumers: Consumers) {
-        self.consumers.push(consumers);
-    }
-
-    pub(super) fn free_some(&mut self) {
-        self.logs.pop_if(Log::free_some);
-        self.consumers.pop_if(Consumers::free_some);
-    }
-}
 
 impl StreamView<'_> {
     /// Ends a stream in any state. Its subjects are free at once.

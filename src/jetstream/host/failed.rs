@@ -14,6 +14,9 @@ use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::host::messages::{Status, ToFront};
+use crate::host::open_failure::Failure;
+use crate::host::open_failure::SMALL_BYTES;
+use crate::host::open_failure::WAIT_MIN;
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::restored::Outage;
@@ -21,52 +24,8 @@ use crate::stream::{Publication, publish_refusal};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The attempts to open the files of an offline stream.
-#[derive(Debug)]
-pub(super) struct Failure {
-    pub(super) outage: Outage,
-    attempts: u32,
-    failed_at: Now,
-    /// The time of the next one.
-    retry_at: Now,
-}
-
 /// The answer to a pull or a direct get.
 pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
-
-/// The wait after the first failure. It doubles with each further one.
-const WAIT_MIN: Duration = Duration::from_millis(250);
-/// The longest wait for a small stream.
-const WAIT_MAX: Duration = Duration::from_secs(4);
-/// Reading so much takes some milliseconds. A client waits for a stream up to this size, and
-/// each multiple of it makes the longest wait a second longer.
-const SMALL_BYTES: u64 = 4 << 20;
-
-/// They take some eight seconds.
-const PASSING_ATTEMPTS_MAX: u32 = 6;
-
-impl Failure {
-    /// Whether further attempts are unlikely to open the files.
-    pub(super) fn is_lasting(&self) -> bool {
-        self.outage != Outage::Unreadable || self.attempts >= PASSING_ATTEMPTS_MAX
-    }
-
-    /// The failure of an attempt, after that of so many earlier ones, for a stream of this size.
-    pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
-        let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);
-        let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(earlier));
-        Failure {
-            outage,
-            attempts: earlier.saturating_add(1),
-            failed_at: now,
-            retry_at: now.after(wait.min(longest)),
-        }
-    }
-
-    pub(super) fn error(&self) -> ApiError {
-        STREAM_OFFLINE.with(self.outage.text())
-    }
-}
 
 impl Closed {
     /// Whether a client's message should wait while the files are opened.

@@ -102,8 +102,6 @@ pub(super) const REQUESTS: [&str; 7] = [
     "CONSUMER.LEADER.*.*.*",
 ];
 
-/// A host reports what it has taken in such steps.
-pub(super) const TAKEN_STEP: usize = 16 << 10;
 /// Bytes of requests on their way to hosts. It is more than a step for each shard.
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
 /// Lists that are gathered at once.

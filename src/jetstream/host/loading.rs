@@ -17,17 +17,6 @@ use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_log::{Log, Opened, Opening, Report, SavedState, Step};
 
-/// The streams that load because the server starts.
-#[derive(Debug, Default)]
-pub(super) struct Start {
-    /// Those that wait for their turn.
-    pub(super) waiting: VecDeque<StreamId>,
-    /// Those that have begun, and are not open yet.
-    pub(super) loading: usize,
-    /// Lists that wait for these streams.
-    pub(super) surveys: Vec<Survey>,
-}
-
 /// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
 const LOADS_MAX: usize = 8;
 

@@ -3,6 +3,8 @@
 //! Messages are plain values, and those between two shards stay in order. They name a stream by its
 //! number, so a late message never meets a new stream of the same name.
 
+use super::replica::Carried;
+use super::replica::Expected;
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Used};
@@ -10,7 +12,7 @@ use crate::cluster::FromCoordinator;
 use crate::cluster::messages::HostCommand;
 use crate::config::StreamConfig;
 use crate::host::backlog::QueuedMessage;
-use crate::host::moving::MoveStep;
+use crate::host::open_stream::OpenStream;
 use crate::ids::StreamId;
 use crate::stream::Publication;
 use std::sync::Arc;
@@ -117,6 +119,27 @@ pub(super) struct Figures {
     pub(super) used: Used,
     pub(super) requests: ApiCounts,
 }
+
+/// A message between the old and the new host of a moving stream.
+#[derive(Debug)]
+pub(super) enum MoveStep {
+    /// For the new host, from the old one.
+    Expect(
+        ShardId,
+        Box<StreamConfig>,
+        Arc<AccountCapacity>,
+        Option<Box<Expected>>,
+    ),
+    /// For the old host: the new shard takes no stream now.
+    Declined,
+    /// For both: the gate has switched for all shards.
+    Switched,
+    /// For the new host, with the requests that have found no responder during the move.
+    Arrive(Box<OpenStream>, Vec<QueuedMessage>, Option<Box<Carried>>),
+}
+
+/// A host reports what it has taken in such steps.
+pub(super) const TAKEN_STEP: usize = 16 << 10;
 
 impl From<FromCoordinator> for HostMessage {
     fn from(command: FromCoordinator) -> HostMessage {

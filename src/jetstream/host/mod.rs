@@ -28,12 +28,12 @@
 //! | `inheriting` | the streams from before a restart, and the shards that get them |
 //! | `unloaded` | a stream that is known from its checkpoint only |
 //! | `loading` | opens the files of streams, at the start or when a client asks |
-//! | `failed` | streams whose files cannot be opened |
+//! | `failed`, `open_failure` | streams whose files cannot be opened |
 //! | `open_stream` | when an open stream works, and when its log is written |
 //! | `late_flush` | when the segments of a replica are written |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
 //! | `moving` | streams that move to another shard |
-//! | `deleting` | deleted streams, until their files and their memory are gone |
+//! | `deleting`, `deletions` | deleted streams, until their files and their memory are gone |
 //! | `replica` | the replicas of streams in a cluster |
 //!
 //! | the traffic of a host | |
@@ -52,7 +52,7 @@
 //! |---|---|
 //! | `usage` | the bytes that the streams hold, and the limits of the account and the server |
 //! | `cache` | the account's part of the server's cache |
-//! | `full` | logs and counts the refusals at a limit |
+//! | `full`, `refusals` | logs and counts the refusals at a limit |
 //! | `survey` | the figures of streams and consumers, for lists and the monitor |
 //! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
 //!
@@ -86,6 +86,7 @@ mod cache;
 mod clients;
 mod context;
 mod deleting;
+mod deletions;
 mod diagnosis;
 mod effects;
 mod failed;
@@ -98,10 +99,12 @@ mod late_flush;
 mod loading;
 mod messages;
 mod moving;
+mod open_failure;
 mod open_stream;
 mod outputs;
 mod publishes;
 mod ready_queue;
+mod refusals;
 mod replica;
 mod requests;
 mod responder;
@@ -143,11 +146,11 @@ use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
 pub use diagnosis::{InFlight, StoredSubject};
-pub use full::Limit;
 pub use inheriting::{Inherited, spread, superseded};
 pub use messages::HostMessage;
 pub use moving::Gate;
 pub use outputs::{Messages, Output};
+pub use refusals::Limit;
 pub use replica::frame_subject;
 pub use survey::StreamTotals;
 

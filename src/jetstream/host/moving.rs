@@ -33,6 +33,7 @@ use super::view::StreamView;
 use crate::capacity::AccountCapacity;
 use crate::config::{AccountLimits, StreamConfig};
 use crate::file_work::WalRequest;
+use crate::host::messages::MoveStep;
 use crate::host::messages::{ToFront, ToHost};
 use crate::host::open_stream::OpenStream;
 use crate::host::stream_host::StreamHost;
@@ -65,24 +66,6 @@ pub enum Gate {
     },
     /// The stream has left and its subscriptions have ended, or it stays after all.
     Remove { stream: StreamId },
-}
-
-/// A message between the old and the new host of a moving stream.
-#[derive(Debug)]
-pub(super) enum MoveStep {
-    /// For the new host, from the old one.
-    Expect(
-        ShardId,
-        Box<StreamConfig>,
-        Arc<AccountCapacity>,
-        Option<Box<Expected>>,
-    ),
-    /// For the old host: the new shard takes no stream now.
-    Declined,
-    /// For both: the gate has switched for all shards.
-    Switched,
-    /// For the new host, with the requests that have found no responder during the move.
-    Arrive(Box<OpenStream>, Vec<QueuedMessage>, Option<Box<Carried>>),
 }
 
 /// The moves of a host.
@@ -144,7 +127,7 @@ impl Moves {
 }
 
 impl Moves {
-    fn begin(
+    pub(super) fn begin(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
@@ -440,25 +423,6 @@ impl HostContext {
     fn answer_unanswered(&mut self, requests: &[QueuedMessage]) {
         for request in requests {
             self.responder.no_responders(&request.get());
-        }
-    }
-}
-
-impl StreamHost {
-    /// Begins to move a stream from this shard to another one. Returns whether it can.
-    pub(super) fn begin_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
-        let (streams, context) = (&mut self.streams, &mut self.context);
-        streams.key_of(id).is_some_and(|key| {
-            (self.replicas.as_ref()).is_none_or(|all| all[key].can_move(context))
-                && self.moves.begin(streams, context, key, shards)
-        })
-    }
-
-    /// Reports the streams that have worked since the last call, each with its steps.
-    pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
-        while let Some(key) = self.context.scheduler.active.take() {
-            let slot = &mut self.streams[key];
-            report(slot.id, std::mem::take(&mut slot.steps));
         }
     }
 }

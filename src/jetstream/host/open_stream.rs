@@ -3,7 +3,6 @@
 
 use crate::consumer::{Interest, Moment};
 use crate::host::late_flush::{self, RestFlushes};
-use crate::host::usage::Counted;
 use crate::room::Claim;
 use crate::stream::{Quota, Rest, Role, Stream};
 use std::time::Duration;
@@ -44,6 +43,18 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// While reads fail, work that is due and needs one looks again after this time.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
+
+/// What a host has counted for one open stream.
+#[derive(Debug, Default)]
+pub(super) struct Counted {
+    pub(super) bytes: u64,
+    /// What waits to be written.
+    pub(super) unwritten: u64,
+    pub(super) in_batches: u64,
+    pub(super) in_index: u64,
+    /// The stream itself and its consumers.
+    pub(super) in_assets: u64,
+}
 
 impl OpenStream {
     pub(super) fn new(stream: Stream) -> OpenStream {

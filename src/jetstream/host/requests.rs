@@ -2,9 +2,7 @@
 //! but for pulls and direct gets.*
 
 use super::context::HostContext;
-use super::deleting::Farewell;
 use super::failed::OFFLINE_STATUS;
-use super::front::TAKEN_STEP;
 use super::interests::Role;
 use super::slot::{Queued, State, StreamSlot};
 use super::table::StreamTable;
@@ -20,6 +18,8 @@ use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
     STREAM_TOO_MANY_REQUESTS,
 };
+use crate::host::deletions::Farewell;
+use crate::host::messages::TAKEN_STEP;
 use crate::host::messages::{Change, Forwarded, Question, ToFront, ToHost};
 use crate::host::open_stream::OpenStream;
 use crate::host::stream_host::StreamHost;

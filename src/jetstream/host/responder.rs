@@ -1,7 +1,11 @@
 //! What a front or a host says to clients itself: answers that wait for no disk, and advisories.
 //! *Control path.*
 
+use super::audit::Audited;
+use super::audit::DIGITS;
+use super::audit::TICKET;
 use super::audit::{self, Audits};
+use crate::advisory::AUDIT_SUBJECT;
 use crate::advisory::{Advisory, ClusterEvent, Origin};
 use crate::answers::{Answer, Answers};
 use crate::api::{ApiCounts, Call, Kind, Server};
@@ -15,6 +19,9 @@ use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::Position;
+use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_protocols::events::client_info::REQUEST_INFO;
+use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
 #[derive(Debug)]
@@ -155,5 +162,69 @@ impl Responder {
             outlet.send(&answer.into());
         }
         self.answers.shrink();
+    }
+}
+
+impl Responder {
+    /// The client of a request, if the request is to be reported.
+    pub(super) fn audited_client(
+        &self,
+        call: &Call<'_>,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) -> Option<Box<ClientInfo>> {
+        let is_audited = call.is_counted() && clients.exists(AUDIT_SUBJECT.as_bytes());
+        is_audited.then(|| Box::new(self.client_of(message.headers, clients)))
+    }
+
+    /// Where the answer to a request goes: to its reply subject, or to a ticket if it is reported.
+    pub(super) fn reply_to<'a>(
+        &mut self,
+        message: &Publication<'a>,
+        audited: Option<&ClientInfo>,
+    ) -> Cow<'a, [u8]> {
+        let Some(client) = audited else {
+            return message.reply.into();
+        };
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let audited = Audited {
+            subject: text(&self.without_domain(message.subject.as_bytes())),
+            request: text(message.payload),
+            client: client.clone(),
+        };
+        self.audits.add(audited, message.reply).into()
+    }
+
+    /// The client that asks.
+    fn client_of(&self, block: &[u8], clients: &dyn Interest) -> ClientInfo {
+        let imported = || {
+            let mut headers = headers::iter(block);
+            let (_, info) = headers.find(|(name, _)| *name == REQUEST_INFO.as_bytes())?;
+            serde_json::from_slice(info).ok()
+        };
+        let mut client = clients.requester().or_else(imported).unwrap_or_default();
+        if *client.account != *self.account {
+            // It asks through an import.
+            client.service = self.account.to_string();
+            client.server.clone_from(&self.server.name);
+        }
+        client
+    }
+
+    /// Sends an answer to the client that has asked, and reports it.
+    pub(super) fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
+        let (number, reply) = ticket[TICKET.len()..].split_at(DIGITS);
+        self.answer(reply, headers, payload);
+        let Some(audited) = self.audits.take(number) else {
+            return;
+        };
+        let server = self.server.name.clone();
+        self.send_advisory(&Advisory::Request {
+            server: &server,
+            client: &audited.client,
+            subject: &audited.subject,
+            request: &audited.request,
+            response: &String::from_utf8_lossy(payload),
+        });
     }
 }

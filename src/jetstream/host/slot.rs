@@ -11,14 +11,13 @@
 //! stream. The backlog is handled in order when the stream is open, has failed or is deleted.
 
 use super::backlog::{Backlog, QueuedMessage};
-use super::deleting::Deleting;
-use super::failed::Failure;
 use super::unloaded::Unloaded;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
+use crate::host::deletions::Deleting;
 use crate::host::messages::{Forwarded, Question};
+use crate::host::open_failure::Failure;
 use crate::host::open_stream::OpenStream;
-use crate::host::replica::CountedUsage;
 use crate::ids::StreamId;
 use crate::interest::InterestId;
 use std::sync::Arc;
@@ -104,6 +103,24 @@ pub(super) enum Queued {
     /// One of its subscriptions has got it.
     Message(InterestId, QueuedMessage),
     Forwarded(Question, Forwarded),
+}
+
+/// What a stream adds to the tally of its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Counted {
+    pub(super) tier: usize,
+    pub(super) kind: usize,
+    pub(super) bytes: u64,
+    consumers: usize,
+}
+
+/// The part of a stream in the tally of its host.
+#[derive(Debug, Default)]
+pub(super) struct CountedUsage {
+    /// `None` unless the stream serves here.
+    pub(super) part: Option<Counted>,
+    /// The coordinator has been told of it.
+    pub(super) is_told: bool,
 }
 
 impl StreamSlot {

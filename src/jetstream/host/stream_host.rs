@@ -456,3 +456,22 @@ impl StreamHost {
         }
     }
 }
+
+impl StreamHost {
+    /// Begins to move a stream from this shard to another one. Returns whether it can.
+    pub(super) fn begin_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
+        let (streams, context) = (&mut self.streams, &mut self.context);
+        streams.key_of(id).is_some_and(|key| {
+            (self.replicas.as_ref()).is_none_or(|all| all[key].can_move(context))
+                && self.moves.begin(streams, context, key, shards)
+        })
+    }
+
+    /// Reports the streams that have worked since the last call, each with its steps.
+    pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
+        while let Some(key) = self.context.scheduler.active.take() {
+            let slot = &mut self.streams[key];
+            report(slot.id, std::mem::take(&mut slot.steps));
+        }
+    }
+}

@@ -20,18 +20,6 @@ pub(super) struct Usage {
     capacity: Arc<Capacity>,
 }
 
-/// What a host has counted for one open stream.
-#[derive(Debug, Default)]
-pub(super) struct Counted {
-    bytes: u64,
-    /// What waits to be written.
-    unwritten: u64,
-    in_batches: u64,
-    in_index: u64,
-    /// The stream itself and its consumers.
-    in_assets: u64,
-}
-
 /// The bytes in one kind of storage.
 #[derive(Debug, Default)]
 struct Use {

@@ -8,7 +8,7 @@ use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
 use crate::cluster::storage_index;
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::host::context::HostContext;
-use crate::host::slot::StreamSlot;
+use crate::host::slot::{Counted, CountedUsage, StreamSlot};
 use crate::host::table::StreamTable;
 use crate::ids::StreamId;
 use std::collections::BTreeSet;
@@ -22,24 +22,6 @@ pub(super) struct Accounts {
     /// The streams whose figures the coordinator does not know, and when it is told.
     untold: BTreeSet<StreamId>,
     tell_at: Option<Now>,
-}
-
-/// What a stream adds to the tally of its host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Counted {
-    tier: usize,
-    kind: usize,
-    bytes: u64,
-    consumers: usize,
-}
-
-/// The part of a stream in the tally of its host.
-#[derive(Debug, Default)]
-pub(in crate::host) struct CountedUsage {
-    /// `None` unless the stream serves here.
-    part: Option<Counted>,
-    /// The coordinator has been told of it.
-    is_told: bool,
 }
 
 const TELL_AFTER: Duration = Duration::from_millis(100);

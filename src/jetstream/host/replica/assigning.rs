@@ -10,7 +10,7 @@ use crate::config::{AccountLimits, Storage};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::host::context::HostContext;
-use crate::host::deleting::Farewell;
+use crate::host::deletions::Farewell;
 use crate::host::interests::{InterestKind, Role};
 use crate::host::slot::State;
 use crate::host::table::StreamTable;

@@ -72,7 +72,6 @@ use trunkline_consensus::{Frame, RaftLog, Saved};
 use trunkline_log::{Position, Rollback};
 use trunkline_wal::{News, Update};
 
-pub(super) use accounting::CountedUsage;
 pub(super) use context::ClusterContext;
 pub use frames::frame_subject;
 pub(super) use moving::{Carried, Expected};

@@ -11,7 +11,6 @@
 //!   everything.
 //! - Frames and requests that the old host has kept come before those of the new host.
 
-use super::accounting::CountedUsage;
 use super::asking::Waiting;
 use super::defining::Defined;
 use super::leading::is_quiet;
@@ -20,6 +19,7 @@ use crate::cluster::Assignment;
 use crate::cluster::messages::{BytesByTier, HostEvent};
 use crate::host::context::HostContext;
 use crate::host::interests::Role;
+use crate::host::slot::CountedUsage;
 use crate::host::view::StreamView;
 use crate::ids::StreamId;
 use std::sync::Arc;

@@ -1,0 +1,83 @@
+//! The limits at which an account's streams refuse messages, and the counts of such refusals.
+
+use crate::config::Storage;
+
+/// A limit of an account or of the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    AccountMemory,
+    AccountFiles,
+    ServerMemory,
+    ServerFiles,
+    Index,
+    Assets,
+    /// What may wait for a stream: for its disk, or while it loads.
+    Backlog,
+}
+
+/// The refusals of an account, in the order of [`Limit::ALL`].
+#[derive(Debug, Default)]
+pub(super) struct Refusals {
+    pub(super) counts: [u64; Limit::ALL.len()],
+    /// Consistent gets that no majority has confirmed in time.
+    pub(super) unconfirmed_gets: u64,
+    /// Lines for the log, each once.
+    pub(super) warnings: Vec<String>,
+    /// Lines for the log that tell of no trouble.
+    pub(super) notices: Vec<String>,
+}
+
+impl Limit {
+    pub const ALL: [Limit; 7] = [
+        Limit::AccountMemory,
+        Limit::AccountFiles,
+        Limit::ServerMemory,
+        Limit::ServerFiles,
+        Limit::Index,
+        Limit::Assets,
+        Limit::Backlog,
+    ];
+
+    pub(super) fn of_server(storage: Storage) -> Limit {
+        match storage {
+            Storage::Memory => Limit::ServerMemory,
+            Storage::File => Limit::ServerFiles,
+        }
+    }
+
+    /// Its key in the configuration file, if it has one.
+    pub fn name(self) -> &'static str {
+        match self {
+            Limit::AccountMemory => "max_memory",
+            Limit::AccountFiles => "max_file",
+            Limit::ServerMemory => "max_memory_store",
+            Limit::ServerFiles => "max_file_store",
+            Limit::Index => "max_index",
+            Limit::Assets => "max_asset_memory",
+            Limit::Backlog => "backlog",
+        }
+    }
+
+    /// A line for the log about a refusal in an account. It begins as nats-server's.
+    pub(super) fn line(self, account: &str) -> String {
+        let (whose, what) = match self {
+            Limit::AccountMemory | Limit::AccountFiles => ("account", "messages"),
+            Limit::Assets => ("server", "streams and consumers"),
+            _ => ("server", "messages"),
+        };
+        format!(
+            "JetStream resource limits exceeded for {whose}: {} is reached, so {what} of account \
+             {account:?} are refused",
+            self.name()
+        )
+    }
+}
+
+impl Refusals {
+    pub(super) fn note(&mut self, limit: Limit, count: u64, line: String) {
+        self.counts[limit as usize] += count;
+        if !self.warnings.contains(&line) {
+            self.warnings.push(line);
+        }
+    }
+}
