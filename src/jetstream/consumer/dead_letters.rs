@@ -24,8 +24,6 @@ const AGAIN_AFTER: Duration = Duration::from_secs(2);
 /// doubles with each silence, up to what the letters on their way take at this speed.
 const SLOW_BYTES_A_SECOND: usize = 16 << 10;
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(64);
-/// Why letters are not stored, if no answer says why.
-pub const UNANSWERED_LETTERS: &str = "no stream has acknowledged them";
 /// The wait of a letter's pending message, which matters only after a crash or a change of the
 /// leader. It is renewed until the letter is stored.
 const HOLD: Duration = Duration::from_secs(5);
@@ -62,7 +60,7 @@ pub(super) struct DeadLetters {
     /// The stored letters for which none has left again.
     credit: usize,
     /// Why the last letter was not stored.
-    refusal: Option<String>,
+    refusal: Option<LetterFailure>,
     /// How often letters had to be sent again, and when the last of these rounds ends.
     silences: u32,
     round_ends_at: Now,
@@ -74,6 +72,22 @@ pub(super) enum Cause {
     MaxDeliver,
     /// With the client's reason, and the subject for the answer to its ack.
     Terminated(Box<[u8]>, Box<[u8]>),
+}
+
+/// Why the dead letters of a consumer are not stored.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LetterFailure {
+    Unanswered,
+    Refused(String),
+}
+
+impl LetterFailure {
+    pub fn text(&self) -> &str {
+        match self {
+            LetterFailure::Unanswered => "no stream has acknowledged them",
+            LetterFailure::Refused(why) => why,
+        }
+    }
 }
 
 impl Cause {
@@ -150,8 +164,8 @@ impl DeadLetters {
 
 impl Consumer {
     /// Why its dead letters are not stored, if so.
-    pub fn dead_letter_refusal(&self) -> Option<&str> {
-        self.dead_letters.as_ref()?.refusal.as_deref()
+    pub fn dead_letter_refusal(&self) -> Option<&LetterFailure> {
+        self.dead_letters.as_ref()?.refusal.as_ref()
     }
 
     /// Whether any of its letters is not stored yet.
@@ -227,8 +241,7 @@ impl Consumer {
         while letters.next_time() <= now
             && let Some((_, sequence, _)) = letters.out.pop_front()
         {
-            let silence = || UNANSWERED_LETTERS.to_owned();
-            letters.refusal.get_or_insert_with(silence);
+            letters.refusal.get_or_insert(LetterFailure::Unanswered);
             letters.deferred.remove(&sequence);
             letters.unsent.push_back(sequence);
         }
@@ -293,7 +306,7 @@ impl Consumer {
             return;
         };
         if refusal.is_some() {
-            letters.refusal = refusal;
+            letters.refusal = refusal.map(LetterFailure::Refused);
             return;
         }
         letters.refusal = None;

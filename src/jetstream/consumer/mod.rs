@@ -112,7 +112,7 @@ pub use archived::ArchivedProgress;
 pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
 pub use claims::{Claim, Claims};
-pub use dead_letters::{DeadLetter, UNANSWERED_LETTERS};
+pub use dead_letters::{DeadLetter, LetterFailure};
 pub use deliver::Rest;
 pub use delivery::{Delivery, Recipients, Sequences};
 pub(crate) use displaced::KEEPING_UP_LEFT_MAX;

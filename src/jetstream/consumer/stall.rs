@@ -53,7 +53,7 @@ impl Consumer {
             return Some(Stall::Forbidden(why.clone()));
         }
         if let Some(refusal) = self.dead_letter_refusal() {
-            return Some(Stall::DeadLetters(refusal.to_owned()));
+            return Some(Stall::DeadLetters(refusal.text().to_owned()));
         }
         if self.paused_until.is_some_and(|until| until > now) {
             return Some(Stall::Paused);

@@ -152,7 +152,7 @@ pub use moving::Gate;
 pub use outputs::{Messages, Output};
 pub use refusals::Limit;
 pub use replica::frame_subject;
-pub use survey::StreamTotals;
+pub use survey::{StreamTotals, Unhealthy};
 
 /// How far the deletion of an account's streams is. Of several shards, the greatest one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

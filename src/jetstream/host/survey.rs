@@ -52,6 +52,24 @@ pub struct StreamTotals {
     pub unconfirmed_gets: u64,
 }
 
+/// Why a stream is unhealthy. Its text is the rest of a sentence about the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unhealthy {
+    /// Its replica on this server is not current, for this reason.
+    NotCurrent(String),
+    /// It is offline, or waits for a user after damage.
+    Unavailable(String),
+}
+
+impl std::fmt::Display for Unhealthy {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Unhealthy::NotCurrent(why) => write!(f, "is not current: {why}"),
+            Unhealthy::Unavailable(why) => f.write_str(why),
+        }
+    }
+}
+
 impl StreamTotals {
     pub fn add(&mut self, other: &StreamTotals) {
         self.accounts += other.accounts;
@@ -250,18 +268,19 @@ impl JetStreamAccount {
         self.host.context.is_restoring()
     }
 
-    /// The streams that are offline or wait for a user, each with the rest of a sentence that says
-    /// so. The empty name stands for streams that are not known.
-    pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
+    /// The streams that are offline, behind, or wait for a user. The empty name stands for streams
+    /// that are not known.
+    pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, Unhealthy)> {
         let host = &self.host;
         let offline = self.front.iter().flat_map(|front| front.offline_streams());
         let uncurrent = (host.replicas.iter())
             .flat_map(|all| all.uncurrent_streams(&host.streams, host.context.known_peers()));
         offline
-            .chain(uncurrent)
+            .map(|(name, why)| (name, Unhealthy::Unavailable(why)))
+            .chain(uncurrent.map(|(name, why)| (name, Unhealthy::NotCurrent(why))))
             .chain(host.context.damaged.iter().filter_map(|name| {
                 let open = host.streams[host.streams.key_named(name)?].as_open()?;
-                Some((&**name, open.stream.open_damage()?))
+                Some((&**name, Unhealthy::Unavailable(open.stream.open_damage()?)))
             }))
     }
 

@@ -12,6 +12,7 @@ use serde::Serialize;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_jetstream::host::Unhealthy;
 use trunkline_os::logger::Logger;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -247,15 +248,15 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
 }
 
 /// A stream is offline, damaged or not current. Without a name, all streams of the account are.
-fn unhealthy(account: &str, stream: &str, why: &str) -> Failure {
+fn unhealthy(account: &str, stream: &str, why: &Unhealthy) -> Failure {
     let [of_account, of_stream] = [account, stream].map(go_quote);
     let (kind, subject) = match stream {
         "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
         _ => ("STREAM", format!("JetStream stream {of_stream}")),
     };
-    let text = match why.starts_with("is not current") {
-        true => format!("JetStream stream '{account} > {stream}' {why}"),
-        false => format!("{subject} on account {of_account} {why}"),
+    let text = match why {
+        Unhealthy::NotCurrent(_) => format!("JetStream stream '{account} > {stream}' {why}"),
+        Unhealthy::Unavailable(_) => format!("{subject} on account {of_account} {why}"),
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;
     Failure::of_jetstream(code, kind, text, &[account, stream])

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::SURVEYED_CONSUMERS;
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
+use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::host::{Purging, StreamTotals};
 use trunkline_runtime::directive::Directive;
 use trunkline_shards::shard::front_shard_of;
@@ -23,7 +24,7 @@ pub struct StreamsOfAccount {
     /// Whether the account still reads what was there before a restart.
     pub(crate) is_restoring: bool,
     /// The first unhealthy streams, each with the reason. The empty name stands for all.
-    pub(crate) unhealthy: Vec<(String, String)>,
+    pub(crate) unhealthy: Vec<(String, Unhealthy)>,
     pub streams: Vec<StreamInfo>,
 }
 

@@ -245,7 +245,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         for info in counted {
             let (name, mut row) = (&info.config.name, Stream::row(account, info));
             let own = consumers.remove(name).unwrap_or_default();
-            let found = stream_rules::of_stream(info, unhealthy.remove(name).as_deref(), &own);
+            let found = stream_rules::of_stream(info, unhealthy.remove(name).as_ref(), &own);
             let found = found.into_iter().map(|one| one.of(account, name, ""));
             let found: Vec<Trouble> = found.collect();
             let trouble = found.first().cloned();

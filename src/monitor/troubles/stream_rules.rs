@@ -9,6 +9,7 @@ use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::extensions::{OF_CONSUMERS, OF_STREAMS};
 use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
+use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::json::Time;
 
 /// From here on, the next message hardly fits.
@@ -22,18 +23,17 @@ pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
     percent(state.messages, config.max_msgs).max(percent(state.bytes, config.max_bytes))
 }
 
-/// `why` is the rest of a sentence about the stream.
-pub(super) fn unhealthy(why: &str) -> Trouble {
-    match why.starts_with("is not current") {
-        true => Trouble::warning("replica_behind", why),
-        false => Trouble::critical("stream_offline", why),
+pub(super) fn unhealthy(why: &Unhealthy) -> Trouble {
+    match why {
+        Unhealthy::NotCurrent(_) => Trouble::warning("replica_behind", why.to_string()),
+        Unhealthy::Unavailable(why) => Trouble::critical("stream_offline", why),
     }
 }
 
 /// The troubles of a stream, the worst first. `why` it is unhealthy, if it is.
 pub(crate) fn of_stream(
     info: &StreamInfo,
-    why: Option<&str>,
+    why: Option<&Unhealthy>,
     consumers: &[ConsumerInfo],
 ) -> Vec<Trouble> {
     let unhealthy = why.map(unhealthy);

@@ -83,50 +83,55 @@ fn user<'a>(
             connection_types,
             proxy_required,
         }),
-        Err(reason) => {
-            let is_about_key = reason == NOT_AN_NKEY;
-            reader.fault(
-                if is_about_key {
-                    nkey_position
-                } else {
-                    position
-                },
-                reason,
-            );
+        Err(fault) => {
+            match fault {
+                BadCredentials::Nkey => {
+                    reader.fault(nkey_position, "Not a valid public nkey for a user")
+                }
+                BadCredentials::Combination(reason) => reader.fault(position, reason),
+            }
             None
         }
     }
 }
 
-const NOT_AN_NKEY: &str = "Not a valid public nkey for a user";
+enum BadCredentials {
+    Nkey,
+    /// The fields of the entry do not go together.
+    Combination(&'static str),
+}
 
 fn credentials(
     name: &str,
     password: Option<&str>,
     nkey: &str,
     rule: PeerRule,
-) -> Result<Credentials, &'static str> {
+) -> Result<Credentials, BadCredentials> {
     if rule != PeerRule::default() {
         return match (name, password, nkey) {
-            ("", _, _) => Err("User entry requires a user"),
+            ("", _, _) => Err(BadCredentials::Combination("User entry requires a user")),
             (name, None, "") => Ok(Credentials::Process {
                 name: name.to_owned(),
                 rule,
             }),
-            _ => Err("Users with peer_user or peer_group take no password and no nkey"),
+            _ => Err(BadCredentials::Combination(
+                "Users with peer_user or peer_group take no password and no nkey",
+            )),
         };
     }
     match (name, nkey) {
-        ("", "") => Err("User entry requires a user"),
+        ("", "") => Err(BadCredentials::Combination("User entry requires a user")),
         (name, "") => Ok(Credentials::Password {
             name: name.to_owned(),
             password: Secret::new(password.unwrap_or_default()),
         }),
-        (_, nkey) if !is_public_key(nkey, &KeyPairType::User) => Err(NOT_AN_NKEY),
+        (_, nkey) if !is_public_key(nkey, &KeyPairType::User) => Err(BadCredentials::Nkey),
         ("", nkey) if password.unwrap_or_default().is_empty() => {
             Ok(Credentials::Nkey(nkey.to_owned()))
         }
-        _ => Err("Nkey users do not take usernames or passwords"),
+        _ => Err(BadCredentials::Combination(
+            "Nkey users do not take usernames or passwords",
+        )),
     }
 }
 

@@ -173,7 +173,7 @@ impl Replicas {
             .map(|(stream, error)| (&**stream, &*error.description))
     }
 
-    /// The replicas that are not current, each with the rest of a sentence that says so.
+    /// The replicas that are not current, each with the reason.
     pub(in crate::host) fn uncurrent_streams<'a>(
         &'a self,
         streams: &'a StreamTable,
@@ -190,7 +190,7 @@ impl Replicas {
         let missing = self.missing().map(|(stream, why)| (stream.name(), why));
         known
             .chain(missing)
-            .map(|(name, why)| (name, format!("is not current: {why}")))
+            .map(|(name, why)| (name, why.to_owned()))
     }
 
     /// Adds what only a host in a cluster knows.

@@ -4,7 +4,7 @@
 //! letter is that inbox, the name of the consumer, and the sequence of the message.
 
 use super::Dispatcher;
-use crate::consumer::{Action, DeadLetter, Moment, UNANSWERED_LETTERS};
+use crate::consumer::{Action, DeadLetter, LetterFailure, Moment};
 use crate::stream::consumers::FromConsumer;
 use crate::stream::{Publication, StreamEffect, StreamSubscription};
 use serde::Deserialize;
@@ -77,10 +77,10 @@ impl Dispatcher<'_> {
         let Some(known) = consumer.and_then(|it| it.dead_letter_refusal()) else {
             return;
         };
-        let (mut why, time) = (known.to_owned(), self.core.time);
+        let (mut why, time) = (known.text().to_owned(), self.core.time);
         let bytes = letter.headers.len() + letter.payload.len();
         let (sequence, max) = (letter.sequence, self.core.server.max_payload);
-        if why == UNANSWERED_LETTERS && bytes > max {
+        if *known == LetterFailure::Unanswered && bytes > max {
             why += &format!(
                 "; the letter of message {sequence} has {bytes} bytes, which exceeds max_payload \
                  ({max}) and may be too large for a leaf node link"

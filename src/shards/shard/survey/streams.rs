@@ -8,6 +8,7 @@ use trunkline_base::limits::{
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::host::{JetStreamAccount, StreamTotals};
 use trunkline_stan::{Adapter, adapter_in};
 
@@ -28,7 +29,7 @@ pub struct AccountStreams {
     /// Whether the account still reads what was there before a restart.
     pub is_restoring: bool,
     /// The first unhealthy streams, each with the reason. The empty name stands for all.
-    pub unhealthy: Vec<(String, String)>,
+    pub unhealthy: Vec<(String, Unhealthy)>,
     pub streams: Vec<StreamInfo>,
 }
 
