@@ -649,6 +649,27 @@ impl Group {
             self.unwritten.shrink_to_fit();
         }
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        let (window, log) = (self.node.store(), &self.node.raft.raft_log);
+        window.check_invariants();
+        assert!(log.applied <= log.committed && log.committed <= log.last_index());
+        assert!(!self.is_leader() || self.is_voter(), "a leader is a voter");
+        assert!(
+            self.unwritten
+                .iter()
+                .is_sorted_by_key(|it| (it.number, it.position))
+        );
+        if let Some(raft_log) = &self.raft_log {
+            raft_log.check_invariants(window);
+            let awaited = self.unwritten.back().map_or(0, |last| last.position);
+            assert!(
+                awaited <= raft_log.end(),
+                "frames wait only for a write that will come"
+            );
+        }
+    }
 }
 
 impl fmt::Debug for Group {

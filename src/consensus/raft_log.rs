@@ -341,6 +341,15 @@ impl RaftLog {
             entries: entries_after(window, self.base.0),
         }
     }
+
+    pub(super) fn check_invariants(&self, window: &Window) {
+        assert!(self.durable <= self.given);
+        assert!(
+            self.is_deleted || window.base.0 <= self.base.0,
+            "memory has all that the WAL may need"
+        );
+        assert!(self.erased_at <= self.base.0);
+    }
 }
 
 /// They share their bytes with the window.

@@ -257,6 +257,28 @@ impl Window {
             sum: 0,
         };
     }
+
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(
+            (self.starts.len(), self.sums.len()),
+            (self.entries.len(), self.entries.len())
+        );
+        let (mut before, mut bytes) = (self.base, 0);
+        for (entry, start) in self.entries.iter().zip(&self.starts) {
+            assert_eq!(entry.index, before.0 + 1, "entries leave no gap");
+            assert!(entry.term >= before.1, "terms do not fall");
+            assert_eq!(start.wrapping_sub(self.starts[0]), bytes);
+            (before, bytes) = (
+                (entry.index, entry.term),
+                bytes + ENTRY_BYTES + entry.data.len(),
+            );
+        }
+        assert_eq!(self.bytes, bytes);
+        assert!(
+            (self.base.0..=before.0).contains(&self.hard.commit),
+            "only committed entries are dropped"
+        );
+    }
 }
 
 impl Storage for Window {

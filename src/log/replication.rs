@@ -244,6 +244,34 @@ impl Replication {
     pub(crate) fn first_held(&self) -> Option<Ticket> {
         self.held.first().map(|order| order.ticket)
     }
+
+    pub(crate) fn check_invariants(&self, next: Sequence) {
+        let is_behind =
+            |it: &Applied| it.group != self.applied.group || it.index <= self.applied.index;
+        assert!(
+            is_behind(&self.stored),
+            "the files have only entries that the log has had"
+        );
+        let Some(lead) = &self.lead else {
+            return;
+        };
+        let boundaries = || std::iter::once(&lead.committed).chain(&lead.closed);
+        assert!(
+            boundaries().is_sorted_by_key(|it| it.position),
+            "entries are committed in order"
+        );
+        assert!(boundaries().all(|it| it.position <= self.position && it.next <= next));
+        assert_eq!(
+            lead.closed_bytes,
+            lead.closed.iter().map(|it| it.bytes).sum::<usize>()
+        );
+        assert!(lead.undo.iter().is_sorted_by_key(|(position, _)| position));
+        let committed = lead.committed.applied;
+        assert!(
+            self.stored.group != committed.group || self.stored.index <= committed.index,
+            "the files of a leader have only committed entries"
+        );
+    }
 }
 
 /// Leads or follows with a log that is a replica: the side of the log that its group works on.

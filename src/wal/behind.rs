@@ -278,4 +278,21 @@ impl<O: Copy + Ord> Behind<O> {
         let own = self.streams.get(&stream);
         own.is_some_and(|own| own.needs_before(batch))
     }
+
+    pub(crate) fn check_invariants(&self, view: &View) {
+        for (stream, own) in &self.streams {
+            own.check_invariants(view);
+            assert!(
+                !own.has_records() || own.is_queued && self.queue.contains(stream),
+                "records wait for a batch"
+            );
+            assert_eq!(own.is_waiting(), self.waiting.contains(stream));
+            assert!(
+                own.settle_at == Now::NEVER || self.timers.contains(&(own.settle_at, *stream)),
+                "a late write has its timer"
+            );
+        }
+        let waiting = self.streams.values().map(|own| own.tail.waiting() as u64);
+        assert_eq!(self.bytes, waiting.sum::<u64>());
+    }
 }

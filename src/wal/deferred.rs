@@ -484,4 +484,17 @@ impl<O: Copy + Ord> Deferred<O> {
             self.settle_at = now.after(self.error.map_or(SETTLE_AFTER, |_| RETRY_AFTER));
         }
     }
+
+    pub(crate) fn check_invariants(&self, view: &View) {
+        assert!(self.tail.logged <= self.tail.waiting());
+        assert!(
+            !self.needs_before(view.oldest),
+            "no acknowledged byte is only in a retired batch"
+        );
+        let has_late_write = self.settling.is_some() || self.settle_at != Now::NEVER;
+        assert!(
+            self.is_settled() || has_late_write || self.is_being_removed,
+            "waiting bytes reach their segment"
+        );
+    }
 }

@@ -174,4 +174,14 @@ impl Kept {
         }
         (taken, (bytes - taken * ENTRY_BYTES_MAX) as u64)
     }
+
+    pub(crate) fn check_invariants(&self, oldest: u64) {
+        let sizes = self.entries.iter().map(|held| held.entry.data.len() as u64);
+        assert_eq!(self.bytes, sizes.sum::<u64>());
+        assert!(!self.is_ended || self.entries.is_empty());
+        assert!(
+            !self.has_entries_before(oldest),
+            "no entry is only in a retired batch"
+        );
+    }
 }

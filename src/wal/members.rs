@@ -380,4 +380,19 @@ impl<O: Copy> Members<O> {
         self.urgent.shrink_to_fit();
         self.sent.shrink_to_fit();
     }
+
+    pub(crate) fn check_invariants(&self, oldest: u64, is_writing: bool) {
+        assert!(is_writing || self.sent.is_empty());
+        for (stream, seat) in &self.all {
+            seat.kept.check_invariants(oldest);
+            assert!(seat.kept.stamp <= self.clock);
+            assert!(
+                seat.is_queued || seat.number.is_none() && seat.notes.is_empty(),
+                "an update waits for a batch"
+            );
+            assert!(!seat.is_queued || self.queue.contains(stream) || self.urgent.contains(stream));
+        }
+        let live = self.all.values().map(|seat| seat.kept.live_bytes());
+        assert_eq!(self.live_bytes, live.sum::<u64>());
+    }
 }

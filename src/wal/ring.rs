@@ -220,6 +220,7 @@ impl Ring {
 
     fn turn_to(&mut self, spare: usize, number: u64, now: Now) {
         let mut file = self.spares.swap_remove(spare);
+        assert!(!file.is_busy, "a file that is being zeroed takes no batch");
         (file.first, file.end) = (number, 0);
         self.used.push_back(file);
         self.head_since = now;
@@ -292,6 +293,10 @@ impl Ring {
         let head = self.used.back_mut().expect("a batch has had room");
         let offset = head.end;
         assert!(bytes <= head.room(), "a batch stays within its file");
+        assert!(
+            bytes.is_multiple_of(BLOCK_BYTES),
+            "a batch shares no block with the next one"
+        );
         head.end += bytes;
         head.written = head.written.max(head.end);
         self.announcing = spares;
@@ -532,5 +537,36 @@ impl Ring {
             }
             file.name != name || !is_done
         });
+    }
+
+    /// `oldest` is the first batch that a replay needs, and `next` the one that is filled next.
+    pub(crate) fn check_invariants(&self, oldest: u64, next: u64) {
+        let slots = self.all().fold(0_u64, |mask, file| mask | file.bit());
+        assert_eq!(
+            slots.count_ones() as usize,
+            self.all().count(),
+            "each file has a slot of its own"
+        );
+        assert!(self.making.is_none_or(|name| slots & 1 << name.slot == 0));
+        assert!(self.used.iter().is_sorted_by_key(|file| file.first));
+        assert!(
+            oldest == 0 || self.first() <= oldest || self.first() + 1 >= next,
+            "the needed batches are in files"
+        );
+        for file in &self.used {
+            assert!(file.first <= next && file.end <= file.written.min(file.name.bytes()));
+            assert!(!file.is_busy, "a file in use is neither zeroed nor removed");
+        }
+        for file in self.leaving.iter().filter(|file| file.is_busy) {
+            assert_eq!(
+                self.announced & file.bit(),
+                0,
+                "the newest batch names no file that is removed"
+            );
+        }
+        assert!(
+            self.is_erasing() || self.all().all(|file| !file.is_tainted),
+            "an erasure leaves no file tainted"
+        );
     }
 }

@@ -418,6 +418,7 @@ impl Host {
         self.hand_over(index, rngs);
         self.send_all(index);
         self.obey(index);
+        self.shards[index].check_invariants();
         let records = self.shards[index].take_log();
         if let Some(log) = &mut self.log {
             log.extend(records.into_iter().map(|record| record.text));

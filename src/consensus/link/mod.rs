@@ -243,6 +243,12 @@ impl Channel {
     fn writer<'a, S: Sink>(&'a mut self, sink: &'a mut S) -> Writer<'a, S> {
         Writer::new(sink, &mut self.pacing.sent)
     }
+
+    /// Panics if its queues contradict themselves. Tests call it after each step.
+    pub fn check_invariants(&self) {
+        self.entries.check_invariants();
+        self.copies.check_invariants();
+    }
 }
 
 impl Tap {

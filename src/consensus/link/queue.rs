@@ -130,6 +130,22 @@ impl Queue {
             None => drop(self.lines.remove(&to)),
         }
     }
+
+    pub(super) fn check_invariants(&self) {
+        let cut = self.cut.iter().map(|cut| &cut.to);
+        let turns: Vec<&Address> = self.small.iter().chain(&self.large).chain(cut).collect();
+        for to in self.lines.keys() {
+            assert_eq!(
+                turns.iter().filter(|it| **it == to).count(),
+                1,
+                "a stream with frames has one turn"
+            );
+        }
+        assert_eq!(
+            self.bytes,
+            self.lines.values().flatten().map(weight).sum::<usize>()
+        );
+    }
 }
 
 impl Cut {

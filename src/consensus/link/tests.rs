@@ -63,6 +63,7 @@ impl Wire {
         for _ in 0..millis {
             self.now = self.now.after(MILLI);
             (0..2).for_each(|side| self.carry(side));
+            self.ends.iter().for_each(|(it, _)| it.check_invariants());
         }
     }
 

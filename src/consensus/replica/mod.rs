@@ -335,6 +335,23 @@ impl Replica {
     pub fn next_time(&self) -> Now {
         self.group.next_time().min(self.close_at)
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        self.group.check_invariants();
+        for (place, one) in self.sendings.iter().enumerate() {
+            assert!(
+                self.sendings[..place].iter().all(|it| it.to != one.to),
+                "a member gets one copy at a time"
+            );
+        }
+        if let Some((applied, _)) = &self.applying {
+            assert!(
+                applied.index <= self.group.last().0,
+                "the group has the entry that is applied"
+            );
+        }
+    }
 }
 
 /// Applies some changes, and takes them off `bytes`. `count` has those of this slice. `adapt` sees

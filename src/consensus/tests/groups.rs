@@ -250,6 +250,7 @@ impl Net {
     /// Ends the turn of a member: notes what it has done, and sends its frames and its copies.
     fn finish(&mut self, place: usize) {
         self.nodes[place].group.advance(self.now);
+        self.nodes[place].group.check_invariants();
         if !self.mutates {
             self.note_entries(place);
         }

@@ -561,6 +561,26 @@ impl Consumer {
         let max = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
         if limited { max } else { u32::MAX }
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        self.pending.check_invariants();
+        if let Side::Pull(requests) = &self.side {
+            requests.check_invariants();
+        }
+        let (floor, delivered) = (self.floor, self.delivered);
+        assert!(
+            floor.consumer_sequence <= delivered.consumer_sequence,
+            "the ack floor passes no delivery"
+        );
+        for message in self.pending.iter() {
+            assert!(
+                floor.stream_sequence < message.sequence,
+                "the ack floor passes no pending message"
+            );
+            assert!(message.consumer_sequence <= delivered.consumer_sequence);
+        }
+    }
 }
 
 /// What the configuration lets through. Its patterns are checked.

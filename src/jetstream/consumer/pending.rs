@@ -757,6 +757,29 @@ impl Pending {
             false => self.slots.find(self.hasher.hash_one(sequence), is_it),
         }
     }
+
+    pub(super) fn check_invariants(&self) {
+        self.ring.check_invariants();
+        assert!(
+            self.iter().is_sorted_by(|a, b| a.sequence < b.sequence),
+            "messages are in stream order"
+        );
+        assert_eq!(self.iter().count(), self.len());
+        let entries = &self.entries;
+        let lists = self.acks.iter().chain([&self.first_acks, &self.again]);
+        let listed = lists.map(|list| list.iter(entries).count()).sum::<usize>();
+        assert_eq!(
+            listed + self.delays.len(),
+            entries.len(),
+            "each message waits in one place"
+        );
+        assert_eq!(self.again.iter(entries).count(), self.again_len);
+        assert_eq!(self.news.iter(entries).count(), self.news_len);
+        assert_eq!(
+            entries.iter().filter(|(_, it)| it.deliveries > 1).count(),
+            self.redelivered
+        );
+    }
 }
 
 /// When the wait for an ack is over.

@@ -627,4 +627,28 @@ impl Requests {
         self.wakes.remove(&(wake, key));
         self.entries.remove(key).map(|request| request.reply)
     }
+
+    pub(super) fn check_invariants(&self) {
+        let all = || self.entries.iter().map(|(_, request)| request);
+        let lines = self
+            .lines
+            .iter()
+            .map(|line| line.iter(&self.entries).count());
+        assert_eq!(
+            lines.sum::<usize>(),
+            self.entries.len(),
+            "each request is in one line"
+        );
+        assert_eq!(all().map(Request::wanted).sum::<u128>(), self.wanted);
+        assert_eq!(
+            all().map(|it| it.reply.len()).sum::<usize>(),
+            self.reply_bytes
+        );
+        for (key, request) in self.entries.iter() {
+            assert!(
+                self.wakes.contains(&(request.wake, key)) && request.wake <= request.expires,
+                "a request is woken when it expires"
+            );
+        }
+    }
 }

@@ -684,4 +684,12 @@ impl Coordinator {
             self.context.known_peers.me,
         )
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        if let Some(own) = &self.membership.replica {
+            own.catalog.log.check_invariants();
+            own.replica.check_invariants();
+        }
+    }
 }

@@ -5,15 +5,8 @@
 //! in place of the reply subject, and the host recognises the answer by it. The ticket has the
 //! reply subject in it, so an answer is never lost, even if its report is.
 
-use super::responder::Responder;
-use crate::advisory::{AUDIT_SUBJECT, Advisory};
-use crate::api::Call;
-use crate::consumer::Interest;
-use crate::stream::Publication;
-use std::borrow::Cow;
 use std::collections::BTreeMap;
-use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
-use trunkline_protocols::protocol::headers;
+use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Requests that are reported when they are answered.
 #[derive(Debug, Default)]

@@ -4,7 +4,6 @@
 use super::Purging;
 use super::context::HostContext;
 use super::interests::Role;
-use super::responder::Responder;
 use super::slot::{State, StreamSlot};
 use super::table::StreamTable;
 use super::view::StreamView;
@@ -15,11 +14,8 @@ use crate::host::deletions::Farewell;
 use crate::host::deletions::RETRY_AFTER;
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
-use crate::stream::{Consumers, REVIEWS_MAX, error_in_place_of, error_of_unwritten};
-use std::collections::BTreeSet;
-use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{FileError, FileOp, FileResult, Log, Storage, Ticket};
+use trunkline_log::{FileResult, Log, Storage, Ticket};
 
 /// Deletions that one step of a purge looks at. The others follow when these are done.
 const PURGED_A_STEP: usize = 64;

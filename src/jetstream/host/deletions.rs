@@ -24,7 +24,7 @@ pub(super) struct Deleting {
     /// When the removal is tried again, if it has failed.
     pub(super) retry_at: Option<Now>,
     /// How often the removal has failed.
-    failures: u8,
+    pub(super) failures: u8,
 }
 
 /// The answer for the client that has deleted a stream.

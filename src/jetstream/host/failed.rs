@@ -12,7 +12,7 @@ use super::slot::{Cause, Closed, State};
 use super::view::StreamView;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
-use crate::errors::{ApiError, STREAM_OFFLINE};
+use crate::errors::ApiError;
 use crate::host::messages::{Status, ToFront};
 use crate::host::open_failure::Failure;
 use crate::host::open_failure::SMALL_BYTES;
@@ -21,7 +21,6 @@ use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::restored::Outage;
 use crate::stream::{Publication, publish_refusal};
-use std::time::Duration;
 use trunkline_base::clock::Now;
 
 /// The answer to a pull or a direct get.

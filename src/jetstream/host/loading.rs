@@ -3,16 +3,15 @@
 
 use super::context::HostContext;
 use super::slot::{Cause, Closed, State};
-use super::survey::Survey;
 use super::view::StreamView;
 use crate::catalog::Entry;
 use crate::host::messages::{Status, ToFront};
 use crate::host::open_stream::OpenStream;
 use crate::host::stream_host::StreamHost;
-use crate::ids::{LogId, StreamId};
+use crate::ids::LogId;
 use crate::restored::Outage;
 use crate::stream::Stream;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_log::{Log, Opened, Opening, Report, SavedState, Step};

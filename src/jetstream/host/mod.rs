@@ -562,6 +562,20 @@ impl JetStreamAccount {
     pub fn stop(&mut self) {
         self.host.stop();
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        let host = &self.host;
+        for (key, slot) in host.streams.iter() {
+            assert_eq!(host.streams.key_of(slot.id), Some(key));
+            slot.as_open()
+                .iter()
+                .for_each(|it| it.stream.check_invariants());
+            host.replicas
+                .iter()
+                .for_each(|all| all[key].check_invariants(slot));
+        }
+    }
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ pub(super) struct Counted {
     pub(super) tier: usize,
     pub(super) kind: usize,
     pub(super) bytes: u64,
-    consumers: usize,
+    pub(super) consumers: usize,
 }
 
 /// The part of a stream in the tally of its host.

@@ -420,6 +420,13 @@ impl Stream {
             .filter(|_| self.core.role == Role::Leading);
         own.map_or(Now::NEVER, |own| own.next_time())
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        self.core.log.check_invariants();
+        self.core.consumers.check_invariants();
+        self.service.iter().for_each(|it| it.check_invariants());
+    }
 }
 
 #[cfg(test)]

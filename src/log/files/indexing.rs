@@ -179,13 +179,11 @@ impl IndexFiles {
         }
     }
 
-    /// With debug assertions, checks that the sum of the segments is right.
-    pub(crate) fn audit(&self, segments: &Segments) {
-        if cfg!(debug_assertions) {
-            let counted = segments.iter().filter(|one| self.is_in_files(one));
-            let counted = counted.map(Segment::alive).sum::<usize>();
-            assert_eq!(counted as u64, self.in_files.messages);
-        }
+    /// Checks that the sum of the segments is right.
+    pub(crate) fn check_invariants(&self, segments: &Segments) {
+        let counted = segments.iter().filter(|one| self.is_in_files(one));
+        let counted = counted.map(Segment::alive).sum::<usize>();
+        assert_eq!(counted as u64, self.in_files.messages);
     }
 }
 

@@ -146,8 +146,10 @@ impl Files {
             }
         }
         self.index.review(&mut messages.segments);
-        messages.audit();
-        self.index.audit(&messages.segments);
+        if cfg!(debug_assertions) {
+            messages.check_invariants();
+            self.index.check_invariants(&messages.segments);
+        }
     }
 
     /// Passes the result of an order to the parts that it concerns. `changes` are the log's.

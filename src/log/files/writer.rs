@@ -238,4 +238,15 @@ impl CommitWriter {
         self.is_flush_wanted = true;
         self.submitted = self.durable;
     }
+
+    pub(crate) fn check_invariants(&self, changes: u64, next: Sequence) {
+        assert!(
+            self.durable.max(self.submitted) <= changes,
+            "no later change counts as written"
+        );
+        assert!(
+            self.durable_next <= next,
+            "no durable sequence is given out again"
+        );
+    }
 }

@@ -255,8 +255,10 @@ impl Log {
         }
         let files = self.files.as_mut().expect("the log is in files");
         let removed = files.writer.begin(self.changes, first);
-        self.messages.audit();
-        files.index.audit(&self.messages.segments);
+        if cfg!(debug_assertions) {
+            self.messages.check_invariants();
+            files.index.check_invariants(&self.messages.segments);
+        }
         let is_done = |last: &Segment| {
             last.content.end() as usize > self.closing_bytes()
                 || last.is_worn(self.segment_bytes_max)

@@ -187,6 +187,20 @@ impl Log {
         self.look_at(index);
         Some(removed)
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        self.messages.check_invariants();
+        if let Some(files) = &self.files {
+            files.index.check_invariants(&self.messages.segments);
+            files
+                .writer
+                .check_invariants(self.changes, self.messages.next);
+        }
+        if let Some(replication) = &self.replication {
+            replication.check_invariants(self.messages.next);
+        }
+    }
 }
 
 /// The parts.

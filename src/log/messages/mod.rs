@@ -13,16 +13,16 @@
 //! | `removing.rs` | removes one message, a segment's, or all |
 //! | `saving.rs` | writes the entries into a checkpoint, and reads them back |
 //! | `walking.rs` | finds the messages in the bytes of a file |
-//! | `audit.rs` | asserts the invariants |
+//! | `check_invariants.rs` | asserts the invariants |
 //!
 //! Invariants
 //! - Segments ascend by sequence, and do not overlap. The last one is open: new messages go there.
 //! - The counts of messages and bytes are the sums of those of the segments.
 
-mod audit;
 pub(crate) mod content;
 pub(crate) mod filter;
 mod finding;
+mod invariants;
 pub(crate) mod listing;
 mod prefetch;
 pub(crate) mod removing;

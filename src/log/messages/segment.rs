@@ -443,7 +443,7 @@ impl Segment {
     }
 
     /// Checks that its entries ascend and add up to its counts.
-    pub(crate) fn audit(&self) {
+    pub(crate) fn check_invariants(&self) {
         let ascend = |one: &Entry, next: &Entry| one.distance < next.distance;
         assert!(self.entries.is_sorted_by(ascend), "entries ascend");
         if !self.is_evicted {

@@ -92,6 +92,7 @@ impl Run {
                 }
             }
         }
+        self.log.check_invariants();
         self.remember();
     }
 
@@ -169,6 +170,7 @@ impl Run {
             return false;
         };
         self.log.completed(ticket, result);
+        self.log.check_invariants();
         true
     }
 

@@ -280,7 +280,7 @@ impl JetStreamSession {
         self.jetstream.time(context.status.wall, context.now)
     }
 
-    pub(super) fn streams(&self) -> &JetStreamAccount {
+    pub(crate) fn streams(&self) -> &JetStreamAccount {
         &self.jetstream
     }
 

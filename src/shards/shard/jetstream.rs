@@ -234,6 +234,24 @@ impl Shard {
             self.sessions.enqueue(jetstream);
         }
     }
+
+    /// Panics if the state of its WAL, its streams or their replicas contradicts itself. It visits
+    /// all of that state, so only tests call it.
+    pub fn check_invariants(&self) {
+        self.sessions
+            .members
+            .jetstream_accounts
+            .wal
+            .check_invariants();
+        let slots = &self.sessions.slots;
+        for session in (0..slots.bound()).filter_map(|slot| slots.in_slot(Slot(slot))) {
+            match session {
+                Session::JetStream(own) => own.streams().check_invariants(),
+                Session::Coordinator(own) => own.get().check_invariants(),
+                _ => {}
+            }
+        }
+    }
 }
 
 impl Sessions {

@@ -5,6 +5,7 @@ use super::world::{PLAIN, World};
 use crate::BLOCK;
 use crate::format::Found;
 use std::time::Duration;
+use trunkline_log::testing::seeds;
 
 fn world(seed: u64) -> World {
     World::new(
@@ -59,7 +60,7 @@ fn step(world: &mut World) {
 
 #[test]
 fn a_crash_at_any_step_loses_nothing() {
-    for seed in 0..6 {
+    for seed in seeds(6) {
         let mut world = world(seed);
         for _ in 0..700 {
             step(&mut world);
@@ -71,7 +72,7 @@ fn a_crash_at_any_step_loses_nothing() {
 
 #[test]
 fn starts_follow_each_other_with_failures_and_any_count_of_shards() {
-    for seed in 0..24 {
+    for seed in seeds(24) {
         let mut world = world(seed);
         for _ in 0..8 {
             let (steps, from) = ([5, 30, 200, 600][world.below(4)], world.below(200) as u64);
@@ -115,7 +116,7 @@ fn each_order_may_fail_once() {
 #[test]
 fn damage_of_a_block_loses_only_the_members_in_its_batch() {
     let mut losses = 0;
-    for seed in 0..6 {
+    for seed in seeds(6) {
         let mut world = world(seed);
         (0..500).for_each(|_| step(&mut world));
         world.wait(Duration::from_millis(1500));
@@ -151,7 +152,7 @@ fn damage_of_a_block_loses_only_the_members_in_its_batch() {
 
 #[test]
 fn a_missing_or_cut_file_is_never_silently_wrong() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         let mut world = world(seed);
         (0..500).for_each(|_| step(&mut world));
         world.settle();
@@ -176,7 +177,7 @@ fn a_missing_or_cut_file_is_never_silently_wrong() {
 
 #[test]
 fn the_files_stay_within_their_limit() {
-    for seed in 0..4 {
+    for seed in seeds(4) {
         let mut world = World::new(seed, 1, |settings| settings.bytes_max = 1 << 20);
         let mut most = 0;
         for _ in 0..4000 {

@@ -247,6 +247,7 @@ impl World {
         for shard in 0..self.wals.len() {
             let mut outputs = Vec::new();
             self.wals[shard].take_outputs(self.now, &mut outputs);
+            self.wals[shard].check_invariants();
             assert!(self.wals[shard].next_time() > self.now, "it does not spin");
             let mut chain = Vec::new();
             for output in outputs {

@@ -300,4 +300,20 @@ impl<O: Copy + Ord> Wal<O> {
             is_stopping: self.is_stopping,
         }
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        let next = self.next_number();
+        self.ring.check_invariants(self.durable.oldest, next);
+        self.members
+            .check_invariants(self.durable.oldest, self.flight.is_some());
+        self.behind.check_invariants(&self.view());
+        if let Some(Flight { head, .. }) = &self.flight {
+            assert_eq!(head.number, self.durable.number + 1, "batches leave no gap");
+            assert!(
+                head.oldest >= self.durable.oldest,
+                "a retired batch stays retired"
+            );
+        }
+    }
 }

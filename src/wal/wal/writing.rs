@@ -228,6 +228,10 @@ impl<O: Copy + Ord> Wal<O> {
         }
         let mut batch = batch.unwrap_or_else(|| self.begin_batch(number, 0));
         self.keys = std::mem::take(&mut batch.keys);
+        assert!(
+            (self.durable.oldest..=number).contains(&oldest),
+            "a batch needs no retired one"
+        );
         let head = Head {
             number,
             oldest,

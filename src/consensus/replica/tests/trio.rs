@@ -158,6 +158,7 @@ impl<O: Owner> Node<O> {
         let log = self.owner.log();
         self.replica
             .finish(Some(log), &self.known_peers, &PEERS, now);
+        self.replica.check_invariants();
     }
 
     fn resign(&mut self) {

@@ -212,4 +212,19 @@ impl Ring {
         self.news = 0;
         self.places.range(from..).filter(|place| place.is_fresh())
     }
+
+    pub(super) fn check_invariants(&self) {
+        let fresh_from = |at: usize| {
+            self.places
+                .iter()
+                .skip(at)
+                .filter(|it| it.holds == FRESH)
+                .count()
+        };
+        assert!(self.places.front().is_none_or(|first| first.holds == FRESH));
+        assert_eq!(
+            [0, self.noted, self.fresh_end].map(fresh_from),
+            [self.fresh, self.news, 0]
+        );
+    }
 }

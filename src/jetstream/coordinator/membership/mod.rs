@@ -57,7 +57,7 @@ use trunkline_log::StreamDirectory;
 #[derive(Debug)]
 pub(super) struct Membership {
     /// `None` until the server has founded or joined a cluster.
-    replica: Option<CatalogReplica>,
+    pub(super) replica: Option<CatalogReplica>,
     stale: Option<StaleCatalog>,
     /// The cluster of a server whose replica is being removed. Otherwise 0.
     former_cluster: u64,

@@ -207,6 +207,34 @@ impl StreamReplica {
             give(end);
         }
     }
+
+    pub(super) fn check_invariants(&self, slot: &StreamSlot) {
+        self.member.iter().for_each(Replica::check_invariants);
+        let has_log = self
+            .member
+            .as_ref()
+            .is_some_and(|it| it.group.raft_log.is_some());
+        assert!(
+            !(has_log && self.spare_log.is_some()),
+            "a stream has one Raft log on a server"
+        );
+        assert!(!matches!(self.stage, Stage::Alone | Stage::Opening(_)) || self.member.is_none());
+        if let Some(member) = &self.member
+            && let State::Open(open) = &slot.state
+            && let log = open.stream.log()
+            && log.replication().is_some_and(|it| it.closed_count() > 0)
+        {
+            assert!(
+                self.lead.term <= member.group.term(),
+                "a log leads in a term that its member has seen"
+            );
+            assert_eq!(
+                log.applied().group,
+                member.group.identity().group,
+                "a log proposes only to its own group"
+            );
+        }
+    }
 }
 
 impl StreamSlot {

@@ -327,6 +327,18 @@ impl Consumers {
         self.subject.clear();
         self.subject.shrink_to(KEPT_BYTES);
     }
+
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(self.names.len(), self.entries.len());
+        for (key, entry) in self.entries.iter() {
+            assert_eq!(self.names.get(&entry.name), Some(&key));
+            entry.consumer.check_invariants();
+        }
+        assert_eq!(
+            self.entries.iter().map(|(_, it)| it.counted).sum::<usize>(),
+            self.bytes
+        );
+    }
 }
 
 impl Entry {

@@ -73,6 +73,10 @@ impl ShardWal {
     pub(in crate::shard) fn deadline(&self) -> Option<Now> {
         Some(self.wal.next_time()).filter(|at| *at < Now::NEVER)
     }
+
+    pub(super) fn check_invariants(&self) {
+        self.wal.check_invariants();
+    }
 }
 
 impl Shard {

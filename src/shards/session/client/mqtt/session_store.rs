@@ -406,7 +406,12 @@ impl MqttSession<'_> {
 
     /// Takes news of the session store with this index.
     #[inline]
-    pub(crate) fn hear_store(&mut self, index: u8, news: News<'_>, context: &mut Context<'_>) -> Handled {
+    pub(crate) fn hear_store(
+        &mut self,
+        index: u8,
+        news: News<'_>,
+        context: &mut Context<'_>,
+    ) -> Handled {
         let slot = self.user.endpoint.id.slot;
         if self.device.spread.is_some() {
             // The channel to another store may be a new one.

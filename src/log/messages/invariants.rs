@@ -1,5 +1,4 @@
-//! Checks that the counts of a log add up. Builds with debug assertions do so before each batch,
-//! and when a log is opened. *Control path.*
+//! Checks that the counts of a log add up. *In tests.*
 
 use super::Messages;
 use super::segment::Segment;
@@ -8,10 +7,7 @@ use super::segment::Segment;
 const MESSAGES_MAX: u64 = 256;
 
 impl Messages {
-    pub(crate) fn audit(&self) {
-        if !cfg!(debug_assertions) {
-            return;
-        }
+    pub(crate) fn check_invariants(&self) {
         let sum = |of: &dyn Fn(&Segment) -> u64| self.segments.iter().map(of).sum::<u64>();
         assert_eq!(sum(&|one| one.alive() as u64), self.count);
         assert_eq!(sum(&|one| one.counted_bytes(self.storage())), self.bytes);
@@ -23,7 +19,7 @@ impl Messages {
             assert_eq!(one.first_from(next.base), None, "segments do not overlap");
         }
         if self.count <= MESSAGES_MAX {
-            self.segments.iter().for_each(Segment::audit);
+            self.segments.iter().for_each(Segment::check_invariants);
         }
     }
 }
