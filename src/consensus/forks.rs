@@ -88,6 +88,8 @@ impl Group {
             _ => return false,
         };
         if self.has_second_leader(message) {
+            self.debug_log
+                .add(message.from, "has a second leader in one term".to_owned());
             self.node
                 .raft
                 .become_follower(message.term + 1, raft::INVALID_ID);
@@ -134,6 +136,8 @@ impl Group {
         self.rejected
             .retain(|it| it.leader.0 != leader.0 && members.get(it.leader.0).is_some());
         self.rejected.push(Rejected { leader, since: now });
+        self.debug_log
+            .add(leader.0, "rejects a leader with another history".to_owned());
         self.node
             .raft
             .become_follower(leader.1.max(self.term()), raft::INVALID_ID);

@@ -8,6 +8,7 @@
 
 use super::budget::Share;
 use super::commit_notice::CommitNotice;
+use super::debug_log::DebugLog;
 use super::forks::Rejected;
 use super::proposal::entries_of;
 use super::read_index::Rounds;
@@ -18,7 +19,7 @@ use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::LazyLock;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
@@ -66,6 +67,7 @@ pub struct Group {
     /// Frames to send, each with the server of its receiver.
     pub outbox: Vec<(Peer, Frame)>,
     pub(super) commit_notice: CommitNotice,
+    pub(super) debug_log: Arc<DebugLog>,
 }
 
 /// Messages that wait for the Raft log.
@@ -103,9 +105,6 @@ const IN_FLIGHT_MAX: usize = 32;
 const STRANGERS_MAX: usize = 8;
 pub(super) const ELECTION_TICKS: usize = 15;
 
-static NO_LOGGER: LazyLock<slog::Logger> =
-    LazyLock::new(|| slog::Logger::root(slog::Discard, slog::o!()));
-
 impl Group {
     /// A founder of a group, whose log has what all `members` have as entry 1. Without members,
     /// one that asks to join.
@@ -140,10 +139,12 @@ impl Group {
             ..Config::default()
         };
         let members = window.members.clone();
+        let debug_log = Arc::<DebugLog>::default();
         Group {
             identity,
             me,
-            node: RawNode::new(&config, window, &NO_LOGGER).expect("its members were checked"),
+            node: RawNode::new(&config, window, &debug_log.logger())
+                .expect("its members were checked"),
             members,
             raft_log,
             unwritten: VecDeque::new(),
@@ -161,6 +162,7 @@ impl Group {
             leaders_commit: None,
             outbox: Vec::new(),
             commit_notice: CommitNotice::default(),
+            debug_log,
         }
     }
 
@@ -412,7 +414,7 @@ impl Group {
         let is_vote = message.msg_type == MessageType::MsgRequestVote && is_current;
         // Only a member that does not lead any more asks for votes.
         if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
-            self.forget_leader(message.from);
+            self.forget_leader(message.from, "it asks for votes");
         }
         let (from, is_pre_vote) = (
             message.from,
@@ -478,7 +480,11 @@ impl Group {
     }
 
     /// Begins to hand the lead to a member. It stays here if that does not answer in time.
-    pub fn transfer(&mut self, to: u64, now: Now) {
+    pub fn transfer(&mut self, to: u64, why: &str, now: Now) {
+        if self.node.raft.lead_transferee != Some(to) {
+            self.debug_log
+                .add(to, format!("{why}, so it hands over to another member"));
+        }
         self.wake(now);
         self.node.transfer_leader(to);
     }

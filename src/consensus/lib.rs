@@ -9,6 +9,7 @@
 //! | `patience` | how long members bear with silence, and with a leader's slow disk |
 //! | `backlog` | whether a leader's entries still move on narrow links |
 //! | `elections` | keeps members from spoiling each other's elections |
+//! | `debug_log` | the reasons for elections, for the server's debug log |
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `read_index` | how far a member must have applied before it answers a read |
@@ -35,6 +36,7 @@
 mod backlog;
 mod budget;
 mod commit_notice;
+mod debug_log;
 mod elections;
 mod forks;
 mod frames;

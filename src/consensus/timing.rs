@@ -116,9 +116,13 @@ impl Group {
     }
 
     /// If this member follows `leader`, it does so no more, and may vote for another one.
-    pub(super) fn forget_leader(&mut self, leader: u64) {
+    pub(super) fn forget_leader(&mut self, leader: u64, why: &str) {
         let raft = &mut self.node.raft;
         if raft.leader_id == leader && leader != raft.id {
+            if leader != raft::INVALID_ID {
+                self.debug_log
+                    .add(leader, format!("gives up its leader, because {why}"));
+            }
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
@@ -127,7 +131,7 @@ impl Group {
         self.note_replica(peer, id);
         // The server of the leader has lost its replica, or the leader its lead.
         if self.leader() == Some(peer) {
-            self.forget_leader(self.node.raft.leader_id);
+            self.forget_leader(self.node.raft.leader_id, "its server asks to join");
             self.wake(now);
         }
         if !self.is_leader() {
@@ -158,7 +162,7 @@ impl Group {
             .leader()
             .is_some_and(|leader| !known_peers.is_up(leader))
         {
-            self.forget_leader(self.node.raft.leader_id);
+            self.forget_leader(self.node.raft.leader_id, "its server is down");
         }
         if is_busy {
             self.wake(now);
@@ -177,7 +181,7 @@ impl Group {
         if !self.is_leader() {
             self.timing.disk_race = DiskRace::default();
             if self.tick_follower(known_peers, now) {
-                self.forget_leader(self.node.raft.leader_id);
+                self.forget_leader(self.node.raft.leader_id, "it has been silent for too long");
                 self.seek_leader(known_peers, others, is_fit, now);
             }
         } else if self.timing.quiet_ticks >= QUIET_TICKS && self.can_rest(known_peers) {

@@ -154,3 +154,29 @@ fn the_messages_of_a_worker_on_another_server_come_again_after_a_failover() {
     let both = cluster[others[1]].client().fetch("S", "C", 2);
     assert!(both.iter().any(|it| payload(it) == "job"), "{both:?}");
 }
+
+#[test]
+fn the_debug_log_says_why_a_leader_has_changed() {
+    let mut cluster = Cluster::start_with(trunkline(), 3, |index, member| {
+        member.accounts += &format!("\ndebug: {}\n", index < 2);
+    });
+    cluster.client().add_stream("S", json!({}));
+    cluster.settled("S", 3);
+    cluster.hand_over("S", 0);
+    cluster.hand_over("S", 1);
+    cluster.settled("S", 3);
+    cluster.fail_over("S");
+    for line in [
+        "a step-down was requested, so it chooses a successor (server \"s1\")",
+        "gives up its leader, because its server is down (server \"s1\")",
+        "became leader at term",
+    ] {
+        eventually(line, || {
+            let has_line = cluster[0].log().contains(&format!(" > S] {line}"));
+            has_line
+                .then_some(())
+                .ok_or_else(|| "it is not in the log".to_owned())
+        });
+    }
+    assert!(!cluster[2].log().contains("RAFT ["));
+}

@@ -157,7 +157,7 @@ impl Net {
                 group.propose(&self.rng.next_u64().to_le_bytes(), now);
             }
             950..960 if group.can_propose() => drop(group.read(now)),
-            960..963 if group.can_propose() => group.transfer(PEERS[other].0, now),
+            960..963 if group.can_propose() => group.transfer(PEERS[other].0, "a test asks", now),
             963..990 => {
                 if other == 0 {
                     self.erased_at = group.committed();

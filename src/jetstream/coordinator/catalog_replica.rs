@@ -16,6 +16,7 @@ use crate::json::Time;
 use crate::stream::Rest;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, Peer, Peers, RaftLog, Reshaped};
@@ -156,7 +157,11 @@ impl CatalogReplica {
                 .group
                 .successor(known_peers, now, |peer| wanted.contains(&peer))
         {
-            replica.group.transfer(next.id, now);
+            let why = match must_go {
+                true => "this server leaves the group",
+                false => "this server is stopping, or its disk is full, slow or failing",
+            };
+            replica.group.transfer(next.id, why, now);
         }
     }
 
@@ -173,6 +178,13 @@ impl CatalogReplica {
         context.has_work |= catalog.log.applied().index < replica.group.committed()
             && !replica.is_receiving()
             && !replica.has_fault(Some(&catalog.log));
+        replica
+            .group
+            .take_debug_lines(&context.known_peers, |line| {
+                context
+                    .outbox
+                    .log(Level::Debug, format!("RAFT [meta] {line}"));
+            });
         for (peer, frame) in replica.group.outbox.drain(..) {
             let Some(frame) = frame.write() else { continue };
             context.outbox.publish(

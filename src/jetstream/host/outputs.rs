@@ -21,6 +21,8 @@ pub enum Output {
     Warning(String),
     /// A line for the log that tells of no trouble.
     Notice(String),
+    /// A line for the debug log.
+    Debug(String),
     Interest(InterestChange),
     Gate(Gate),
     /// For the same account on another shard.
@@ -54,6 +56,11 @@ impl JetStreamAccount {
         }
         for line in context.refusals.notices.drain(..) {
             take(Output::Notice(line));
+        }
+        if !context.refusals.debug_lines.is_empty() {
+            for line in std::mem::take(&mut context.refusals.debug_lines) {
+                take(Output::Debug(line));
+            }
         }
         if let Some(line) = self.founding.as_mut().and_then(|own| own.notice.take()) {
             take(Output::Notice(line.to_owned()));

@@ -25,6 +25,7 @@ pub(super) struct Refusals {
     pub(super) warnings: Vec<String>,
     /// Lines for the log that tell of no trouble.
     pub(super) notices: Vec<String>,
+    pub(super) debug_lines: Vec<String>,
 }
 
 impl Limit {

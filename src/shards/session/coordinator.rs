@@ -16,6 +16,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
+use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
 use trunkline_jetstream::file_work::WalNews;
@@ -167,6 +168,7 @@ impl ClusterCoordinator {
         let shards = context.router.lanes.peers().count() + 1;
         while let Some(output) = self.coordinator.poll_output() {
             match output {
+                Output::Log(Level::Debug, text) => context.log.debug(|| text),
                 Output::Log(level, text) => context.log.add(level, text),
                 Output::Interest(change) => self.port.change_interest(&change, context),
                 Output::Command((account, shard), command) => {

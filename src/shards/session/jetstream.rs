@@ -405,6 +405,7 @@ fn carry_out(
                 .log
                 .add_seldom(context.now, Level::Warn, &line, line.clone());
         }
+        Output::Debug(line) => context.log.debug(|| line),
         Output::Notice(line) => context.log.add(Level::Info, line),
         Output::Interest(change) => port.change_interest(&change, context),
         Output::Gate(change) => switch::change_gate(change, port, account, slot, context.router),

@@ -163,7 +163,9 @@ impl Leader {
             .flat_map(|it| it.outcomes)
         {
             if let Outcome::StepDown(Some(next), _) = outcome {
-                own.replica.group.transfer(next, context.time.now);
+                own.replica
+                    .group
+                    .transfer(next, "a step-down was requested", context.time.now);
             }
             match outcome {
                 Outcome::Gather(gathering) => {

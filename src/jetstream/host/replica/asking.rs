@@ -473,7 +473,7 @@ impl StreamReplica {
         )? {
             let news = HostEvent::StepsDown(self.assignment.number);
             view.context.cluster_mut().news.push_back(news);
-            self.begin_handover(view, next);
+            self.begin_handover(view, next, "a step-down was requested");
         }
         Ok(())
     }

@@ -31,7 +31,16 @@ impl Announced {
 
 impl StreamReplica {
     /// Announces that a member is to lead.
-    pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, successor: u64) {
+    pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, successor: u64, why: &str) {
+        if let Some(member) = self
+            .member
+            .as_ref()
+            .filter(|_| self.lead.announced.is_none())
+        {
+            member
+                .group
+                .log_debug(successor, format!("{why}, so it chooses a successor"));
+        }
         let now = view.context.responder.time.now;
         if !view.slot.is_serving || view.context.scheduler.is_closing {
             self.wind_down(view, successor);

@@ -143,7 +143,7 @@ impl StreamReplica {
             .filter(|it| has_failed && it.group.can_propose())
             && let Some(next) = group.successor(known_peers, now, |_| true)
         {
-            group.transfer(next.id, now);
+            group.transfer(next.id, "its files cannot be opened", now);
         }
         Rest::Idle
     }
@@ -185,7 +185,9 @@ impl StreamReplica {
         if let Some(next) = next.flatten().filter(|_| self.lead.handover.is_none()) {
             // If that fails, it serves until it tries again.
             self.lead.handover = Some((next.id, time.now.after(HANDOVER_MAX)));
-            replica.group.transfer(next.id, time.now);
+            replica
+                .group
+                .transfer(next.id, "it was elected and cannot serve", time.now);
         } else if replica.is_ready_to_lead(stream.log()) {
             stream.take_over(time);
             let since = Some((time.now, Time::since_epoch(time.wall)));
@@ -231,7 +233,7 @@ impl StreamReplica {
                 self.resign(view);
                 self.member
                     .iter_mut()
-                    .for_each(|it| it.group.transfer(next, now));
+                    .for_each(|it| it.group.transfer(next, "it has stopped serving", now));
                 return Rest::More;
             }
         } else if self.lead.announced.is_some() {
@@ -255,12 +257,13 @@ impl StreamReplica {
                     replica.group.add_stand_in(wanted, known_peers, random, now);
                 }
             }
-            if must_hand_over(replica, stream.log(), known_peers, shape, led_for, now)
+            if let Some(why) =
+                reason_to_hand_over(replica, stream.log(), known_peers, shape, led_for, now)
                 && let Some(next) = replica
                     .group
                     .successor(known_peers, now, |it| wanted.contains(&it))
             {
-                self.begin_handover(view, next.id);
+                self.begin_handover(view, next.id, why);
                 return Rest::More;
             }
         }
@@ -282,7 +285,7 @@ impl StreamReplica {
         if let Some(next) =
             group.and_then(|group| group.successor(&known_peers, now, |it| it == to))
         {
-            self.begin_handover(view, next.id);
+            self.begin_handover(view, next.id, "the cluster balances its leaders");
         }
     }
 
@@ -655,15 +658,22 @@ pub(super) fn is_quiet(stream: &Assignment) -> bool {
         && stream.is_settled()
 }
 
-fn must_hand_over(
+fn reason_to_hand_over(
     replica: &Replica,
     log: &Log,
     known_peers: &Peers,
     shape: Reshaped,
     led_for: Duration,
     now: Now,
-) -> bool {
-    let is_unfit = replica.group.has_slower_disk(known_peers, now)
-        || led_for >= LEAD_MIN && replica.has_fault(Some(log));
-    is_unfit || shape == Reshaped::MustHandOver || !known_peers.can_lead(known_peers.me)
+) -> Option<&'static str> {
+    if replica.group.has_slower_disk(known_peers, now) {
+        Some("another member has a faster disk")
+    } else if led_for >= LEAD_MIN && replica.has_fault(Some(log)) {
+        Some("its disk takes no writes")
+    } else if shape == Reshaped::MustHandOver {
+        Some("this server leaves the group")
+    } else {
+        (!known_peers.can_lead(known_peers.me))
+            .then_some("this server is stopping, or is unfit to lead")
+    }
 }

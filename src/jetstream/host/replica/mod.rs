@@ -290,6 +290,19 @@ impl StreamReplica {
                 };
                 cluster.frames.push_back((peer, to, frame));
             }
+            let context = &mut *view.context;
+            let known_peers = &context
+                .cluster
+                .as_ref()
+                .expect("it has replicas")
+                .known_peers;
+            replica.group.take_debug_lines(known_peers, |line| {
+                let (account, stream) = (&context.responder.account, &view.slot.name);
+                context
+                    .refusals
+                    .debug_lines
+                    .push(format!("RAFT [{account} > {stream}] {line}"));
+            });
             wake = wake.min(replica.next_time());
             if replica.group.is_resting()
                 && let Some(open) = view.slot.as_open_mut()

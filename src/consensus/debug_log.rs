@@ -1,0 +1,108 @@
+//! The lines that say why a member votes, campaigns or gives up its lead. *Control path.*
+//!
+//! Most are those of the `raft` crate. It logs to an `slog` drain, which has no way back to its
+//! group, so the two share a buffer. The owner of the group takes the lines to the server's log.
+#![expect(
+    clippy::disallowed_types,
+    reason = "slog needs a drain that is Sync. Only the thread of the group takes this lock"
+)]
+
+use super::{Group, Peers};
+use slog::KV;
+use std::fmt::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Further lines are dropped until the owner has taken these.
+const LINES_MAX: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct DebugLog {
+    /// Spares the owner the lock in each turn.
+    has_lines: AtomicBool,
+    lines: Mutex<Vec<Line>>,
+}
+
+#[derive(Debug)]
+struct Line {
+    text: String,
+    /// The id of the other member that the line is about.
+    member: Option<u64>,
+}
+
+impl DebugLog {
+    pub(super) fn logger(self: &Arc<DebugLog>) -> slog::Logger {
+        slog::Logger::root(Arc::clone(self), slog::o!())
+    }
+
+    /// Adds a line about another member.
+    pub(super) fn add(&self, member: u64, text: String) {
+        let member = Some(member);
+        self.push(Line { text, member });
+    }
+
+    fn push(&self, line: Line) {
+        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        if lines.len() < LINES_MAX {
+            lines.push(line);
+        }
+        self.has_lines.store(true, Ordering::Relaxed);
+    }
+
+    fn take(&self) -> Vec<Line> {
+        self.has_lines.store(false, Ordering::Relaxed);
+        std::mem::take(&mut self.lines.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl slog::Drain for DebugLog {
+    type Ok = ();
+    type Err = slog::Never;
+
+    fn log(&self, record: &slog::Record<'_>, _: &slog::OwnedKVList) -> Result<(), slog::Never> {
+        // The levels below have a line for each message.
+        if record.level().is_at_least(slog::Level::Info) {
+            let (text, member) = (record.msg().to_string(), None);
+            let mut line = Line { text, member };
+            // To write to a string cannot fail.
+            let _ = record.kv().serialize(record, &mut line);
+            self.push(line);
+        }
+        Ok(())
+    }
+}
+
+impl slog::Serializer for Line {
+    fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
+        match key {
+            "from" | "lead_transferee" => self.member = value.to_string().parse().ok(),
+            "approvals" | "rejections" | "type" | "msg type" => {
+                write!(self.text, ", {key}: {value}")?
+            }
+            // The text has most of the others.
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    /// Adds a line about a member to the debug log.
+    pub fn log_debug(&self, member: u64, text: String) {
+        self.debug_log.add(member, text);
+    }
+
+    /// Gives out the lines for the debug log. Each names the server of the member that it is about.
+    #[inline]
+    pub fn take_debug_lines(&self, known_peers: &Peers, mut take: impl FnMut(String)) {
+        if !self.debug_log.has_lines.load(Ordering::Relaxed) {
+            return;
+        }
+        for Line { text, member } in self.debug_log.take() {
+            take(match member.and_then(|id| self.peer_of(id)) {
+                Some(peer) => format!("{text} (server {:?})", known_peers.name(peer)),
+                None => text,
+            });
+        }
+    }
+}
