@@ -13,7 +13,6 @@
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `read_index` | how far a member must have applied before it answers a read |
-//! | `repeats` | responses that tell a leader nothing new |
 //! | `reshaping` | the leader's steps towards other members |
 //! | `budget` | the memory of all groups of a server, and when a follower takes no entries |
 //! | `members` | who is in a group; `peers` knows the servers |
@@ -49,7 +48,6 @@ mod peers;
 mod proposal;
 mod raft_log;
 mod read_index;
-mod repeats;
 pub mod replica;
 mod reshaping;
 mod signs;

@@ -10,7 +10,6 @@
 //! - A message has the same effects in a series as on the general way.
 //! - No subscription or link begins or ends while a series is in use.
 
-mod turns;
 mod writing;
 
 #[cfg(test)]
@@ -40,8 +39,6 @@ pub struct Series {
     way: Way,
     /// The way of the subjects with that stem that nothing names in particular.
     way_of_stem: Way,
-    /// Earlier subjects of deliveries.
-    turns: Vec<turns::Turn>,
 }
 
 /// Where the messages of a subject go.
@@ -69,7 +66,6 @@ impl Series {
             stem_len: 0,
             way: Way::General,
             way_of_stem: Way::Unknown,
-            turns: Vec::new(),
         }
     }
 
@@ -83,7 +79,6 @@ impl Series {
     #[inline]
     pub fn forget(&mut self) {
         (self.len, self.stem_len, self.way) = (0, 0, Way::General);
-        self.turns.clear();
     }
 
     /// Makes `subject` the last one. Returns whether it has the stem of the one before.
@@ -138,19 +133,8 @@ impl Router {
 impl Series {
     /// The way of the next message of a self.
     #[inline(always)]
-    fn way_in(
-        &mut self,
-        router: &mut Router,
-        (subject, shown): (&[u8], Option<&[u8]>),
-        memo: &mut Memo,
-    ) -> Way {
+    fn way_in(&mut self, router: &mut Router, subject: &[u8], memo: &mut Memo) -> Way {
         if !same(subject, &self.subject[..self.len]) {
-            if shown.is_some()
-                && self.len > 0
-                && let Some(way) = self.way_in_turn(router, subject, memo)
-            {
-                return way;
-            }
             self.way = self.way_of_new(router, subject, memo);
         } else if self.way == Way::Unknown {
             self.way = router.way_of(self.scope, subject, memo);

@@ -354,11 +354,8 @@ impl StreamReplica {
             _ => None,
         };
         let member = replica.group.identity().member;
-        let is_repeat = replica.group.is_repeat(&frame);
         let is_offer = replica.take(frame, log, now);
-        if !is_repeat || replica.group.has_work() {
-            view.context.scheduler.busy.add(view.key);
-        }
+        view.context.scheduler.busy.add(view.key);
         // The group has admitted it, so a majority has all that is committed.
         (is_offer && is_stale && self.prepare_replacement(view.slot)).then_some(member)
     }

@@ -42,7 +42,7 @@ impl Router {
             shown,
             tail,
         };
-        match series.way_in(self, (subject, shown), memo) {
+        match series.way_in(self, subject, memo) {
             Way::Unknown | Way::General => None,
             Way::NoRecipient => Some(false),
             Way::Client(slot, id) => self
@@ -67,7 +67,7 @@ impl Router {
         memo: &mut Memo,
     ) -> bool {
         let next = Next::of(message, shown);
-        match series.way_in(self, (message.subject, shown), memo) {
+        match series.way_in(self, message.subject, memo) {
             Way::Client(slot, id) => self.write_to_client(series, slot, id, &next),
             Way::Route(slot) => self.write_to_route(series, slot, &next),
             Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => false,
