@@ -40,10 +40,55 @@ impl Target<'_> {
     /// `None` if each message needs all checks.
     #[inline]
     pub(in crate::stream) fn headroom(&self) -> Option<Headroom> {
-        let (config, quota) = (self.config, self.quota);
-        if config.sealed
-            || config.allow_msg_counter
-            || config.discard_new_per_subject
+        // The pattern names each option, so a new one does not compile until it is placed here.
+        let &StreamConfig {
+            sealed,
+            allow_msg_counter,
+            discard,
+            discard_new_per_subject,
+            max_msgs,
+            max_bytes,
+            max_msg_size,
+            // These concern only messages that are not plain.
+            allow_rollup: _,
+            allow_msg_ttl: _,
+            allow_atomic: _,
+            allow_batched: _,
+            allow_msg_schedules: _,
+            // `Intake::headroom` looks at the state that follows from these.
+            subject_transform: _,
+            republish: _,
+            metadata: _,
+            // These refuse no plain message, and change none.
+            name: _,
+            description: _,
+            subjects: _,
+            retention: _,
+            max_consumers: _,
+            max_age: _,
+            max_msgs_per_subject: _,
+            storage: _,
+            num_replicas: _,
+            no_ack: _,
+            duplicate_window: _,
+            placement: _,
+            mirror: _,
+            sources: _,
+            compression: _,
+            first_seq: _,
+            allow_direct: _,
+            mirror_direct: _,
+            deny_delete: _,
+            deny_purge: _,
+            consumer_limits: _,
+            subject_delete_marker_ttl: _,
+            persist_mode: _,
+            pedantic: _,
+        } = self.config;
+        let quota = self.quota;
+        if sealed
+            || allow_msg_counter
+            || discard_new_per_subject
             || !quota.has_index
             || self.log.fault().is_some()
         {
@@ -54,16 +99,16 @@ impl Target<'_> {
         if storage == Storage::File {
             bytes = bytes.min(self.log.room_on(&self.server.capacity.disk));
         }
-        if config.discard == Discard::New {
+        if discard == Discard::New {
             let left = |limit: i64, used: u64| {
                 StreamConfig::limit(limit).map_or(u64::MAX, |max| max.saturating_sub(used))
             };
-            bytes = bytes.min(left(config.max_bytes, self.log.bytes()));
-            if StreamConfig::limit(config.max_msgs).is_some() {
-                messages = left(config.max_msgs, self.log.state().messages);
+            bytes = bytes.min(left(max_bytes, self.log.bytes()));
+            if StreamConfig::limit(max_msgs).is_some() {
+                messages = left(max_msgs, self.log.state().messages);
             }
         }
-        let size_max = usize::try_from(config.max_msg_size).unwrap_or(usize::MAX);
+        let size_max = usize::try_from(max_msg_size).unwrap_or(usize::MAX);
         Some(Headroom {
             messages,
             bytes: bytes.min(quota.disks),
