@@ -19,7 +19,7 @@ mod chance;
 mod client;
 #[path = "sim/clock.rs"]
 mod clock;
-#[path = "sim/cluster.rs"]
+#[path = "sim/cluster/mod.rs"]
 mod cluster;
 #[path = "sim/driver.rs"]
 mod driver;
@@ -37,7 +37,7 @@ mod moves;
 mod mutants;
 #[path = "sim/narrow.rs"]
 mod narrow;
-#[path = "sim/oracle.rs"]
+#[path = "sim/oracle/mod.rs"]
 mod oracle;
 #[path = "sim/passwords.rs"]
 mod passwords;
@@ -55,7 +55,7 @@ mod server_lines;
 mod settings;
 #[path = "sim/sockets.rs"]
 mod sockets;
-#[path = "sim/streams.rs"]
+#[path = "sim/streams/mod.rs"]
 mod streams;
 #[path = "support/tokens.rs"]
 #[expect(dead_code, reason = "no client here has a file")]

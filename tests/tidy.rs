@@ -68,6 +68,22 @@ fn comments_fit_the_page() {
     hold(rust_faults(comment_widths));
 }
 
+/// The files directly in `tests` are programs, which cargo finds by these names.
+#[test]
+fn a_module_with_a_folder_is_its_mod_rs() {
+    let all = sources();
+    let folders: std::collections::BTreeSet<&str> = (all.iter())
+        .filter_map(|it| Some(it.path.rsplit_once('/')?.0))
+        .collect();
+    let beside = (all.iter().filter(|it| it.path.matches('/').count() > 1))
+        .filter(|it| folders.contains(it.path.trim_end_matches(".rs")));
+    hold(
+        beside
+            .map(|it| format!("{}: move it to mod.rs in its folder", it.path))
+            .collect(),
+    );
+}
+
 #[test]
 fn imports_have_one_style() {
     hold(rust_faults(imports_are_one_block));

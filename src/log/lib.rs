@@ -52,7 +52,7 @@
 //!   them.
 //! - The place, size, time and subject of a message are its *entry*, 24 bytes. Those of a closed
 //!   segment may be on the disk only, so a search or a removal may have to wait:
-//!   `files/indexing.rs`.
+//!   `files/indexing/mod.rs`.
 //!
 //! Invariants
 //! - No sequence is used twice, and the sequences of messages ascend.

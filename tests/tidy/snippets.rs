@@ -38,7 +38,7 @@ fn arrows_that_point_up_are_found() {
     );
     let around = "use super::super::router::Router;\nuse super::services;\n";
     assert_found(
-        &arrows_of("src/routing/interest/trie.rs", around),
+        &arrows_of("src/routing/interest/trie/mod.rs", around),
         &["`router`"],
     );
     assert_found(&arrows_of("src/server/parlour/mod.rs", ""), &["new room"]);
@@ -129,7 +129,7 @@ fn words_beyond_their_fence_are_found() {
     assert_fenced("src/disk/work.rs", &["glommio", "unsafe"]);
     assert_fenced("src/commands/top/mod.rs", &["glommio", "unsafe"]);
     assert_fenced("src/os/machine/memory.rs", &["glommio"]);
-    assert_fenced("src/runtime/pump.rs", &["std::fs"]);
+    assert_fenced("src/runtime/pump/mod.rs", &["std::fs"]);
     assert_found(&fences(&source("tests/sim.rs", text)), &["unsafe"]);
     assert_found(
         &fences(&source("src/log/lib.rs", "#![deny(unsafe_code)]")),

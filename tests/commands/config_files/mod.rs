@@ -444,7 +444,7 @@ fn the_page_about_tls_explains_every_key() {
 }
 
 const BEGIN: &str =
-    "<!-- Made from the table in src/configuration/config/table.rs: do not edit. -->\n";
+    "<!-- Made from the table in src/configuration/config/table/mod.rs: do not edit. -->\n";
 const END: &str = "<!-- End of what is made. -->\n";
 
 /// The log of a server with these arguments until it is ready.

@@ -6,7 +6,7 @@
 
 #[path = "../../sim/chance.rs"]
 mod chance;
-#[path = "../../sim/streams/disks.rs"]
+#[path = "../../sim/streams/disks/mod.rs"]
 mod disks;
 #[path = "../../sim/host.rs"]
 mod host;

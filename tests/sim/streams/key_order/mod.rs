@@ -12,13 +12,9 @@
 //! | `history` | what they have seen, and the promises that it must keep |
 //! | `calm` | the steps without faults: the creation, and the end of a round |
 
-#[path = "key_order/calm.rs"]
 pub(super) mod calm;
-#[path = "key_order/history.rs"]
 pub(super) mod history;
-#[path = "key_order/setup.rs"]
 pub(super) mod setup;
-#[path = "key_order/workers.rs"]
 pub(super) mod workers;
 
 use super::disks::End;

@@ -21,37 +21,21 @@
 //! | `machines` | runs with stores from older copies, and with wrong clocks |
 //! | `key_order` | runs with the workers of a consumer that keeps each key in order |
 
-#[path = "replicas/answers.rs"]
 mod answers;
-#[path = "replicas/clients.rs"]
 mod clients;
-#[path = "replicas/cluster.rs"]
 mod cluster;
-#[path = "replicas/faults.rs"]
 mod faults;
-#[path = "replicas/key_order.rs"]
 mod key_order;
-#[path = "replicas/ledger.rs"]
 mod ledger;
-#[path = "replicas/links.rs"]
 mod links;
-#[path = "replicas/machines.rs"]
 mod machines;
-#[path = "replicas/moves.rs"]
 mod moves;
-#[path = "replicas/plan.rs"]
 mod plan;
-#[path = "replicas/replica_links.rs"]
 mod replica_links;
-#[path = "replicas/server.rs"]
 mod server;
-#[path = "replicas/slowness.rs"]
 mod slowness;
-#[path = "replicas/store.rs"]
 mod store;
-#[path = "replicas/wiretap.rs"]
 mod wiretap;
-#[path = "replicas/world.rs"]
 mod world;
 
 use plan::{Mutant, Rule, Seen};

@@ -15,21 +15,13 @@
 //! | `rules` | the promises, checked at each delivery and at rest |
 //! | `mutants` | mistakes that must be noticed |
 
-#[path = "devices/hearing.rs"]
 mod hearing;
-#[path = "devices/ledger.rs"]
 mod ledger;
-#[path = "devices/mutants.rs"]
 mod mutants;
-#[path = "devices/plan.rs"]
 mod plan;
-#[path = "devices/rules.rs"]
 mod rules;
-#[path = "devices/saying.rs"]
 mod saying;
-#[path = "devices/wire.rs"]
 mod wire;
-#[path = "devices/world.rs"]
 mod world;
 
 use mutants::Mutant;

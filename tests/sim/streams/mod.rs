@@ -21,45 +21,25 @@
 //! | `replicas` | the same disks in a cluster, with a simulator of its own |
 //! | `devices` | the same server with MQTT clients, with a simulator of its own |
 
-#[path = "streams/client.rs"]
 mod client;
-#[path = "streams/consumer.rs"]
 mod consumer;
-#[path = "streams/devices.rs"]
 mod devices;
-#[path = "streams/disks.rs"]
 mod disks;
-#[path = "streams/flood.rs"]
 mod flood;
-#[path = "streams/gets.rs"]
 mod gets;
-#[path = "streams/key_order.rs"]
 mod key_order;
-#[path = "streams/ledger.rs"]
 mod ledger;
-#[path = "streams/mutant.rs"]
 mod mutant;
-#[path = "streams/mutants.rs"]
 mod mutants;
-#[path = "streams/narrow_leaf.rs"]
 mod narrow_leaf;
-#[path = "streams/neighbours.rs"]
 mod neighbours;
-#[path = "streams/other.rs"]
 mod other;
-#[path = "streams/picture.rs"]
 mod picture;
-#[path = "streams/plan.rs"]
 mod plan;
-#[path = "streams/replicas.rs"]
 mod replicas;
-#[path = "streams/rules.rs"]
 mod rules;
-#[path = "streams/server.rs"]
 mod server;
-#[path = "streams/work.rs"]
 mod work;
-#[path = "streams/world.rs"]
 mod world;
 
 use mutant::Mutant;

@@ -1,11 +1,8 @@
 //! The disks of the server: each stream has one of its own, and so have the write-ahead logs. They
 //! outlive the server.
 
-#[path = "disks/recovery.rs"]
 mod recovery;
-#[path = "disks/spoiling.rs"]
 mod spoiling;
-#[path = "disks/wal.rs"]
 pub(super) mod wal;
 
 use super::mutant::Mutant;

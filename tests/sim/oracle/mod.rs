@@ -14,13 +14,9 @@
 //!   server can only have said after the `SUB`: the `PONG` of a later `PING`, or a later message of
 //!   the subscriber.
 
-#[path = "oracle/delivery.rs"]
 mod delivery;
-#[path = "oracle/expected.rs"]
 mod expected;
-#[path = "oracle/judging.rs"]
 mod judging;
-#[path = "oracle/meddling.rs"]
 mod meddling;
 
 pub(crate) use expected::matches;

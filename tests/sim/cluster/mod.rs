@@ -25,21 +25,13 @@
 //! | `ledger` | what clients have said and heard, and what follows from it |
 //! | `world` | the run |
 
-#[path = "cluster/knowledge.rs"]
 mod knowledge;
-#[path = "cluster/ledger.rs"]
 mod ledger;
-#[path = "cluster/map.rs"]
 mod map;
-#[path = "cluster/model.rs"]
 mod model;
-#[path = "cluster/network.rs"]
 mod network;
-#[path = "cluster/setup.rs"]
 mod setup;
-#[path = "cluster/tap.rs"]
 mod tap;
-#[path = "cluster/world.rs"]
 mod world;
 
 use crate::promise::Promise;
