@@ -69,6 +69,7 @@ mod cases {
     mod own_subjects;
     mod placement;
     mod planned_changes;
+    mod publish_batches;
     mod publisher;
     mod repeats;
     mod replica_links;
@@ -82,7 +83,6 @@ mod cases {
     mod slow_members;
     mod stepdown;
     mod streaming;
-    mod trains;
     mod voters;
     mod way_back;
     mod write_ahead_log;

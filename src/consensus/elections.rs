@@ -5,9 +5,9 @@
 //! - An election that can still be won is waited for, however slow its disks and threads are. Its
 //!   candidate repeats the request in the same term, and its voters begin and help no other one.
 //!
-//! Invariant: no member waits for one election beyond what `patience` allows.
+//! Invariant: no member waits for one election beyond what `timeouts` allows.
 
-use super::patience::Waited;
+use super::timeouts::Waited;
 use super::{Group, Member, Peers, majority};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};

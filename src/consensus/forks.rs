@@ -11,7 +11,7 @@
 //! The library never looks at committed entries again, so three checks stand beside it:
 //! - A member compares its entries with all that its leader names or sends.
 //! - Appends and heartbeats have a running [`Digest`], as both sides may have had the same term.
-//! - A copy is checked against the member's log, in `replica/checks`.
+//! - A copy is checked against the member's log, in `replica/fork_check`.
 //!
 //! Either side may lead. So a member first only *rejects* a leader with another history: it ignores
 //! its frames, and gives it no vote. If a majority does so, it elects one of its own. The member
@@ -25,7 +25,7 @@
 //! | `log_term` | the library's | the term at its commit index |
 //! | `index` | the library's | 1 if the leader has committed an entry of its term |
 
-use super::window::Digest;
+use super::entry_cache::Digest;
 use super::{Body, CopyStep, Frame, Group};
 use raft::Storage;
 use raft::eraftpb::MessageType::{

@@ -4,7 +4,7 @@
 //! version | kind | group, the sender's server, the sender, the receiver | the rest, by its kind
 //! ```
 
-use super::window::{NUMBER_MAX, read_entries_with};
+use super::entry_cache::{NUMBER_MAX, read_entries_with};
 use super::{Peer, ReadIndex};
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};

@@ -6,14 +6,14 @@
 //! Invariant: a vote, or the acknowledgement of an entry, leaves when the Raft log is durable up
 //! to it. Only a leader sends entries while it writes them.
 
-use super::budget::Share;
 use super::commit_notice::CommitNotice;
 use super::debug_log::DebugLog;
+use super::entry_cache::{PART, Window, members_in};
 use super::forks::Rejected;
+use super::memory_budget::Share;
 use super::proposal::entries_of;
 use super::read_index::Rounds;
-use super::timing::Timing;
-use super::window::{PART, Window, members_in};
+use super::timers::Timing;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};

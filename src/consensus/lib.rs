@@ -5,22 +5,22 @@
 //! |---|---|
 //! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
 //! | `group` | one member of a group: frames in and out, proposals, writes |
-//! | `timing` | when a member ticks, campaigns and rests |
-//! | `patience` | how long members bear with silence, and with a leader's slow disk |
-//! | `backlog` | whether a leader's entries still move on narrow links |
+//! | `timers` | when a member ticks, campaigns and rests |
+//! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
+//! | `link_backlog` | whether a leader's entries still move on narrow links |
 //! | `elections` | keeps members from spoiling each other's elections |
 //! | `debug_log` | the reasons for elections, for the server's debug log |
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `read_index` | how far a member must have applied before it answers a read |
-//! | `reshaping` | the leader's steps towards other members |
-//! | `budget` | the memory of all groups of a server, and when a follower takes no entries |
+//! | `membership_change` | the leader's steps towards other members |
+//! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
 //! | `members` | who is in a group; `peers` knows the servers |
 //! | `proposal` | cuts a proposal into entries, and reads it from them |
-//! | `signs` | the signs of life of other servers, which all shards share |
-//! | `window` | the entries in memory, which are the library's storage |
+//! | `liveness` | the signs of life of other servers, which all shards share |
+//! | `entry_cache` | the entries in memory, which are the library's storage |
 //! | `raft_log` | a member's part of the write-ahead log |
-//! | `old_logs` | the Raft logs of earlier stores |
+//! | `legacy_logs` | the Raft logs of earlier stores |
 //! | `frames` | what members say to each other |
 //! | `link` | carries the frames of many groups on one connection |
 //!
@@ -32,38 +32,38 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
-mod backlog;
-mod budget;
 mod commit_notice;
 mod debug_log;
 mod elections;
+mod entry_cache;
 mod forks;
 mod frames;
 mod group;
+pub mod legacy_logs;
 pub mod link;
+mod link_backlog;
+mod liveness;
 mod members;
-pub mod old_logs;
-mod patience;
+mod membership_change;
+mod memory_budget;
 mod peers;
 mod proposal;
 mod raft_log;
 mod read_index;
 pub mod replica;
-mod reshaping;
-mod signs;
-mod timing;
-mod window;
+mod timeouts;
+mod timers;
 
-pub use budget::Budget;
 pub use frames::{Body, CopyStep, Frame, VERSION};
 pub use group::{Group, Identity, Next, Progress};
+pub use liveness::{Signs, SignsOfLife};
 pub use members::{Member, Members};
+pub use membership_change::{Reshaped, voters_needed};
+pub use memory_budget::Budget;
 pub use peers::{Peer, Peers, Presence};
 pub use proposal::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use read_index::ReadIndex;
-pub use reshaping::{Reshaped, voters_needed};
-pub use signs::{Signs, SignsOfLife};
 
 /// The smallest number of `count` members that is more than half.
 pub fn majority(count: usize) -> usize {

@@ -3,7 +3,7 @@
 //! A leader cuts between two changes where it can, so parts are read where they lie. Only a change
 //! that is longer than a part, or a leader of an earlier version, makes the reader join them.
 
-use super::window::{LAST_PART, PART};
+use super::entry_cache::{LAST_PART, PART};
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 use trunkline_log::EntryParts;
@@ -67,7 +67,7 @@ pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
 mod tests {
     use super::*;
     use crate::Next;
-    use crate::window::Window;
+    use crate::entry_cache::Window;
 
     #[test]
     fn only_a_part_that_is_too_long_is_copied() {

@@ -13,7 +13,7 @@
 //! - The first update for the WAL of another shard has everything. So a log that is idle can go to
 //!   any shard.
 
-use super::window::{Digest, LAST_PART, NUMBER_MAX, PART, Window, members_in};
+use super::entry_cache::{Digest, LAST_PART, NUMBER_MAX, PART, Window, members_in};
 use super::{Identity, Members, Next};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};

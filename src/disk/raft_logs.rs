@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use trunkline_base::ids::RAFT_ACCOUNT;
 use trunkline_base::log::{Level, Record};
-use trunkline_consensus::old_logs;
+use trunkline_consensus::legacy_logs;
 use trunkline_jetstream::ids::LogId;
 use trunkline_jetstream::restored::{Outage, Restored, Unopened};
 use trunkline_log::{Opening, StreamDirectory};
@@ -67,7 +67,7 @@ pub(super) fn read_all(
         let open = |_| check_log(find_files(store, directory.clone(), path).ok()?, files).opened;
         let opened = (0..recovery::ATTEMPTS).find_map(open);
         let stream = LogId::of_directory(&directory).stream();
-        members.insert(stream.0, opened.as_ref().and_then(old_logs::read));
+        members.insert(stream.0, opened.as_ref().and_then(legacy_logs::read));
         progress::advance();
     }
     Ok(members)

@@ -503,7 +503,7 @@ mod tests {
         // This is member 7 of a group of its own, with no entries.
         let member = [1, 2, 7, 4, 1, 1, 7, 1, 1, 2, 7, 4, 4];
         for (number, state) in [(1, &b"no member"[..]), (7, &member), (8, &member)] {
-            let directory = trunkline_consensus::old_logs::directory_for("ORDERS", number);
+            let directory = trunkline_consensus::legacy_logs::directory_for("ORDERS", number);
             let mut log = Log::in_files(directory, 1, 1);
             log.put_state(b"raft", state);
             stage.settle(&mut log);

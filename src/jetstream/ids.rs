@@ -51,7 +51,7 @@ impl LogId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_consensus::old_logs;
+    use trunkline_consensus::legacy_logs;
 
     #[test]
     fn a_raft_log_is_known_by_its_directory() {

@@ -17,7 +17,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_jetstream::host::Purging;
 use trunkline_routing::links::{Family, LinkKind};
-use trunkline_shards::session::moving::{Immovable, Mover};
+use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, WantedSubscriptions};
 

@@ -4,7 +4,7 @@
 //! turn.
 
 use super::pulse::Pulse;
-use super::pump::moving::MovedConnection;
+use super::pump::socket_move::MovedConnection;
 use std::convert::Infallible;
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -20,10 +20,10 @@ use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::links::{LinkFacts, LinkOrder, ReplicaLinkFacts};
-use trunkline_shards::session::moving::{Immovable, Mover};
+use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::command::{Command, Outcome};
-use trunkline_shards::shard::moving::Rest;
+use trunkline_shards::shard::connection_move::Rest;
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
 
 /// An order to a shard.

@@ -11,8 +11,8 @@
 //! A batch begins at a block, and zeros fill its last one. Nothing in it depends on its place.
 //! Only the body is encrypted, and its first bytes show a wrong key.
 
-use crate::member::State;
-use crate::orders::BLOCK;
+use crate::output::BLOCK;
+use crate::raft_update::State;
 use crate::settings::Cipher;
 use bytes::Bytes;
 use trunkline_base::codec::{Put, Take};

@@ -8,12 +8,12 @@
 //! | file | what it does |
 //! |---|---|
 //! | `wal` | joins the parts, and writes one batch at a time |
-//! | `members`, `kept` | the Raft members, and one of them |
-//! | `behind`, `deferred`, `tail` | the write-behind, one of its streams, and its waiting bytes |
-//! | `ring` | the files: their turns, sizes and erasure |
+//! | `member_table`, `member_log` | the Raft members, and one of them |
+//! | `write_behind`, `deferred_stream`, `segment_tail` | the write-behind, one of its streams, and its waiting bytes |
+//! | `file_ring` | the files: their turns, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
-//! | `format`, `names` | the bytes of a batch, and the names of files |
-//! | `member`, `orders`, `outputs`, `settings` | the values that come in and go out |
+//! | `format`, `file_name` | the bytes of a batch, and the names of files |
+//! | `raft_update`, `output`, `output_queue`, `settings` | the values that come in and go out |
 //! | `testing` | a disk in memory |
 //!
 //! Invariants
@@ -22,28 +22,28 @@
 //!   that was reported durable. After damage it is that, or it is named as lost.
 #![forbid(unsafe_code)]
 
-mod behind;
-mod deferred;
+mod deferred_stream;
+mod file_name;
+mod file_ring;
 mod format;
-mod kept;
-mod member;
-mod members;
-mod names;
-mod orders;
-mod outputs;
+mod member_log;
+mod member_table;
+mod output;
+mod output_queue;
+mod raft_update;
 mod replay;
-mod ring;
+mod segment_tail;
 mod settings;
-mod tail;
 pub mod testing;
 #[cfg(test)]
 mod tests;
 mod wal;
+mod write_behind;
 
-pub use deferred::DEFERRED_MESSAGES_MAX;
-pub use member::{Change, Entry, Member, Receipt, State, Update};
-pub use names::{DIRECTORY, FileName};
-pub use orders::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
+pub use deferred_stream::DEFERRED_MESSAGES_MAX;
+pub use file_name::{DIRECTORY, FileName};
+pub use output::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
+pub use raft_update::{Change, Entry, Member, Receipt, State, Update};
 pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
 pub use settings::{Cipher, Figures, Settings};
 pub use wal::Wal;

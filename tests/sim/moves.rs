@@ -9,8 +9,8 @@ use super::mutants::Mutant;
 use super::world::World;
 use std::collections::VecDeque;
 use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::session::moving::Immovable;
-use trunkline::shard::moving::{MovedSession, Rest};
+use trunkline::session::session_move::Immovable;
+use trunkline::shard::connection_move::{MovedSession, Rest};
 
 /// How far the move of a connection is, as its driver knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

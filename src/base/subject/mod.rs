@@ -5,16 +5,16 @@
 //! in a token, so `foo*` is literal. White space cannot occur, because the parser splits control
 //! lines at it.
 //!
-//! `transform` rewrites subjects, and `mappings` chooses the transform. `strays` and `handovers`
+//! `transform` rewrites subjects, and `mappings` chooses the transform. `orphans` and `handovers`
 //! name some subjects of the system account, and `leaders` those that tell of streams. Nothing here
 //! knows permissions.
 
 pub mod handovers;
 pub mod leaders;
 mod mappings;
+pub mod orphans;
 mod pattern_set;
 mod relation;
-pub mod strays;
 mod transform;
 pub mod user_inbox;
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::Peer;
-use crate::window::LAST_PART;
+use crate::entry_cache::LAST_PART;
 use raft::eraftpb::{Entry, Message};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::rng::Rng;

@@ -3,20 +3,21 @@
 //! - A follower applies entries when they are committed, and decides nothing.
 //! - A leader's log changes at once. Its changes become entries, and what rests on them leaves
 //!   when they are committed.
-//! - A member that is too far behind for entries gets a copy: `sending`, `receiving`, `checks`.
+//! - A member that is too far behind for entries gets a copy: `snapshot_sender`,
+//!   `snapshot_receiver`, `fork_check`.
 //!
 //! A leader of the group leads its log only when it has applied all entries. Until then, and after
 //! a rollback, its log is a follower's.
 
-mod checks;
-mod receiving;
-mod sending;
+mod fork_check;
+mod snapshot_receiver;
+mod snapshot_sender;
 
-use crate::budget::Beside;
+use crate::memory_budget::Beside;
 use crate::{Body, CopyStep, Frame, Group, Next, Peer, Peers, Proposal};
 use bytes::{Buf, Bytes};
-use receiving::Receiving;
-use sending::Sending;
+use snapshot_receiver::Receiving;
+use snapshot_sender::Sending;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;

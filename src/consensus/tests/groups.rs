@@ -221,7 +221,7 @@ impl Net {
                     continue;
                 }
                 9 => {
-                    let mut data = vec![window::MEMBERS];
+                    let mut data = vec![entry_cache::MEMBERS];
                     let (voters, learners) = [1, 2, 3, 4].split_at(1 + self.below(4));
                     let learners = &learners[..self.below(learners.len() + 1)];
                     members(voters, learners).write(&mut data);
@@ -235,7 +235,7 @@ impl Net {
             };
             *number = match self.below(200) {
                 // No election follows the last term, so this is rare.
-                0 => window::NUMBER_MAX - 1,
+                0 => entry_cache::NUMBER_MAX - 1,
                 1..20 => 0,
                 20..50 => self.below(40) as u64,
                 50..120 => number.saturating_sub(1),

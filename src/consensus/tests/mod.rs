@@ -2,7 +2,7 @@
 
 mod groups;
 
-use super::window::{LAST_PART, MEMBERS, NUMBER_MAX};
+use super::entry_cache::{LAST_PART, MEMBERS, NUMBER_MAX};
 use super::*;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
 use trunkline_base::clock::Now;

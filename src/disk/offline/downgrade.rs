@@ -20,7 +20,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use trunkline_configuration::config::mqtt::further_store_of;
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
-use trunkline_consensus::old_logs;
+use trunkline_consensus::legacy_logs;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::Log;
@@ -145,11 +145,11 @@ fn write_raft_logs(
         let Some(member) = members.get(&stream).filter(|_| !is_current(stream)) else {
             continue;
         };
-        let directory = old_logs::directory_for(name, stream);
+        let directory = legacy_logs::directory_for(name, stream);
         let path = store.of(&directory);
         let seed = random().map_err(|_| "Could not get random bytes".to_owned())?;
         let mut log = Log::in_files(directory, 1, u64::from_le_bytes(seed));
-        is_whole &= old_logs::write(member, &mut log);
+        is_whole &= legacy_logs::write(member, &mut log);
         log.flush();
         let worked = do_orders(store, &mut log, logger);
         if worked.is_none() || log.durable() != log.end() {

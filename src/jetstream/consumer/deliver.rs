@@ -1,7 +1,8 @@
 //! The work of a consumer, in slices: above all, delivering. *Hot path.*
 //!
 //! Messages to deliver again come first, and need no room among the pending ones. New ones go in
-//! `runs`. Where a run cannot go on, this file delivers one message, or finds out why none can go.
+//! `delivery_batch`. Where a run cannot go on, this file delivers one message, or finds out why
+//! none can go.
 
 use super::config::AckPolicy;
 use super::cursor::Next;

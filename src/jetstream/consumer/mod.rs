@@ -7,7 +7,7 @@
 //! | deliveries | |
 //! |---|---|
 //! | `deliver` | the work of a consumer, in slices |
-//! | `runs`, `delivery` | first deliveries as runs; a run on its way to the clients |
+//! | `delivery_batch`, `delivery` | first deliveries as runs; a run on its way to the clients |
 //! | `cursor` | the next message to deliver for the first time, and how many are left |
 //! | `in_order`, `keys` | deliveries in the order of each key; the keys and their backlogs |
 //! | `displaced` | messages that newer ones have displaced before their delivery |
@@ -28,7 +28,7 @@
 //! |---|---|
 //! | `ack`, `ack_subject` | the body of an ack; the reply subjects of deliveries |
 //! | `acks` | the handling of acks of all kinds |
-//! | `plain_ack`, `ack_runs` | plain acks that come as a run: their reading, and their handling |
+//! | `plain_ack`, `ack_batch` | plain acks that come as a run: their reading, and their handling |
 //! | `bulk` | acks for many messages at once, for NATS Streaming |
 //! | `pending` | delivered messages that wait for an ack, and when each is delivered again |
 //! | `claims` | which messages of a range the consumer still needs |
@@ -68,7 +68,7 @@
 //! - An ack that asks for an answer gets it when the ack is durable.
 
 mod ack;
-mod ack_runs;
+mod ack_batch;
 mod ack_subject;
 mod acks;
 mod activity;
@@ -83,6 +83,7 @@ mod cursor;
 mod dead_letters;
 mod deliver;
 mod delivery;
+mod delivery_batch;
 mod displaced;
 mod due;
 mod in_order;
@@ -99,7 +100,6 @@ mod ranges;
 mod replay;
 mod requests;
 mod restart;
-mod runs;
 mod stall;
 mod state;
 mod status;

@@ -32,13 +32,13 @@
 //! | `open_stream` | when an open stream works, and when its log is written |
 //! | `late_flush` | when the segments of a replica are written |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
-//! | `moving` | streams that move to another shard |
+//! | `stream_move` | streams that move to another shard |
 //! | `deleting`, `deletions` | deleted streams, until their files and their memory are gone |
 //! | `replica` | the replicas of streams in a cluster |
 //!
 //! | the traffic of a host | |
 //! |---|---|
-//! | `runs` | consecutive messages for one subscription, about which it decides once |
+//! | `message_batch` | consecutive messages for one subscription, about which it decides once |
 //! | `publishes` | messages for the subjects of a stream |
 //! | `gets` | direct gets |
 //! | `requests` | requests that the front has forwarded, pulls, and gets that are not plain |
@@ -97,8 +97,8 @@ mod inheriting;
 mod interests;
 mod late_flush;
 mod loading;
+mod message_batch;
 mod messages;
-mod moving;
 mod open_failure;
 mod open_stream;
 mod outputs;
@@ -108,12 +108,12 @@ mod refusals;
 mod replica;
 mod requests;
 mod responder;
-mod runs;
 mod scheduler;
 mod services;
 mod slot;
 mod speaking;
 mod stream_host;
+mod stream_move;
 mod subscriptions;
 mod survey;
 mod table;
@@ -148,10 +148,10 @@ use trunkline_log::{FileOp, FileResult, Ticket};
 pub use diagnosis::{InFlight, StoredSubject};
 pub use inheriting::{Inherited, spread, superseded};
 pub use messages::HostMessage;
-pub use moving::Gate;
 pub use outputs::{Messages, Output};
 pub use refusals::Limit;
 pub use replica::frame_subject;
+pub use stream_move::Gate;
 pub use survey::{StreamTotals, Unhealthy};
 
 /// How far the deletion of an account's streams is. Of several shards, the greatest one counts.

@@ -5,7 +5,7 @@
 //! access to them. So an answer never overtakes the subscriptions that its request has caused.
 
 use super::JetStreamAccount;
-use super::moving::Gate;
+use super::stream_move::Gate;
 use crate::cluster::ToCoordinator;
 use crate::host::messages::{Content, HostMessage};
 use crate::interest::InterestChange;

@@ -8,11 +8,11 @@
 //! | `opening/replaying.rs` | takes in the records of the segments |
 //! | `opening/indexing.rs` | reads and writes index files meanwhile |
 //! | `opening/finishing.rs` | reports what is lost |
-//! | `doubts.rs` | finds the states that damage may have cost a record |
+//! | `suspect_states.rs` | finds the states that damage may have cost a record |
 //! | `torn_erasures.rs` | tells an erasure that a power cut has torn from damage |
 //! | `salvage.rs` | finds the intact records of files that an opening has given up |
 
-mod doubts;
 pub(crate) mod opening;
 pub(crate) mod salvage;
+mod suspect_states;
 mod torn_erasures;

@@ -31,8 +31,8 @@ use trunkline_runtime::directive::{
 };
 use trunkline_runtime::doorbell::Doorbells;
 use trunkline_runtime::pulse::Pulse;
-use trunkline_shards::session::moving::{Immovable, Mover};
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
+use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::ended::Ended;

@@ -8,7 +8,7 @@
 //! | [`refused`] | descriptions of invalid bytes for the log |
 //! | [`message`] | a message between its publisher and its subscribers |
 //! | [`tail`] | the end of a message, written straight to its destination |
-//! | [`train`] | consecutive messages that stay in the bytes in which they came |
+//! | [`publish_batch`] | consecutive messages that stay in the bytes in which they came |
 //! | [`dialect`] | deliveries: `MSG` and `HMSG` |
 //! | [`connect`] | the JSON of `CONNECT` |
 //! | [`info`] | the JSON of `INFO` |
@@ -26,9 +26,9 @@ pub mod message;
 pub mod mqtt;
 pub mod op;
 pub mod parser;
+pub mod publish_batch;
 pub mod refused;
 pub mod reply;
 pub mod route;
 pub mod sender;
 pub mod tail;
-pub mod train;

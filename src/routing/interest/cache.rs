@@ -19,9 +19,9 @@
 //! - No step takes long. The search for room ends after some entries, and then the new answer is
 //!   not remembered.
 
+use super::admission_filter::Sketch;
 use super::epochs::{Epochs, Stamp};
 use super::fanout::Answer;
-use super::sketch::Sketch;
 use super::space::{Audience, Scope};
 use hashbrown::HashTable;
 use trunkline_base::bytes::same;

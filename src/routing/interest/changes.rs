@@ -10,10 +10,10 @@
 use super::cache::Cache;
 use super::epochs::Epochs;
 use super::patterns::{Key, Text};
-use super::popularity::announced;
 use super::prefixed::Prefixed;
 use super::space::Layer;
 use super::subscribers::{ListPosition, Subscription};
+use super::subscription_counts::announced;
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;

@@ -13,8 +13,8 @@
 
 use super::epochs::Area;
 use super::groups::GroupId;
-use super::leaders::FarStream;
-use super::popularity::FEW;
+use super::stream_leaders::FarStream;
+use super::subscription_counts::FEW;
 use super::{LinkPlace, SubscriptionId};
 use std::ops::Range;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ pub struct Answer {
 /// What has decided about the recipients of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnswerKind {
-    /// Patterns of which no wildcard pattern names the last token of the subject ([`super::once`]).
+    /// Patterns of which no wildcard pattern names the last token of the subject
+    /// ([`super::one_off_subjects`]).
     General,
     /// The same, and no wildcard pattern has a `*` in that place: more tokens change nothing.
     OpenEnded,

@@ -10,92 +10,92 @@
 //! | `space` | accounts, kinds of recipients, audiences |
 //! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
 //! | `patterns`, `trie`, `prefixed` | all patterns, and those that match a subject |
-//! | `nameless` | the most numerous patterns of other shards, as hashes |
-//! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
-//! | `remote`, `digest`, `ledger` | what other servers want, and what they are told of this one |
-//! | `leaders` | which patterns of other servers are those of streams |
+//! | `hashed_patterns` | the most numerous patterns of other shards, as hashes |
+//! | `subscribers`, `groups`, `import_subscriptions` | subscriptions, their queue groups and stream imports |
+//! | `remote`, `digest`, `server_interest` | what other servers want, and what they are told of this one |
+//! | `stream_leaders` | which patterns of other servers are those of streams |
 //! | `linked_groups` | the members of queue groups behind the links of other shards |
-//! | `ways` | replies that go to a link which has not asked for them |
-//! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
-//! | `answering`, `fanout` | from a subject to its recipients |
-//! | `cache`, `epochs`, `sketch`, `lookahead`, `once`, `stems` | answers that are used again |
+//! | `reply_routes` | replies that go to a link which has not asked for them |
+//! | `delivery_counts`, `subscription_counts` | counts of deliveries and of equal subscriptions |
+//! | `matching`, `fanout` | from a subject to its recipients |
+//! | `cache`, `epochs`, `admission_filter`, `lookahead`, `one_off_subjects`, `stems` | answers that are used again |
 //! | `branches` | subjects that have the same recipients |
-//! | `sights` | the stored messages that clients with grants may get |
+//! | `delivery_permissions` | the stored messages that clients with grants may get |
 //! | `listing` | descriptions for the monitor |
 //! | `watches` | accounts whose changes are noted |
 //!
 //! Invariant: it knows no sockets, sessions or messages.
 
-mod answering;
+mod admission_filter;
 mod branches;
 mod cache;
 mod changes;
+mod delivery_counts;
+mod delivery_permissions;
 mod digest;
 mod epochs;
 mod fanout;
 mod groups;
-mod leaders;
-mod ledger;
+mod hashed_patterns;
+mod import_subscriptions;
 mod linked_groups;
 mod listing;
 mod lookahead;
-mod nameless;
-mod once;
+mod matching;
+mod one_off_subjects;
 mod patterns;
-mod popularity;
 mod prefixed;
 mod queries;
 mod reload;
 mod remote;
-mod shadows;
-mod sights;
-mod sketch;
+mod reply_routes;
+mod server_interest;
 mod space;
 mod stems;
+mod stream_leaders;
 mod subscribers;
-mod tallies;
+mod subscription_counts;
 mod trie;
 mod watches;
-mod ways;
 
 #[cfg(test)]
 mod tests;
 
 use crate::account::{Accounts, StreamImport};
-use answering::Scratch;
 use branches::HashedDepths;
 use cache::Cache;
 use epochs::Epochs;
-use nameless::Nameless;
+use hashed_patterns::Nameless;
+use matching::Scratch;
 use patterns::Patterns;
-use popularity::Popularity;
 use remote::Remote;
+use reply_routes::Ways;
 use std::sync::Arc;
+use subscription_counts::Popularity;
 use trunkline_base::budget::Budget;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::PatternSet;
-use ways::Ways;
 
-pub use answering::Known;
 pub use branches::{Branch, is_for_train};
 pub use cache::Memo;
 pub use changes::{TooMuch, Wants, Wish};
+pub use delivery_counts::Tallies;
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
 pub(crate) use groups::sum as sum_of_weights;
-pub(crate) use leaders::is_for_replicas;
-pub use leaders::{FarStream, led_subject};
-pub use ledger::{Cursor, Entry};
 pub use linked_groups::LinkPlace;
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;
+pub use matching::Known;
 pub use remote::{FAR, LinkInterest, OwnedWish, RemoteWish};
+pub use reply_routes::WayBack;
+pub use server_interest::{Cursor, Entry};
 pub use space::{Audience, Layer, LinkLayer, Scope};
+pub(crate) use stream_leaders::is_for_replicas;
+pub use stream_leaders::{FarStream, led_subject};
 pub use subscribers::{Subscribers, Subscription};
-pub use tallies::Tallies;
 pub use watches::Watches;
-pub use ways::WayBack;
 
 /// The number of a subscription of this shard. Another one may get it later.
 pub type SubscriptionId = u32;

@@ -12,9 +12,9 @@
 
 use super::digest::Digest;
 use super::groups::{Group, GroupId};
-use super::leaders::Leaders;
 use super::linked_groups::group_of_link;
 use super::patterns::Key;
+use super::stream_leaders::Leaders;
 use super::{Interest, Layer, LinkLayer, NONE, PatternId, TooMuch, Wants};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;

@@ -1,12 +1,12 @@
 //! The recipients of all subjects that differ in their last token only, for a sender that keeps
 //! them from one message to the next. *Hot path of the answers of streams.*
 //!
-//! The *stem* of a subject ends with its last dot. [`super::once`] explains when the answer for the
-//! stem with a `*` behind it is that of the subject.
+//! The *stem* of a subject ends with its last dot. [`super::one_off_subjects`] explains when the
+//! answer for the stem with a `*` behind it is that of the subject.
 
 use super::Interest;
-use super::answering::hops;
 use super::fanout::{AnswerKind, Recipients};
+use super::matching::hops;
 use super::space::Scope;
 use trunkline_base::budget::price;
 

@@ -2,10 +2,10 @@
 //! runs when an answer is made.*
 
 use super::FAR;
+use super::delivery_permissions::Sights;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
 use super::groups::{GroupId, Groups, add_up, merge, sum};
-use super::shadows::Shadows;
-use super::sights::Sights;
+use super::import_subscriptions::Shadows;
 use super::{NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;

@@ -88,8 +88,8 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
 use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
 use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::publish_batch::Train;
 use trunkline_protocols::protocol::tail::Tail;
-use trunkline_protocols::protocol::train::Train;
 
 pub use drain::Fed;
 pub use parcel::{

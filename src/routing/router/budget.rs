@@ -3,8 +3,8 @@
 //! The budget itself is in [`crate::interest`], which pays for look-ups.
 
 use super::Router;
-use super::delivering::{Copy, Delivering};
-use super::watch::Watch;
+use super::delivery::{Copy, Delivering};
+use super::delivery_hooks::Watch;
 use crate::interest::{Answer, Fanout, Recipients};
 use trunkline_base::budget::{Budget, price};
 use trunkline_protocols::protocol::message::Run;

@@ -3,7 +3,7 @@
 
 use super::{LinkMove, MarkedReply, OpenLink};
 use crate::links::LinkOrder;
-use crate::router::directory::LinkRegistry;
+use crate::router::link_directory::LinkRegistry;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};

@@ -1,12 +1,12 @@
 //! The links of this shard to other servers. `announcer` tells them of subscriptions, and
-//! `forwarding` has their messages.
+//! `link_delivery` has their messages.
 
-use super::awaited::Awaited;
-use super::directory::Directory;
-use super::far_holds::FarHolds;
-use super::moving_links::MovingLinks;
-use super::preparing::Preparation;
+use super::link_directory::Directory;
+use super::link_move::MovingLinks;
+use super::link_preparation::Preparation;
+use super::lost_requests::Awaited;
 use super::relay::{Edge, Relay};
+use super::remote_backpressure::FarHolds;
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
 use crate::interest::{Entry, Wants, led_subject};

@@ -5,28 +5,28 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `publishing` | messages that are published on this shard |
-//! | `receiving` | messages that other shards send |
-//! | `delivering` | the way to each kind of recipient |
-//! | `train` | messages that differ and go the same way: windows of publishes, and acks |
-//! | `sharing` | runs of messages for a queue group |
-//! | `series` | consecutive messages of streams for one recipient |
-//! | `links`, `forwarding` | interest and messages between this server and others |
-//! | `picking` | the shard or the link that gets a message for a queue group |
-//! | `directory`, `link_mail` | the links of other shards, and what shards say about links |
-//! | `preparing` | a shard learns what it needs for its first link |
-//! | `far_holds` | holds publishers for the streams of other servers |
-//! | `terms` | which subjects may pass a link |
+//! | `publish` | messages that are published on this shard |
+//! | `lane_intake` | messages that other shards send |
+//! | `delivery` | the way to each kind of recipient |
+//! | `publish_batch` | messages that differ and go the same way: windows of publishes, and acks |
+//! | `queue_batch` | runs of messages for a queue group |
+//! | `delivery_batch` | consecutive messages of streams for one recipient |
+//! | `links`, `link_delivery` | interest and messages between this server and others |
+//! | `queue_choice` | the shard or the link that gets a message for a queue group |
+//! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
+//! | `link_preparation` | a shard learns what it needs for its first link |
+//! | `remote_backpressure` | holds publishers for the streams of other servers |
+//! | `link_permissions` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
-//! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
-//! | `receivers` | whether a message of JetStream would reach anybody |
-//! | `strays` | requests that have come for a stream which no longer leads here |
-//! | `awaited` | requests for streams that a lost server has taken with it |
-//! | `shown` | permissions for deliveries of JetStream |
-//! | `moving` | subscriptions and messages of connections that move to another shard |
-//! | `moving_links` | the same for links |
+//! | `outbox`, `send_batch` | bytes for each connection; sinks for sessions without a socket |
+//! | `imported_pulls` | whether a message of JetStream would reach anybody |
+//! | `orphaned_requests` | requests that have come for a stream which no longer leads here |
+//! | `lost_requests` | requests for streams that a lost server has taken with it |
+//! | `shown_subjects` | permissions for deliveries of JetStream |
+//! | `client_move` | subscriptions and messages of connections that move to another shard |
+//! | `link_move` | the same for links |
 //! | `budget` | what routing may cost |
-//! | `observed`, `watch` | deliveries that the log, clients or traces observe |
+//! | `observed_deliveries`, `delivery_hooks` | deliveries that the log, clients or traces observe |
 //!
 //! Invariants
 //! - A message goes to every plain subscription once, and to one member of each queue group in the
@@ -41,32 +41,32 @@
 //! [`QUEUE_HOPS_MAX`]: trunkline_base::limits::QUEUE_HOPS_MAX
 
 mod announcer;
-mod awaited;
-mod batch;
 mod budget;
-mod delivering;
-mod directory;
-mod far_holds;
-mod forwarding;
+mod client_move;
+mod delivery;
+mod delivery_batch;
+mod delivery_hooks;
+mod imported_pulls;
+mod lane_intake;
+mod link_delivery;
+mod link_directory;
 mod link_mail;
+mod link_move;
+mod link_permissions;
+mod link_preparation;
 mod links;
-mod moving;
-mod moving_links;
-mod observed;
+mod lost_requests;
+mod observed_deliveries;
+mod orphaned_requests;
 mod outbox;
-mod picking;
-mod preparing;
-mod publishing;
-mod receivers;
-mod receiving;
+mod publish;
+mod publish_batch;
+mod queue_batch;
+mod queue_choice;
 mod relay;
-mod series;
-mod sharing;
-mod shown;
-mod strays;
-mod terms;
-mod train;
-mod watch;
+mod remote_backpressure;
+mod send_batch;
+mod shown_subjects;
 
 #[cfg(test)]
 mod tests;
@@ -74,43 +74,43 @@ mod tests;
 use crate::account::Accounts;
 use crate::interest::{Entry, Interest, Layer, SubscriptionId, TooMuch, Wants, Wish};
 use crate::lanes::Lanes;
-use delivering::Scratch;
-use observed::Observed;
-use receivers::Pulls;
+use delivery::Scratch;
+use imported_pulls::Pulls;
+use observed_deliveries::Observed;
+use orphaned_requests::Unheard;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use strays::Unheard;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId, Slot};
 use trunkline_base::limits::GIVE_BACK_EVERY;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
-use trunkline_protocols::protocol::train::Place;
+use trunkline_protocols::protocol::publish_batch::Place;
 
 pub use crate::lanes::{Origin, Sender};
 pub use crate::links::LinkName;
-pub use awaited::{LostRequest, RequestKind};
-pub use batch::Batch;
-pub use delivering::{Copy, SINK_SEES_SHOWN};
-pub use directory::layer_of;
-pub use far_holds::HoldNotice;
-pub use forwarding::Routed;
+pub use delivery::{Copy, SINK_SEES_SHOWN};
+pub use delivery_batch::Series;
+pub use delivery_hooks::{Miss, Onward, Shown, Unwatched, Watch};
+pub use imported_pulls::{OtherResponders, PULL_MARK};
+pub use link_delivery::Routed;
+pub use link_directory::layer_of;
 pub use link_mail::LinkMail;
+pub use link_move::{LinkMove, LinkRest, MovedLink, Touched};
+pub use link_permissions::{Border, LinkTerms, SystemApi};
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
-pub use moving_links::{LinkMove, LinkRest, MovedLink, Touched};
-pub use observed::{Asked, Delivery};
+pub use lost_requests::{LostRequest, RequestKind};
+pub use observed_deliveries::{Asked, Delivery};
 pub use outbox::{
     BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, Shelved, SinkBatch,
     SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
 };
-pub use publishing::{Published, Publisher};
-pub use receivers::{OtherResponders, PULL_MARK};
+pub use publish::{Published, Publisher};
+pub use publish_batch::{TrainTaken, TrainTries};
 pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, MarkedReply, RelayCursor, Relayed};
-pub use series::Series;
-pub use terms::{Border, LinkTerms, SystemApi};
-pub use train::{TrainTaken, TrainTries};
-pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
+pub use remote_backpressure::HoldNotice;
+pub use send_batch::Batch;
 
 /// Routing for one shard.
 #[derive(Debug)]

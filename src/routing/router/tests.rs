@@ -1,7 +1,7 @@
 //! Routers without shards around them: queue groups on several shards, and runs for outboxes that
 //! are nearly full.
 
-use super::picking::draw;
+use super::queue_choice::draw;
 use super::*;
 use crate::lanes;
 use crate::links::{LinkKind, RouteSlot, Share};

@@ -13,7 +13,7 @@
 //! | `sending` | from the outboxes to the sockets |
 //! | `storing` | work on the files of streams, and the writes of the WAL |
 //! | `closing` | connections whose sessions are over |
-//! | `moving` | connections that move to another shard, and those that come |
+//! | `socket_move` | connections that move to another shard, and those that come |
 //! | `directives` | what the supervisor and the acceptor want, and reports to the supervisor |
 //! | `idling` | between turns |
 
@@ -21,10 +21,10 @@ mod closing;
 mod directives;
 mod handshakes;
 mod idling;
-pub(super) mod moving;
 mod receiving;
 mod sending;
 mod shard_io;
+pub(super) mod socket_move;
 mod storing;
 mod unarmed;
 mod uncounted;
@@ -38,9 +38,9 @@ use super::idle::Idle;
 use super::password_worker::PasswordWorkers;
 use super::trimming::{Growth, Trimming, trim};
 use directives::Mailbox;
-use moving::Moving;
 use rustix::io::Errno;
 use shard_io::ShardIo;
+use socket_move::Moving;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -343,7 +343,7 @@ impl Pump {
             // Newcomers are clients too. The shard reports again when it has closed them.
             Effect::Deserted if !self.newcomers.is_empty() => {}
             Effect::Deserted => self.report(Report::Deserted),
-            Effect::Arrived(id) => moving::arrived(&mut self.io, id),
+            Effect::Arrived(id) => socket_move::arrived(&mut self.io, id),
             Effect::SendRest(to, rest) => {
                 self.moving.post(&self.io, to, Directive::Complete(rest));
             }

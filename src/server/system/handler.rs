@@ -28,7 +28,7 @@ use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::events::{EventServer, Heading};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::Operation;
-use trunkline_shards::session::moving::Mover;
+use trunkline_shards::session::session_move::Mover;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::WantedSubscriptions;
 

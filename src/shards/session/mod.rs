@@ -28,7 +28,7 @@
 //! | `intake` | whether bytes are handled at all, or wait |
 //! | `liveness` | pings |
 //! | `throttle` | rate limits: when a client may publish its next message |
-//! | `moving` | why a session cannot move to another shard |
+//! | `session_move` | why a session cannot move to another shard |
 //! | `client_event` | the JSON of events about clients |
 //!
 //! | between a session and its shard | |
@@ -62,7 +62,6 @@ mod internal_client;
 pub(crate) mod jetstream;
 mod liveness;
 mod member;
-pub mod moving;
 mod permissions;
 pub(crate) mod places;
 mod port;
@@ -72,6 +71,7 @@ pub mod replica_link;
 mod revocation;
 pub mod role;
 pub mod route;
+pub mod session_move;
 pub mod settings;
 pub mod slow_consumer;
 pub mod status;

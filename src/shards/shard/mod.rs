@@ -31,8 +31,8 @@
 //! | `sessions` | steps of sessions, and what follows from them |
 //! | `slots`, `members` | which connection has which slot, and which account |
 //! | `timers`, `waiting` | sessions that have something to do later |
-//! | `lanes`, `series`, `train`, `sends` | parcels of other shards; bytes for the kernel |
-//! | `moving` | connections that move to another shard |
+//! | `lanes`, `delivery_batch`, `publish_batch`, `sends` | parcels of other shards; bytes for the kernel |
+//! | `connection_move` | connections that move to another shard |
 //! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
 //! | `agents` | between MQTT clients and their session stores |
 //! | `routes` | links to other servers |
@@ -45,6 +45,8 @@ mod agents;
 mod chores;
 mod closed;
 pub mod command;
+pub mod connection_move;
+mod delivery_batch;
 pub mod ended;
 mod history;
 mod internal_client;
@@ -53,18 +55,16 @@ mod lame_duck;
 mod lanes;
 mod link_mail;
 mod members;
-pub mod moving;
+mod publish_batch;
 mod reload;
 mod routes;
 mod sends;
-mod series;
 mod sessions;
 mod slots;
 mod slow;
 mod surplus;
 pub mod survey;
 mod timers;
-mod train;
 mod waiting;
 
 use crate::session::Session;
@@ -77,12 +77,12 @@ use crate::session::settings::Settings;
 use crate::session::slow_consumer::SlowConsumer;
 use chores::Chores;
 use command::{Command, Outcome};
+use connection_move::Rest;
 pub use history::Tally;
 use jetstream::JetStreamAccounts;
 pub use jetstream::{HostedStream, front_shard_of, place};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
-use moving::Rest;
 use reload::Reloading;
 use sessions::Sessions;
 use std::net::SocketAddr;

@@ -2,8 +2,8 @@
 //! allows, and sessions that have ended but still have subscriptions.
 
 use super::Effect;
+use super::connection_move::Transit;
 use super::link_mail::LinkWork;
-use super::moving::Transit;
 use super::sessions::Sessions;
 use crate::session::Session;
 use crate::session::intake::Intake;

@@ -5,7 +5,7 @@
 
 use super::Replay;
 use crate::format::{Key, Record};
-use crate::member::{Entry, Member, State};
+use crate::raft_update::{Entry, Member, State};
 use std::collections::BTreeMap;
 
 /// The run, the stamp and the batch of a record. Equal stamps are in the same WAL.

@@ -6,10 +6,10 @@
 mod members;
 mod segments;
 
+use crate::file_name::FileName;
 use crate::format::{Found, Key, Record};
-use crate::member::Member;
-use crate::names::FileName;
-use crate::orders::BLOCK;
+use crate::output::BLOCK;
+use crate::raft_update::Member;
 use crate::settings::Cipher;
 use members::{Histories, Hit};
 use segments::Segments;

@@ -1,17 +1,17 @@
 //! The WAL of one shard, as its shard sees it. *Hot path.*
 
-mod writing;
+mod group_commit;
 
-use crate::behind::Behind;
-use crate::deferred::View;
+use crate::deferred_stream::View;
+use crate::file_ring::{RETRY_AFTER, Ring};
 use crate::format::{Head, Key};
-use crate::member::Update;
-use crate::members::Members;
-use crate::orders::{ChoreId, Note, Output, Write};
-use crate::outputs::{Outputs, Purpose};
+use crate::member_table::Members;
+use crate::output::{ChoreId, Note, Output, Write};
+use crate::output_queue::{Outputs, Purpose};
+use crate::raft_update::Update;
 use crate::replay::Inheritance;
-use crate::ring::{RETRY_AFTER, Ring};
 use crate::settings::{Figures, Settings};
+use crate::write_behind::Behind;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 

@@ -6,7 +6,7 @@
 
 use super::{Ended, Interest, PINNED, ReplySubject, Requests};
 use crate::consumer::delivery::Recipients;
-use crate::consumer::runs::Taken;
+use crate::consumer::delivery_batch::Taken;
 use trunkline_base::clock::Now;
 
 /// The requests while they take a run. [`Round::finish`] must follow.

@@ -1,9 +1,9 @@
 //! A consumer and its naive model get the same random operations, and must say and count the same.
 
+mod delivery_batch;
 mod in_order;
 mod model;
 mod plain_acks;
-mod runs;
 mod stalls;
 mod texts;
 mod waits;

@@ -3,9 +3,9 @@
 use super::accounting::Accounts;
 use super::asking::{ForLeader, Pending};
 use super::defining::Defined;
-use super::doubts::Doubts;
 use super::receipts::{Receipts, Tickets};
 use super::retiring::Retirements;
+use super::uncommitted_answers::Doubts;
 use crate::cluster::messages::HostEvent;
 use crate::host::context::HostContext;
 use std::collections::{BTreeMap, VecDeque};

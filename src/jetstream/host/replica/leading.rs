@@ -2,8 +2,9 @@
 //!
 //! Invariants
 //! - A stream leads only in the term in which it has taken over.
-//! - A stream that ceases to lead leaves its answers to `doubts`. If it has uncommitted changes, it
-//!   is opened again, and so loses them. It keeps what it has known beyond its log.
+//! - A stream that ceases to lead leaves its answers to `uncommitted_answers`. If it has
+//!   uncommitted changes, it is opened again, and so loses them. It keeps what it has known beyond
+//!   its log.
 
 use super::{Lead, NOTE_EVERY, Replicas, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;

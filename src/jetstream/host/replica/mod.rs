@@ -12,7 +12,7 @@
 //! | `frames` | the frames of their groups, as they enter and leave the host |
 //! | `leading` | takes over, serves, hands over and rolls back |
 //! | `handover` | announces a planned change of leader, so that clients wait |
-//! | `doubts` | answers that wait for a commit which may never come |
+//! | `uncommitted_answers` | answers that wait for a commit which may never come |
 //! | `retiring` | answers what reaches a stream after it has ceased to serve |
 //! | `pulls` | lets the next leader end the pulls of one that is gone |
 //! | `asking` | requests: from the front to the leader, and at the leader |
@@ -23,7 +23,7 @@
 //! | `consistent` | direct gets that wait for the read index |
 //! | `accounting` | what the account's streams hold, and what is left of its limits |
 //! | `room` | keeps a replica within the memory budget and the store of its server |
-//! | `moving` | takes a replica along when its stream moves to another shard |
+//! | `replica_move` | takes a replica along when its stream moves to another shard |
 //! | `scrubbing` | looks for damage in the background |
 //! | `showing` | what requests and the monitor show of replicas |
 //!
@@ -36,14 +36,13 @@ mod assigning;
 mod consistent;
 mod context;
 mod defining;
-mod doubts;
 mod frames;
 mod handover;
 mod leading;
-mod moving;
 mod pulls;
 mod reading;
 mod receipts;
+mod replica_move;
 mod replicas;
 mod retiring;
 mod room;
@@ -51,6 +50,7 @@ mod scrubbing;
 mod showing;
 mod stages;
 mod surveys;
+mod uncommitted_answers;
 
 use crate::cluster::Assignment;
 use crate::cluster::messages::ReplicaStatus;
@@ -74,7 +74,7 @@ use trunkline_wal::{News, Update};
 
 pub(super) use context::ClusterContext;
 pub use frames::frame_subject;
-pub(super) use moving::{Carried, Expected};
+pub(super) use replica_move::{Carried, Expected};
 pub(super) use replicas::Replicas;
 
 /// One stream's part in its cluster.
@@ -111,7 +111,7 @@ pub(super) struct StreamReplica {
     reads: reading::Reads,
     /// `None` while no such get waits.
     consistent_gets: Option<Box<consistent::ConsistentGets>>,
-    held_frames: Option<Box<moving::HeldFrames>>,
+    held_frames: Option<Box<replica_move::HeldFrames>>,
     /// Lists that wait until a majority has confirmed its lead, oldest first.
     surveys: VecDeque<surveys::Survey>,
     /// Its key among the streams that have ceased to serve, if it ever has.
@@ -148,7 +148,7 @@ struct Lead {
     handover: Option<(u64, Now)>,
     /// The step before that.
     announced: Option<handover::Announced>,
-    stall: Option<doubts::Stall>,
+    stall: Option<uncommitted_answers::Stall>,
     /// Stands for its last report.
     reported: (u64, usize, bool, bool),
 }

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::subject::{Subject, handovers, strays};
+use trunkline_base::subject::{Subject, handovers, orphans};
 
 /// The streams of a host that have lately ceased to serve.
 #[derive(Debug, Default)]
@@ -156,7 +156,7 @@ impl StreamReplica {
             stream.name(),
         );
         let group = self.member.as_ref().map(|it| &it.group);
-        let (mut ended, mut patterns) = (Vec::new(), vec![strays::LISTENING.to_owned()]);
+        let (mut ended, mut patterns) = (Vec::new(), vec![orphans::LISTENING.to_owned()]);
         for (id, role, pattern) in context.interests.described(view.key) {
             let account = match role {
                 Role::Messages if has_acks => Some(&*context.responder.account),
@@ -167,7 +167,7 @@ impl StreamReplica {
             ended.push((id, role));
             // A stream without a group has no successor. But the catalog answers its requests.
             if group.is_some() || role == Role::Requests {
-                patterns.push(strays::prefix(account) + pattern);
+                patterns.push(orphans::prefix(account) + pattern);
             }
         }
         let all = &mut context.cluster_mut().retirements;
@@ -210,7 +210,7 @@ impl HostContext {
     }
 
     pub(in crate::host) fn take_stray(&mut self, key: u32, stray: &Publication<'_>) {
-        let Some(subject) = strays::original(stray.subject.as_bytes()).and_then(Subject::new)
+        let Some(subject) = orphans::original(stray.subject.as_bytes()).and_then(Subject::new)
         else {
             return;
         };

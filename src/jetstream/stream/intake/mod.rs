@@ -1,7 +1,7 @@
 //! The way of a message into a stream: admission checks it, the log stores it, timers and consumers
 //! hear of it, and its client gets the acknowledgement. *Hot path.*
 //!
-//! Most publishes are stored by `runs`. Any other goes through [`Intake::publish_checked`],
+//! Most publishes are stored by `fast_path`. Any other goes through [`Intake::publish_checked`],
 //! `publish_now`, `accept` and `store` to `Core::append`, and ends in `acknowledge`. The other
 //! files have the side ways: `batches`, `traced`, `scheduled`, `markers` and `successors`.
 //!
@@ -9,8 +9,8 @@
 //! later ones wait behind it.
 
 mod batches;
+mod fast_path;
 mod markers;
-mod runs;
 mod scheduled;
 mod successors;
 mod traced;

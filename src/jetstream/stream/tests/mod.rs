@@ -1,8 +1,8 @@
 //! What single dialogues with nats-server cannot show: time, slices, and all limits together.
 
 mod eviction;
+mod fast_path;
 mod held_deliveries;
-mod runs;
 
 use super::*;
 use crate::api::Call;

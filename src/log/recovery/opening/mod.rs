@@ -13,7 +13,8 @@
 //!   says need none of this.
 //! - No file is removed because it is unknown. Files go if they were never written, or if they
 //!   are copies that were not finished. Others are put into quarantine.
-//! - What damage or a missing file may have cost a state is reported: `doubts.rs`, `manifest.rs`.
+//! - What damage or a missing file may have cost a state is reported: `suspect_states.rs`,
+//!   `manifest.rs`.
 //! - No sequence is given again that the end mark names. A damaged last segment gets no more
 //!   records.
 //! - No length from a file is used before it has been compared with what is left.
@@ -24,7 +25,7 @@ mod planning;
 mod replaying;
 mod resuming;
 
-use super::doubts::Doubts;
+use super::suspect_states::Doubts;
 use super::torn_erasures::TornErasures;
 use crate::Sequence;
 use crate::files::Files;

@@ -1,7 +1,7 @@
 //! The index beside a naive model. The model has a list of subscriptions and the definition of a
 //! match. Random operations change both, in several accounts that import streams from each other.
 
-use super::popularity::announced;
+use super::subscription_counts::announced;
 use super::*;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use trunkline_configuration::model;
 use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind};
 
 mod crowds;
-mod nameless;
+mod hashed_patterns;
 mod remembering;
 
 const HERE: usize = 0;

@@ -24,10 +24,10 @@
 //! - Only `packing` writes the buffer and only `unpacking` reads it. A buffer that does not parse
 //!   is a mistake of this module, and panics.
 
+mod delivery_batch;
 mod head;
 mod packing;
-mod series;
-mod train;
+mod publish_batch;
 mod unpacking;
 
 use super::Sender;
@@ -40,7 +40,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits;
 use trunkline_protocols::protocol::message::Run;
 
-pub use train::CarriedTrain;
+pub use publish_batch::CarriedTrain;
 pub use unpacking::{Items, Left};
 
 /// A run of items for one shard.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::any::Any;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_protocols::protocol::message::Run;
-use trunkline_protocols::protocol::train::Train;
+use trunkline_protocols::protocol::publish_batch::Train;
 
 impl Parcel {
     /// Packs an announcement, and returns its place in the buffer.

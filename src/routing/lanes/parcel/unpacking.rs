@@ -10,7 +10,7 @@ use crate::interest::{Audience, Layer, Scope, Wants};
 use bytes::Bytes;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_protocols::protocol::message::{Message, Run};
-use trunkline_protocols::protocol::train::Train;
+use trunkline_protocols::protocol::publish_batch::Train;
 
 /// The items of a parcel, in order.
 #[derive(Clone, Debug)]

@@ -10,47 +10,47 @@
 //!   ([`Outboxes::over_share`]).
 //! - An empty outbox owns no heap memory.
 
-mod backlog;
-mod borrowing;
+mod backpressure;
+mod dequeue;
 mod direct;
-mod filling;
-mod moving;
-mod paced;
-mod pausing;
-mod pressure;
-mod queue;
-mod sending;
-mod shelf;
+mod enqueue;
+mod lossy_backlog;
+mod memory_limit;
+mod move_gate;
+mod mqtt_windows;
+mod self_limited;
+mod send_queue;
 mod sink;
+mod slow_consumer_report;
 mod traffic;
-mod windows;
+mod zero_copy;
 
 #[cfg(test)]
 mod tests;
 
-use super::batch::Batch;
+use super::send_batch::Batch;
 use crate::lanes::{Pause, Sender};
-use borrowing::Borrowing;
-use moving::Gate;
-use pressure::Pressure;
-use queue::SendQueue;
-use shelf::Shelves;
+use lossy_backlog::Shelves;
+use memory_limit::Pressure;
+use move_gate::Gate;
+use mqtt_windows::Windows;
+use send_queue::SendQueue;
 use sink::Sinks;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::{OUTBOX_SHARE_BYTES, PAUSE, PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES};
 use trunkline_protocols::protocol::dialect::Dialect;
-use windows::Windows;
+use zero_copy::Borrowing;
 
-pub use backlog::Filler;
 pub(super) use direct::Lengths;
-pub use moving::MovedOutbox;
-pub(super) use moving::Passage;
-pub use pressure::BacklogLimits;
-pub use shelf::Shelved;
+pub use lossy_backlog::Shelved;
+pub use memory_limit::BacklogLimits;
+pub use move_gate::MovedOutbox;
+pub(super) use move_gate::Passage;
 pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket};
 pub(super) use sink::{Incoming, sink_key};
+pub use slow_consumer_report::Filler;
 pub use traffic::Traffic;
 
 /// The highest credit for pauses, in the bytes that earn it.

@@ -1,6 +1,6 @@
 //! Tests the order, the limits and the pauses of outboxes.
 
-use super::pausing::STUCK_AFTER;
+use super::backpressure::STUCK_AFTER;
 use super::*;
 use bytes::Bytes;
 use proptest::prelude::*;

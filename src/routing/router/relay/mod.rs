@@ -5,56 +5,56 @@
 //! | file | what |
 //! |---|---|
 //! | this one | which links there are |
-//! | `book` | all subscriptions by name, with where they are |
-//! | `sharing` | what a link puts into the books of all shards |
-//! | `telling` | the lines of interest that follow from the book |
-//! | `passing` | whether a message may go on a link, and in which form |
-//! | `line_facts` | what the line of a message has said beside it |
+//! | `interest_table` | all subscriptions by name, with where they are |
+//! | `remote_subscriptions` | what a link puts into the books of all shards |
+//! | `interest_updates` | the lines of interest that follow from the book |
+//! | `forwarding_rules` | whether a message may go on a link, and in which form |
+//! | `message_origin` | what the line of a message has said beside it |
 //! | `mqtt_copies` | whether the copy of an MQTT message goes along with it |
-//! | `ways_back` | replies that must find a subscription of which no link has told yet |
+//! | `reply_routes` | replies that must find a subscription of which no link has told yet |
 //! | `marked_replies` | replies for the server whose mark they have |
-//! | `asking_hub` | requests to JetStream that go to a hub through the system account |
+//! | `hub_requests` | requests to JetStream that go to a hub through the system account |
 //!
 //! Invariant: what a link hears and gets follows from the two tables of [`LinkKind`], and from
 //! origins. Nothing goes back to the origin that it has come from, except to a leaf node in another
 //! account.
 
-mod asking_hub;
-mod book;
-mod line_facts;
+mod forwarding_rules;
+mod hub_requests;
+mod interest_table;
+mod interest_updates;
 mod marked_replies;
+mod message_origin;
 mod mqtt_copies;
-mod passing;
-mod sharing;
-mod telling;
-mod ways_back;
+mod remote_subscriptions;
+mod reply_routes;
 
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Cursor;
 use crate::links::LinkKind;
 use crate::router::announcer::Announcer;
-use crate::router::directory::LinkRegistry;
-use crate::router::preparing::LinkPreparer;
-use book::{Book, Listener};
-use line_facts::Passing;
+use crate::router::link_directory::LinkRegistry;
+use crate::router::link_preparation::LinkPreparer;
+use interest_table::{Book, Listener};
+use interest_updates::ImplicitInterest;
+use message_origin::Passing;
+use reply_routes::WaysBack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use telling::ImplicitInterest;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::route::marks::Mark;
-use ways_back::WaysBack;
 
-pub use book::LOOP_PREFIX;
-pub(super) use book::{Name, name_of};
-pub use line_facts::{API_GROUP_PREFIX, ApiTurn};
+pub use interest_table::LOOP_PREFIX;
+pub(super) use interest_table::{Name, name_of};
+pub use interest_updates::RelayCursor;
 pub use marked_replies::MarkedReply;
+pub use message_origin::{API_GROUP_PREFIX, ApiTurn};
 pub(super) use mqtt_copies::{NotedTail, imports_copy};
-pub use sharing::Relayed;
-pub use telling::RelayCursor;
-pub(super) use ways_back::ReplyRouter;
+pub use remote_subscriptions::Relayed;
+pub(super) use reply_routes::ReplyRouter;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {

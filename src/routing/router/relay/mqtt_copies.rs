@@ -4,11 +4,11 @@
 //! Invariant: a copy is only called missing if no session store behind the import or the link gets
 //! it.
 
-use super::passing::imported;
+use super::forwarding_rules::imported;
 use crate::account::Accounts;
-use crate::router::delivering::{Copy, Delivering};
-use crate::router::terms::LinkTerms;
-use crate::router::watch::Watch;
+use crate::router::delivery::{Copy, Delivering};
+use crate::router::delivery_hooks::Watch;
+use crate::router::link_permissions::LinkTerms;
 use bytes::Bytes;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::limits::SHARED_TAIL_BYTES;

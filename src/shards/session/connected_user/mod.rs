@@ -7,11 +7,11 @@ mod for_devices;
 mod grants;
 mod message_trace;
 mod publish;
+mod publish_batch;
 mod qualified;
 mod stamps;
 mod stream_requests;
 mod subscribe;
-mod train;
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;

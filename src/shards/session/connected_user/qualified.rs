@@ -10,7 +10,7 @@ use trunkline_base::bytes::count_dots;
 use trunkline_jetstream::consumer::read_ack;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::train::{OfClient, TrainReader, offsets};
+use trunkline_protocols::protocol::publish_batch::{OfClient, TrainReader, offsets};
 use trunkline_routing::router::TrainTaken;
 
 const ACK: &[u8] = b"$JS.ACK.";

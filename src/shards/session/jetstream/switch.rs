@@ -1,9 +1,9 @@
 //! Switches the traffic of a moving stream from its old shard to its new one. *Per move.*
 //!
-//! This is how connections move (`shard::moving`, which has the proof), for some subscriptions of a
-//! session. The new shard subscribes, and sends a [`Switch`] to all others. Each passes it on to
-//! the old and to the new shard. On each lane, the messages before the `Switch` are for the old
-//! shard, and those behind it for the new one.
+//! This is how connections move (`shard::connection_move`, which has the proof), for some
+//! subscriptions of a session. The new shard subscribes, and sends a [`Switch`] to all others. Each
+//! passes it on to the old and to the new shard. On each lane, the messages before the `Switch` are
+//! for the old shard, and those behind it for the new one.
 
 use super::JetStreamSession;
 use crate::session::port::Port;

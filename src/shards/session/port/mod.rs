@@ -14,8 +14,8 @@
 
 mod far_holds;
 mod holds;
+mod message_batch;
 mod outlet;
-mod runs;
 
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
@@ -37,7 +37,7 @@ use trunkline_routing::router::{
 use trunkline_routing::services::is_for_jetstream;
 
 pub(super) use far_holds::{HOLDS, take_hold};
-pub(super) use runs::SinkRun;
+pub(super) use message_batch::SinkRun;
 
 /// The end of a session without a socket in its account.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! The messages of a link, from their lines to the router. *Hot path.*
 
-use super::series::is_small_reply;
+use super::delivery_batch::is_small_reply;
 use super::{Route, traces};
 use crate::session::role::Context;
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 //! `Route::handle_all`.*
 //!
 //! The link tells the other server all subscriptions of this one, in slices. The router tells it of
-//! later changes, and writes its messages (`router::links`, `router::forwarding`).
+//! later changes, and writes its messages (`router::links`, `router::link_delivery`).
 //!
 //! A link is never paused: one slow subscriber would hold up the messages of all others.
 //!
@@ -10,13 +10,13 @@
 //! |---|---|
 //! | `role` | the calls of the shard |
 //! | `opening` | the beginning of a link: its terms, and whether it is allowed |
-//! | `moving` | the link on its way to another shard |
+//! | `route_move` | the link on its way to another shard |
 //! | `fronts` | the other server's subscriptions for requests to JetStream |
 //! | `listing` | the list of this server's subscriptions, while it is being sent |
 //! | `remote_interest` | the subscriptions that the other server has announced |
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
-//! | `series` | consecutive deliveries and replies for one client |
-//! | `train` | publishes and acks that go to a stream together |
+//! | `delivery_batch` | consecutive deliveries and replies for one client |
+//! | `publish_batch` | publishes and acks that go to a stream together |
 //! | `pings` | finds a server that has gone silent |
 //! | `watch` | signs of life for the failure detector of JetStream |
 //! | `lost_requests` | errors for the requests that a lost server has taken with it |
@@ -34,22 +34,22 @@
 //!
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
+mod delivery_batch;
 mod fronts;
 mod leaf;
 mod listing;
 mod lost_requests;
 mod messages;
-mod moving;
 mod opening;
 mod pings;
+mod publish_batch;
 mod remote_interest;
 mod role;
-mod series;
+mod route_move;
 mod showing;
 mod sizes;
 mod system_api;
 mod traces;
-mod train;
 mod twins;
 mod watch;
 
@@ -62,10 +62,10 @@ use bytes::Bytes;
 use leaf::Leaf;
 use listing::Listing;
 pub(crate) use lost_requests::answer_lost_requests;
-pub(crate) use moving::DepartedLink;
 use pings::Pings;
 pub use pings::SendQueue;
 use remote_interest::{Ignored, RemoteInterest};
+pub(crate) use route_move::DepartedLink;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;

@@ -6,7 +6,7 @@
 
 mod cluster;
 mod frames;
-mod moving;
+mod stream_moves;
 mod wal;
 
 use crate::session::Session;
@@ -38,7 +38,7 @@ use trunkline_wal::Note;
 use wal::ShardWal;
 
 pub use crate::session::places::front_shard_of;
-pub use moving::HostedStream;
+pub use stream_moves::HostedStream;
 
 /// The JetStream sessions on this shard.
 #[derive(Debug)]

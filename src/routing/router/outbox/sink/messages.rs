@@ -6,7 +6,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BATCH_BYTES;
 use trunkline_base::subject::Subject;
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::train::{Train, offsets};
+use trunkline_protocols::protocol::publish_batch::{Train, offsets};
 
 /// Says that a message for a sink is traced. Only the session knows what becomes of the message, in
 /// a later step. So the delivery takes a share of the trace's weight along, as a copy for another

@@ -23,9 +23,9 @@ use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
-use trunkline_base::subject::strays;
+use trunkline_base::subject::orphans;
 use trunkline_protocols::protocol::dialect::Dialect;
-use trunkline_protocols::protocol::train::{TRAIN_BYTES_MAX, Train};
+use trunkline_protocols::protocol::publish_batch::{TRAIN_BYTES_MAX, Train};
 
 pub use feeders::Feeders;
 pub use gate::SinkGate;
@@ -236,7 +236,7 @@ pub(in crate::router) fn sink_key(sid: &[u8]) -> u64 {
 /// Whether a message is a client's request inside one of a server, which no error could reach.
 #[cold]
 fn has_reply_in_payload(subject: &[u8]) -> bool {
-    strays::is_for_leader(strays::original(subject).unwrap_or(subject))
+    orphans::is_for_leader(orphans::original(subject).unwrap_or(subject))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Streams of an account, which spread over the shards and serve clients on all.
 
-mod moving;
+mod stream_moves;
 
 use crate::session::settings::Settings;
 use crate::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};

@@ -1,0 +1,106 @@
+//! The Raft logs of stores from before the write-ahead log. *At the start, and in the store's
+//! commands.*
+//!
+//! Each is a [`Log`] without messages, in a directory of its own, with one state.
+//!
+//! ```text
+//! value:  cluster, group, member, base index, base term, members, then as a change
+//! change: term, vote, commit, the index before the entries, then each entry: term, bytes
+//! ```
+//!
+//! The entries of a change take the place of those with the same or later indexes.
+
+use super::entry_cache::{NUMBER_MAX, Window, read_entries, write_entries};
+use super::{Identity, Members, Saved};
+use std::sync::Arc;
+use trunkline_base::codec::{Put, Take};
+use trunkline_base::ids::RAFT_ACCOUNT;
+use trunkline_log::{Log, Opened, StreamDirectory};
+use trunkline_wal::Member;
+
+const STATE: &[u8] = b"raft";
+
+/// The directory for the Raft log of the stream with this name and number.
+pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
+    Arc::new(StreamDirectory {
+        account: RAFT_ACCOUNT.to_owned(),
+        stream: stream.to_owned(),
+        number: !number,
+    })
+}
+
+/// The member in a Raft log. `None` if the log is damaged or says nothing.
+pub fn read(opened: &Opened) -> Option<Member> {
+    let state = opened.states.get(STATE);
+    let state = state.filter(|_| opened.report.is_sound())?;
+    read_state(&state.value, &state.changes)
+}
+
+fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
+    let [cluster, group, member, index, term] = rest.numbers()?;
+    let mut window = Window::default();
+    window.reset((index, term), Members::read(&mut rest)?);
+    for mut rest in std::iter::once(rest).chain(changes.iter().map(Vec::as_slice)) {
+        let [term, vote, commit, before] = rest.numbers()?;
+        if !(index..=window.last().0).contains(&before) || before.max(term) > NUMBER_MAX {
+            return None;
+        }
+        window.append(read_entries(rest, (before, 0))?);
+        (window.hard.term, window.hard.vote) = (term, vote);
+        window.hard.commit = commit.clamp(index, window.last().0);
+    }
+    let identity = Identity {
+        cluster,
+        group,
+        member,
+    };
+    (member != 0).then(|| Saved { identity, window }.to_member())
+}
+
+/// Puts a member into a new log, whose directory is from [`directory_for`]. The caller flushes the
+/// log. Returns `false` if the member makes no sense.
+pub fn write(member: &Member, log: &mut Log) -> bool {
+    let value = value_of(member);
+    value.map(|value| log.put_state(STATE, &value)).is_some()
+}
+
+fn value_of(member: &Member) -> Option<Vec<u8>> {
+    let Saved { identity, window } = Saved::of(member)?;
+    let ((index, term), hard, mut value) = (window.base, &window.hard, Vec::new());
+    value.numbers(&[
+        identity.cluster,
+        identity.group,
+        identity.member,
+        index,
+        term,
+    ]);
+    window.members.write(&mut value);
+    value.numbers(&[hard.term, hard.vote, hard.commit, index]);
+    write_entries(window.after(index), &mut value);
+    Some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_wal::Entry;
+
+    #[test]
+    fn a_member_is_written_as_it_was_read() {
+        // The members 7 and 9 vote. The base is entry 4, and the change replaces entry 6.
+        let value = [
+            1, 2, 7, 4, 1, 2, 7, 1, 1, 9, 2, 1, 2, 7, 4, 4, 2, 0, 2, 2, 1, 88,
+        ];
+        let member = read_state(&value, &[vec![3, 9, 5, 5, 3, 2, 1, 89]]).expect("valid");
+        let entry = |term, data: &'static [u8]| Entry {
+            term,
+            data: data.into(),
+        };
+        assert_eq!(member.entries, [entry(2, b""), entry(3, &[1, 89])]);
+        let state = &member.state;
+        assert_eq!((state.member, state.base), (7, (4, 1)));
+        assert_eq!((state.term, state.vote, state.commit), (3, 9, 5));
+        let written = value_of(&member).expect("valid");
+        assert_eq!(read_state(&written, &[]), Some(member));
+    }
+}

@@ -1,0 +1,262 @@
+//! The steps by which a leader makes the wanted servers the members of its group. *Control path.*
+//!
+//! A new member joins as a learner, and votes when it has caught up. Creation, scaling, moves and
+//! the repair of a replica are all made of these steps.
+//!
+//! Invariants
+//! - One member changes at a time, and only when the change before is committed.
+//! - No step leaves fewer voters than [`voters_needed`], or no majority that is up.
+//! - No commit comes to need a member without room while a server with room waits for its vote.
+
+use super::entry_cache::MEMBERS;
+use super::{Body, Group, Member, Members, Peer, Peers, majority};
+use raft::eraftpb::{Entry, EntryType};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+/// How far a leader is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reshaped {
+    /// Each wanted server has a voter, and there is no other member.
+    Done,
+    /// Only the leader itself is left to go.
+    MustHandOver,
+    UnderWay,
+}
+
+/// A learner that lacks so many committed entries at most becomes a voter.
+const LAG_MAX: u64 = 16;
+/// A member that was heard so recently may take the lead.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+/// The fewest voters whose majority is also a majority of so many wanted servers.
+pub fn voters_needed(wanted: usize) -> usize {
+    (2 * (majority(wanted) - 1)).max(1)
+}
+
+impl Group {
+    /// Takes the next step, if one is possible.
+    pub fn reshape(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Reshaped {
+        if !self.can_propose() || self.node.raft.has_pending_conf() {
+            return Reshaped::UnderWay;
+        }
+        let is_whole = self.members().0.len() == wanted.len() && self.has_voters_on(wanted);
+        if is_whole && self.joining.is_empty() {
+            return Reshaped::Done;
+        }
+        if let Some(members) = self.next_members(wanted, known_peers, now) {
+            self.propose_members(&members, now);
+            return Reshaped::UnderWay;
+        }
+        match self.has_voters_on(wanted) && !wanted.contains(&self.me) {
+            true => Reshaped::MustHandOver,
+            false => Reshaped::UnderWay,
+        }
+    }
+
+    /// Whether a majority knows that the last change of members is committed. Until then, the next
+    /// election may need the vote of a member that has been removed.
+    pub fn are_members_known(&self) -> bool {
+        let raft = &self.node.raft;
+        let committed = |id| raft.prs().get(id).map_or(0, |it| it.committed_index);
+        self.is_majority(|it| it.id == raft.id || committed(it.id) >= raft.pending_conf_index)
+    }
+
+    /// Gives an absent server a voter that never answers, if only that makes each commit need a
+    /// majority of the wanted servers. When that server comes, it replaces the voter as it would
+    /// after the loss of its disk.
+    pub fn add_stand_in(&mut self, wanted: &[Peer], known_peers: &Peers, random: u64, now: Now) {
+        let members = self.members();
+        let up = members.voters().filter(|it| known_peers.is_up(it.peer));
+        if members.voters().count() >= voters_needed(wanted.len())
+            || up.count() < majority(wanted.len())
+            || !self.can_propose()
+            || self.node.raft.has_pending_conf()
+        {
+            return;
+        }
+        let absent = wanted.iter().filter(|it| !self.has_voters_on(&[**it]));
+        let peer = absent.copied().min_by_key(|it| known_peers.is_up(*it));
+        let stand_in = peer.map(|peer| Member::stand_in(peer, random));
+        if let Some(stand_in) = stand_in.filter(|it| members.get(it.id).is_none()) {
+            let mut members = members.clone();
+            members.0.push(stand_in);
+            self.propose_members(&members, now);
+        }
+    }
+
+    fn propose_members(&mut self, members: &Members, now: Now) {
+        let mut data = vec![MEMBERS];
+        members.write(&mut data);
+        let entry = Entry {
+            entry_type: EntryType::EntryConfChangeV2,
+            data: data.into(),
+            ..Entry::default()
+        };
+        self.node.raft.pending_conf_index = self.append(vec![entry], now);
+    }
+
+    /// Asks the servers without a member whether they have one that wants to join.
+    pub fn invite(&mut self, wanted: &[Peer]) {
+        for peer in wanted {
+            if !self.members().0.iter().any(|member| member.peer == *peer) {
+                self.send_to(*peer, 0, Body::Invite);
+            }
+        }
+    }
+
+    fn has_voters_on(&self, servers: &[Peer]) -> bool {
+        let has_voter = |peer: &Peer| self.members().voters().any(|voter| voter.peer == *peer);
+        servers.iter().all(has_voter)
+    }
+
+    /// Whether the learner on this server has no room, and lets one that has some vote first.
+    fn must_yield(&self, peer: Peer, wanted: &[Peer], known_peers: &Peers) -> bool {
+        let has_room = |peer: Peer| known_peers.is_up(peer) && self.share.keeps_for(peer);
+        let voters = || self.members().voters();
+        let is_waiting = |other: &Peer| has_room(*other) && !self.has_voters_on(&[*other]);
+        !self.share.keeps_for(peer)
+            && voters().filter(|it| has_room(it.peer)).count() < majority(voters().count() + 1)
+            && wanted.iter().any(is_waiting)
+    }
+
+    fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
+        let (own, members) = (self.identity().member, self.members().clone());
+        let without =
+            |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
+        let may_go = |member: &Member| {
+            let left = members.voters().filter(|voter| voter.id != member.id);
+            let (count, up) = (
+                left.clone().count(),
+                left.filter(|it| known_peers.is_up(it.peer)).count(),
+            );
+            let is_safe = count >= voters_needed(wanted.len()) && up >= majority(count);
+            member.id != own && (!member.is_voter || is_safe)
+        };
+        let me = self.me;
+        self.joining.retain(|(peer, id)| {
+            *peer != me && wanted.contains(peer) && members.get(*id).is_none()
+        });
+        if let Some((peer, id)) = self.joining.first().copied() {
+            // A server has one replica, so its earlier member is gone for good.
+            if let Some(old) = members.0.iter().find(|it| it.peer == peer && may_go(it)) {
+                return Some(without(old.id));
+            }
+            let new = Member {
+                id,
+                peer,
+                is_voter: false,
+            };
+            return Some(Members([&members.0[..], &[new]].concat()));
+        }
+        // Of two members on one server, one is gone. As a voter it would count as a further loss.
+        let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
+        let is_replaced = |member: &&Member| {
+            let mut others = members.0.iter().filter(|it| it.peer == member.peer);
+            others.any(|other| silence(other) < silence(member))
+        };
+        if let Some(old) = members.0.iter().filter(is_replaced).find(|it| may_go(it)) {
+            return Some(without(old.id));
+        }
+        let has_all = self.has_voters_on(wanted);
+        for (place, member) in members.0.iter().enumerate() {
+            let is_wanted = wanted.contains(&member.peer);
+            let matched = self.progress(member.id, now).matched;
+            // Its predecessor goes first, unless the group needs all its voters.
+            let has_predecessor = members.voters().any(|it| it.peer == member.peer)
+                && members.voters().count() > voters_needed(wanted.len());
+            if is_wanted
+                && !member.is_voter
+                && !has_predecessor
+                && !self.must_yield(member.peer, wanted, known_peers)
+                && matched > 0
+                && matched + LAG_MAX >= self.committed()
+            {
+                let mut promoted = members.clone();
+                promoted.0[place].is_voter = true;
+                return Some(promoted);
+            }
+            let is_unwanted =
+                !is_wanted && (has_all || !member.is_voter || !known_peers.is_up(member.peer));
+            if is_unwanted && may_go(member) {
+                return Some(without(member.id));
+            }
+        }
+        None
+    }
+
+    /// The voter that could take the lead soonest, among those on servers that `suits`.
+    pub fn successor(
+        &self,
+        known_peers: &Peers,
+        now: Now,
+        suits: impl Fn(Peer) -> bool,
+    ) -> Option<Member> {
+        let is_alive = |voter: &Member| {
+            let silence = self.progress(voter.id, now).silence;
+            silence.is_some_and(|silence| {
+                silence < SILENCE_MAX
+                    || self.is_resting()
+                    || self.progress(voter.id, now).matched == self.last().0
+            })
+        };
+        let others = self
+            .members()
+            .voters()
+            .filter(|voter| voter.peer != self.me);
+        let able = others.filter(|voter| known_peers.can_lead(voter.peer) && suits(voter.peer));
+        // Among equals the choice changes with the term.
+        let order = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
+        able.filter(is_alive).max_by_key(|voter| {
+            let is_prompt = !known_peers.is_slow(voter.peer, now);
+            (
+                is_prompt,
+                self.progress(voter.id, now).matched,
+                order(voter),
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Identity;
+
+    /// Passes the frames of one member on to those that are there.
+    fn speak(all: &mut [Group], place: usize) {
+        all[place].advance(Now::ZERO);
+        for (peer, frame) in std::mem::take(&mut all[place].outbox) {
+            if let Some(other) = all.iter_mut().find(|it| it.me == peer) {
+                other.take(frame, Now::ZERO);
+            }
+        }
+    }
+
+    #[test]
+    fn a_removal_is_known_only_when_followers_have_heard_of_its_commit() {
+        let voter = |id| Member {
+            id,
+            peer: Peer(id),
+            is_voter: true,
+        };
+        let all = &mut [1, 2, 3].map(|member| {
+            let identity = Identity {
+                cluster: 1,
+                group: 1,
+                member,
+            };
+            let members = Members([1, 2, 3, 4].map(voter).into());
+            Group::new(identity, Peer(member), members, None, member)
+        });
+        all[0].begin_alone(Now::ZERO);
+        (0..24).for_each(|turn| speak(all, turn % 3));
+        all[0].propose_members(&Members([1, 2, 3].map(voter).into()), Now::ZERO);
+        (0..3).for_each(|place| speak(all, place));
+        all[0].advance(Now::ZERO);
+        assert_eq!(all.each_ref().map(|it| it.members().0.len()), [3, 4, 4]);
+        assert!(!all[0].are_members_known());
+        (0..2).for_each(|place| speak(all, place));
+        assert!(all[0].are_members_known());
+    }
+}

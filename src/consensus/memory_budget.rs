@@ -1,0 +1,528 @@
+//! The memory of all groups of a server: one part of `memory_limit`. *Hot path.*
+//!
+//! Each member tells the [`Budget`] what it holds, in steps of some kilobytes. The bytes that wait
+//! for the files of streams count too. As the budget fills, members give way in this order:
+//!
+//! | use | what happens |
+//! |---|---|
+//! | 1/2 | Stored entries go, unless a member lacks them. |
+//! | 3/4 | Those go too, unless they are awaited. That member gets a copy. |
+//! | 1/2 without stored entries | Streams write their files at once. |
+//! | 1/2 without stored entries that are not awaited | Publishers are held. |
+//! | all, without stored entries | Followers take no more entries. |
+//! | all, by awaited entries alone | These go too. |
+//!
+//! Stored entries are *awaited* while a follower that lacks them goes on taking entries. A copy for
+//! it would cost more memory and work than they do.
+//!
+//! On a disk with little room, entries that wait for segments are bounded by that room too. Streams
+//! write their files at once, and a follower stores its entries before it takes more.
+//!
+//! Invariants
+//! - A follower refuses entries only while followers hold much that this server's disk alone will
+//!   free. So two servers that lead for each other never wait for each other.
+//! - A follower takes the rest of a proposal that it has begun, as it can store only whole ones.
+//! - A refusal drops only the entries of a frame. Votes, heartbeats and commits go on.
+//! - The group's own entries, which begin a term or change the members, are never refused.
+
+use super::entry_cache::{MEMBERS, PART};
+use super::{Body, Group, Member, Peer};
+use raft::eraftpb::{Entry, Message, MessageType};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::DiskSpace;
+
+/// Shared by the members of all streams of a server.
+#[derive(Debug)]
+pub struct Budget {
+    disk: Arc<DiskSpace>,
+    limit: AtomicU64,
+    /// By [`Use`].
+    counts: [AtomicU64; USES],
+    /// When a leader on this server has last committed with other servers, in nanoseconds.
+    committed_at: AtomicU64,
+}
+
+/// The reasons for which a member holds memory.
+#[derive(Clone, Copy, Debug)]
+enum Use {
+    /// Entries of a leader, and those that a follower has written and does not know as committed.
+    Shared,
+    /// A follower's entries and slices of a copy that wait for its own disk.
+    Unstored,
+    /// Stored entries, which stay for other members.
+    Kept,
+    /// Stored entries that a follower is about to take.
+    Awaited,
+    /// Slices of copies that a leader has read, until their members have applied them.
+    Copies,
+}
+
+const USES: usize = Use::Copies as usize + 1;
+
+/// The part of one member. Without a budget it counts by itself, as the catalog's member does.
+#[derive(Debug)]
+pub(super) struct Share {
+    budget: Option<Arc<Budget>>,
+    /// By [`Use`]: its bytes, and those that the budget knows.
+    held: [u64; USES],
+    told: [u64; USES],
+    /// The entries behind this index are awaited.
+    pub(super) awaited_after: Option<u64>,
+    /// The bytes of entries that its store still takes.
+    room: u64,
+    /// Its stream is not open, or cannot be written.
+    has_fault: bool,
+    has_refused: bool,
+    /// The servers of other members that have no room for entries.
+    full_peers: Vec<Peer>,
+    /// The members whose servers have asked to join with another one.
+    lost: Vec<u64>,
+}
+
+/// The budget hears of a member's bytes in such steps.
+const STEP: u64 = 4 << 10;
+/// A follower may hold so much whatever others hold: a flood does not stop a quiet stream.
+const QUIET_BYTES: u64 = 32 << 10;
+/// In a crowded budget, a stream writes its files when so much waits for them.
+const CROWDED_FLUSH_BYTES: u64 = 16 << 10;
+/// The limit of a member without a budget.
+const OWN_LIMIT: u64 = 128 << 20;
+/// Stored entries are of no use beyond these: for a member that lacks them, and for a next leader.
+const LACKED_BYTES_MAX: u64 = 256 << 20;
+const SPARE_BYTES_MAX: u64 = 1 << 20;
+/// A member whose store takes less is full. This is about the size of a frame.
+const ROOM_MIN: u64 = 256 << 10;
+/// Commits are noted no more often, so that shards seldom write to the memory that they share.
+const NOTE_COMMIT_EVERY: Duration = Duration::from_millis(100);
+
+impl Budget {
+    /// One without a limit. It includes the bytes that wait for `disk`.
+    pub fn new(disk: Arc<DiskSpace>) -> Budget {
+        Budget {
+            disk,
+            limit: AtomicU64::new(u64::MAX),
+            counts: Default::default(),
+            committed_at: AtomicU64::new(0),
+        }
+    }
+
+    pub fn set_limit(&self, bytes: u64) {
+        self.limit.store(bytes, Relaxed);
+    }
+
+    #[inline]
+    pub fn limit(&self) -> u64 {
+        self.limit.load(Relaxed)
+    }
+
+    /// All bytes that count against the limit.
+    pub fn used(&self) -> u64 {
+        self.needed() + self.of(Use::Kept) + self.of(Use::Awaited)
+    }
+
+    /// Whether so much waits that publishers are held.
+    #[inline]
+    pub fn is_crowded(&self) -> bool {
+        self.needed() + self.of(Use::Awaited) > self.limit() / 2
+    }
+
+    #[inline]
+    fn committed_at(&self) -> Now {
+        Now::from_duration(Duration::from_nanos(self.committed_at.load(Relaxed)))
+    }
+
+    /// The bytes that cannot be dropped.
+    #[inline]
+    fn needed(&self) -> u64 {
+        self.disk.waiting() + self.of(Use::Shared) + self.of(Use::Unstored) + self.of(Use::Copies)
+    }
+
+    #[inline]
+    fn of(&self, which: Use) -> u64 {
+        self.counts[which as usize].load(Relaxed)
+    }
+}
+
+impl Default for Share {
+    fn default() -> Share {
+        Share {
+            budget: None,
+            held: [0; USES],
+            told: [0; USES],
+            awaited_after: None,
+            room: u64::MAX,
+            has_fault: false,
+            has_refused: false,
+            full_peers: Vec::new(),
+            lost: Vec::new(),
+        }
+    }
+}
+
+impl Share {
+    fn set(&mut self, which: Use, bytes: u64) {
+        let (place, told) = (which as usize, bytes.next_multiple_of(STEP));
+        self.held[place] = bytes;
+        // A busy member that goes back and forth within one step writes nothing that is shared.
+        let is_near = (told..=told + STEP).contains(&self.told[place]);
+        if !is_near {
+            self.tell(place, told);
+        }
+    }
+
+    fn tell(&mut self, place: usize, bytes: u64) {
+        let before = std::mem::replace(&mut self.told[place], bytes);
+        if let Some(budget) = self.budget.as_ref().filter(|_| before != bytes) {
+            // The sum wraps around, so that adding can subtract.
+            budget.counts[place].fetch_add(bytes.wrapping_sub(before), Relaxed);
+        }
+    }
+
+    /// Gives back the steps that it does not use.
+    fn settle(&mut self) {
+        for place in 0..self.held.len() {
+            self.tell(place, self.held[place].next_multiple_of(STEP));
+        }
+    }
+
+    fn limit(&self) -> u64 {
+        self.budget.as_deref().map_or(OWN_LIMIT, Budget::limit)
+    }
+
+    /// The bytes of all members for one use.
+    fn of_all(&self, which: Use) -> u64 {
+        let own = self.told[which as usize];
+        self.budget.as_ref().map_or(own, |all| all.of(which))
+    }
+
+    fn needed(&self) -> u64 {
+        let stored = self.told[Use::Kept as usize] + self.told[Use::Awaited as usize];
+        let own = self.told.iter().sum::<u64>() - stored;
+        self.budget.as_deref().map_or(own, Budget::needed)
+    }
+
+    /// Whether followers must wait for the disk.
+    fn is_used_up(&self) -> bool {
+        let limit = self.limit();
+        self.of_all(Use::Unstored) > limit / 4 && self.needed() > limit
+    }
+
+    /// Whether the write-ahead logs are about to take the space that segments need.
+    fn is_disk_tight(&self) -> bool {
+        self.budget.as_deref().is_some_and(|all| {
+            all.of(Use::Shared) + all.of(Use::Unstored) > all.disk.room_for_entries()
+        })
+    }
+
+    /// Whether a follower must store its entries before it takes more. It must need no other server
+    /// for that, so those that are written and not committed do not count.
+    fn must_store_first(&self) -> bool {
+        self.held[Use::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
+    }
+
+    /// The bytes that the window may have with its stored entries.
+    pub(super) fn window_max(&self, is_lacked: bool, is_resting: bool) -> usize {
+        let limit = self.limit();
+        let (wanted, mark) = match (is_lacked, is_resting) {
+            (true, _) => ((limit / 4).min(LACKED_BYTES_MAX), limit / 4 * 3),
+            (false, false) => (SPARE_BYTES_MAX, limit / 2),
+            (false, true) => return 0,
+        };
+        let own = self.told.iter().sum::<u64>() - self.told[Use::Copies as usize];
+        let all = self.needed() + self.of_all(Use::Kept) + self.of_all(Use::Awaited);
+        let others = all.saturating_sub(own);
+        usize::try_from(wanted.min(mark.saturating_sub(others))).unwrap_or(usize::MAX)
+    }
+
+    /// The bytes that the window may have with its awaited entries. Not all publishers can be held.
+    pub(super) fn awaited_max(&self) -> usize {
+        let limit = self.limit();
+        match self.of_all(Use::Awaited) <= limit {
+            true => usize::try_from((limit / 4).min(LACKED_BYTES_MAX)).unwrap_or(usize::MAX),
+            false => 0,
+        }
+    }
+
+    /// Whether a follower applies more while so many bytes wait for its files.
+    pub(super) fn may_apply(&self, waiting: u64) -> bool {
+        waiting < CROWDED_FLUSH_BYTES || waiting <= self.limit() / 8 && !self.is_used_up()
+    }
+
+    /// Whether a leader reads a further slice for a copy that holds so many bytes.
+    pub(super) fn may_copy(&self, held: u64) -> bool {
+        let part = if held == 0 { 4 } else { 8 };
+        self.of_all(Use::Copies) <= self.limit() / part
+    }
+
+    /// Whether entries are kept for the member on this server.
+    pub(super) fn keeps_for(&self, peer: Peer) -> bool {
+        !self.full_peers.contains(&peer)
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.held = [0; USES];
+        self.settle();
+    }
+}
+
+/// The memory of a replica beside the window of its group.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Beside {
+    /// The changes of a leader that no entry has yet.
+    pub(super) open: u64,
+    /// Slices of copies that it sends, and of one that it gets.
+    pub(super) sent: u64,
+    pub(super) received: u64,
+}
+
+impl Group {
+    /// Lets the member count against a budget from now on.
+    #[inline]
+    pub fn join_budget(&mut self, budget: &Arc<Budget>) {
+        if self.share.budget.is_none() {
+            (self.share.budget, self.share.told) = (Some(Arc::clone(budget)), [0; USES]);
+            self.share.settle();
+        }
+    }
+
+    /// Says how many bytes the store takes beyond the entries up to `applied`. With `None`, the
+    /// member takes all that its leader sends.
+    pub fn set_room(&mut self, room: Option<u64>, applied: u64) {
+        let unapplied = || self.node.store().bytes_after(applied) as u64;
+        self.share.room = room.map_or(u64::MAX, |room| room.saturating_sub(unapplied()));
+    }
+
+    /// Says which servers have no room. Their members get a copy when they have some again: entries
+    /// would bring them all that was removed meanwhile.
+    pub fn set_full_peers(&mut self, peers: impl Iterator<Item = Peer>) {
+        self.share.full_peers.clear();
+        self.share.full_peers.extend(peers);
+    }
+
+    /// The replica on this server is the member `id`, so any other member there is gone for good.
+    pub(super) fn note_replica(&mut self, peer: Peer, id: u64) {
+        let is_lost = |it: &&Member| match it.peer == peer {
+            true => it.id != id,
+            false => self.share.lost.contains(&it.id),
+        };
+        let lost = self.members().0.iter().filter(is_lost);
+        self.share.lost = lost.map(|it| it.id).collect();
+    }
+
+    /// Whether this server has lost the replica of a voter, and no other one votes there.
+    pub fn has_lost_voter(&self, peer: Peer) -> bool {
+        let mut there = self.members().voters().filter(|it| it.peer == peer);
+        !self.share.lost.is_empty() && there.all(|it| self.share.lost.contains(&it.id))
+    }
+
+    /// Whether it takes no messages and no copy, because its store is at its limit.
+    pub fn is_full(&self) -> bool {
+        self.share.room < ROOM_MIN
+    }
+
+    /// Whether the stream should write its files now, for which `waiting` bytes wait.
+    pub fn wants_flush(&self, waiting: u64) -> bool {
+        let (share, limit) = (&self.share, self.share.limit());
+        let entries = share.held[Use::Shared as usize] + share.held[Use::Unstored as usize];
+        // A member that rests does not look again when the budget fills.
+        let crowded = limit / if self.is_resting() { 8 } else { 2 };
+        let mark = match share.needed() {
+            needed if needed > limit => 1,
+            needed if needed > crowded || share.is_disk_tight() => CROWDED_FLUSH_BYTES,
+            _ => u64::MAX,
+        };
+        waiting.max(entries) >= mark.min(limit / 32).max(1)
+    }
+
+    /// The bytes of stored entries for which the stream's publishers wait.
+    #[inline]
+    pub fn awaited_bytes(&self) -> u64 {
+        let bytes = self.share.held[Use::Awaited as usize];
+        match bytes > 0 && self.share.budget.as_deref().is_some_and(Budget::is_crowded) {
+            true => bytes,
+            false => 0,
+        }
+    }
+
+    /// It leads, and has committed something.
+    #[inline]
+    pub(super) fn note_commit(&self, now: Now) {
+        if let Some(budget) = &self.share.budget
+            && budget.committed_at().after(NOTE_COMMIT_EVERY) <= now
+            && self.members().voters().count() > 1
+        {
+            budget.committed_at.fetch_max(now.nanos(), Relaxed);
+        }
+    }
+
+    /// When a leader on this server has last committed with other servers. While that goes on, a
+    /// group that commits nothing probably waits for its turn.
+    pub fn server_committed_at(&self) -> Now {
+        (self.share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
+    }
+
+    pub(super) fn takes_copy(&self) -> bool {
+        !self.is_full() && !self.share.is_used_up()
+    }
+
+    fn takes_entries(&self, bytes: u64) -> bool {
+        let (share, window) = (&self.share, self.node.store());
+        let unstored = share.held[Use::Unstored as usize] + bytes;
+        let has_memory = || match share.has_fault {
+            // Its bytes may stay for long, and must leave room for the other streams.
+            true => share.of_all(Use::Unstored) <= share.limit() / 8,
+            false => self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first()),
+        };
+        let is_amid_proposal = || {
+            let unstable = self.node.raft.raft_log.unstable_entries().last();
+            let last = unstable.or_else(|| window.get(window.last().0));
+            last.is_some_and(|entry| entry.data.first() == Some(&PART))
+        };
+        !self.is_full() && (unstored <= QUIET_BYTES || has_memory()) || is_amid_proposal()
+    }
+
+    /// Counts the entries of a leader's message, or takes them out of it.
+    pub(super) fn admit(&mut self, message: &mut Message) {
+        if message.entries.is_empty() {
+            return;
+        }
+        let bytes: u64 = message.entries.iter().map(|it| it.data.len() as u64).sum();
+        if self.takes_entries(bytes) {
+            let share = &mut self.share;
+            share.set(Use::Unstored, share.held[Use::Unstored as usize] + bytes);
+            share.room = share.room.saturating_sub(bytes);
+        } else {
+            let is_own = |entry: &&Entry| matches!(entry.data.first(), None | Some(&MEMBERS));
+            let own = message.entries.iter().take_while(is_own).count();
+            self.share.has_refused |= own < message.entries.len();
+            message.entries.truncate(own);
+        }
+    }
+
+    /// Counts what the member holds. Its files have the entries up to `stored`.
+    pub(super) fn count(&mut self, stored: u64, beside: Beside, has_fault: bool) {
+        let (window, log) = (self.node.store(), &self.node.raft.raft_log);
+        let after = |index: u64| window.bytes_after(index.max(stored)) as u64;
+        let (all, needed) = (window.bytes() as u64, after(stored));
+        let shared = match self.is_leader() {
+            true => needed,
+            false => after(log.committed).saturating_sub(after(log.persisted)),
+        };
+        let lacked = (self.share.awaited_after).map_or(0, |it| window.bytes_after(it) as u64);
+        let awaited = lacked.saturating_sub(needed);
+        let share = &mut self.share;
+        share.has_fault = has_fault;
+        share.set(Use::Shared, shared + beside.open);
+        share.set(Use::Unstored, needed - shared + beside.received);
+        share.set(Use::Kept, all - needed - awaited);
+        share.set(Use::Awaited, awaited);
+        share.set(Use::Copies, beside.sent);
+        if self.timing.is_resting {
+            share.settle();
+        }
+        if self.share.has_refused && self.takes_entries(QUIET_BYTES + 1) {
+            self.share.has_refused = false;
+            self.ask_for_entries();
+        }
+    }
+
+    /// A leader answers the response to a heartbeat with the entries that the member lacks.
+    fn ask_for_entries(&mut self) {
+        let raft = &self.node.raft;
+        if self.leader().is_some() && !self.is_leader() {
+            let message = Message {
+                msg_type: MessageType::MsgHeartbeatResponse,
+                to: raft.leader_id,
+                from: raft.id,
+                term: raft.term,
+                ..Message::default()
+            };
+            self.send(message.to, Body::Raft(message));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: u64 = 16 << 20;
+
+    fn shares<const N: usize>() -> (Arc<Budget>, [Share; N]) {
+        let budget = Arc::new(Budget::new(Arc::default()));
+        budget.set_limit(LIMIT);
+        let shares = std::array::from_fn(|_| {
+            let mut share = Share::default();
+            share.budget = Some(Arc::clone(&budget));
+            share
+        });
+        (budget, shares)
+    }
+
+    #[test]
+    fn a_member_gives_back_all_that_it_has_counted() {
+        let (budget, [mut share]) = shares();
+        for bytes in [1, 5000, 100, 1 << 20, 0, 70_000] {
+            share.set(Use::Shared, bytes);
+            assert!((bytes..bytes + 2 * STEP).contains(&budget.used()));
+        }
+        drop(share);
+        assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn leaders_alone_never_stop_followers() {
+        let (budget, [mut leader, mut follower]) = shares();
+        leader.set(Use::Shared, 2 * LIMIT);
+        follower.set(Use::Unstored, LIMIT / 4);
+        assert!(budget.is_crowded() && !follower.is_used_up());
+        follower.set(Use::Unstored, LIMIT / 2);
+        assert!(follower.is_used_up());
+        drop(leader);
+        assert!(!follower.is_used_up());
+    }
+
+    #[test]
+    fn on_a_tight_disk_a_follower_waits_only_for_its_own_files() {
+        let (budget, [mut follower, mut other]) = shares();
+        follower.set(Use::Unstored, 1 << 20);
+        assert!(!follower.must_store_first());
+        budget.disk.set_free(5 << 20);
+        assert!(!follower.must_store_first());
+        other.set(Use::Shared, 2 << 20);
+        assert!(follower.must_store_first() && !other.must_store_first());
+        follower.set(Use::Unstored, 0);
+        budget.disk.set_free(0);
+        assert!(!follower.must_store_first());
+    }
+
+    #[test]
+    fn awaited_entries_hold_publishers_before_they_go() {
+        let (budget, [mut lagged, mut other]) = shares();
+        lagged.set(Use::Awaited, LIMIT / 4);
+        other.set(Use::Shared, LIMIT / 2);
+        assert!(budget.is_crowded());
+        other.set(Use::Shared, 2 * LIMIT);
+        assert_eq!(lagged.awaited_max() as u64, LIMIT / 4);
+        other.set(Use::Awaited, LIMIT);
+        assert_eq!(lagged.awaited_max(), 0);
+    }
+
+    #[test]
+    fn stored_entries_go_first_and_hold_no_publisher() {
+        let (budget, [mut lagged, mut other]) = shares();
+        assert_eq!(lagged.window_max(true, false) as u64, LIMIT / 4);
+        lagged.set(Use::Kept, LIMIT / 4);
+        other.set(Use::Shared, LIMIT / 2);
+        assert!(!budget.is_crowded());
+        assert_eq!(lagged.window_max(false, false), 0);
+        assert_eq!(lagged.window_max(true, false) as u64, LIMIT / 4);
+        other.set(Use::Shared, LIMIT / 4 * 3);
+        assert_eq!(lagged.window_max(true, false), 0);
+    }
+}

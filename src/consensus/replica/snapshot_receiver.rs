@@ -1,0 +1,230 @@
+//! The member's side of a copy. `snapshot_sender` has its steps. *Control path.*
+//!
+//! Invariants
+//! - Whatever a log has beyond its entries comes from committed ones. So a copy may end at any
+//!   step, and the next one begins at the next sequence.
+//! - The states and the point go into one commit batch. The group hears of the copy when that is
+//!   durable.
+
+use super::fork_check::Check;
+use super::snapshot_sender::{CHANGES, CHECK, END, ERASURES, SILENCE_MAX};
+use super::{Machine, Replica, apply_some};
+use crate::{Body, CopyStep, Members};
+use bytes::{Buf, Bytes};
+use std::collections::{BTreeSet, VecDeque};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::codec::Take;
+use trunkline_log::Rest;
+use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE};
+
+#[derive(Debug)]
+pub(super) struct Receiving {
+    /// The leader, and its term.
+    leader: (u64, u64),
+    number: u64,
+    /// Pieces that have come, and that the leader knows to be applied.
+    pieces: u64,
+    taken: u64,
+    partial: Vec<u8>,
+    /// Each with its kind.
+    slices: VecDeque<(u8, Bytes)>,
+    /// The index, the term and the members of the point, while the log stores it.
+    point: Option<((u64, u64), Members)>,
+    heard_at: Now,
+}
+
+/// A message, or the states of all consumers.
+const SLICE_BYTES_MAX: usize = 1 << 30;
+/// The leader sends no more before some are applied.
+const PIECES_UNTAKEN_MAX: u64 = 64;
+/// Messages that one slice erases.
+const ERASED_AT_ONCE: usize = 256;
+
+impl Receiving {
+    /// The memory of the slices that are not applied.
+    pub(super) fn bytes(&self) -> u64 {
+        let slices = self.slices.iter().map(|(_, slice)| slice.len());
+        (self.partial.len() + slices.sum::<usize>()) as u64
+    }
+}
+
+impl Replica {
+    pub(super) fn accept_copy(&mut self, leader: (u64, u64), number: u64, log: &Log, now: Now) {
+        let is_known = |own: &Receiving| (own.leader, own.number) == (leader, number);
+        let has_begun = self
+            .receiving
+            .as_ref()
+            .is_some_and(|own| is_known(own) && own.pieces > 0);
+        let leads = self.group.is_leader() || log.is_leading();
+        if has_begun || self.applying.is_some() || leads || !self.group.takes_copy() {
+            return;
+        }
+        self.receiving = Some(Receiving {
+            leader,
+            number,
+            pieces: 0,
+            taken: 0,
+            partial: Vec::new(),
+            slices: VecDeque::new(),
+            point: None,
+            heard_at: now,
+        });
+        let (next, applied) = (log.next_sequence(), log.applied().index);
+        self.group.send(
+            leader.0,
+            Body::Copy(
+                number,
+                CopyStep::Accept {
+                    next,
+                    applied,
+                    takes_checks: true,
+                },
+            ),
+        );
+    }
+
+    pub(super) fn take_piece(
+        &mut self,
+        copy: (u64, u64),
+        piece: u64,
+        is_last: bool,
+        bytes: &[u8],
+        now: Now,
+    ) {
+        let Some(own) = self
+            .receiving
+            .as_mut()
+            .filter(|own| (own.leader.0, own.number) == copy)
+        else {
+            return;
+        };
+        let fits = own.partial.len() + bytes.len() <= SLICE_BYTES_MAX
+            && own.pieces < own.taken + PIECES_UNTAKEN_MAX;
+        if piece != own.pieces + 1 || !fits || own.point.is_some() {
+            self.receiving = None;
+            return;
+        }
+        (own.pieces, own.heard_at) = (piece, now);
+        own.partial.extend_from_slice(bytes);
+        if is_last && !own.partial.is_empty() {
+            let mut slice = Bytes::from(std::mem::take(&mut own.partial));
+            own.slices.push_back((slice.get_u8(), slice));
+        }
+    }
+
+    /// Does one slice of the copy. `None` if there is none.
+    pub(super) fn run_receiving(&mut self, machine: &mut impl Machine, now: Now) -> Option<Rest> {
+        let mut own = self.receiving.take()?;
+        let is_silent = own.slices.is_empty()
+            && own.point.is_none()
+            && own.heard_at.after(2 * SILENCE_MAX) <= now;
+        if own.leader.1 < self.group.term()
+            || is_silent
+            || self.group.is_full() && own.point.is_none()
+        {
+            return None;
+        }
+        let mut rest = Rest::Idle;
+        if let Some((kind, mut bytes)) = own.slices.pop_front() {
+            match kind {
+                CHANGES => rest = apply_some(&mut bytes, &mut 0, machine, |_| {})?,
+                ERASURES => rest = erase_some(&mut bytes, machine)?,
+                CHECK => match Check::read(&bytes)?.shows_fork(machine.log(), &self.group) {
+                    None => rest = Rest::Reading,
+                    Some(false) => {}
+                    Some(true) => {
+                        self.group.reject(own.leader, now);
+                        return Some(Rest::More);
+                    }
+                },
+                END => own.point = Some(apply_end(&bytes, machine)?),
+                _ => return None,
+            }
+            if rest != Rest::Idle {
+                own.slices.push_front((kind, bytes));
+            } else if !own.slices.is_empty() {
+                rest = Rest::More;
+            }
+        }
+        if own.slices.is_empty() && own.taken < own.pieces {
+            own.taken = own.pieces;
+            self.group.send(
+                own.leader.0,
+                Body::Copy(own.number, CopyStep::Taken(own.taken)),
+            );
+        }
+        let log = machine.log();
+        match own
+            .point
+            .take_if(|((index, _), _)| log.stored().index >= *index)
+        {
+            Some((at, members)) => {
+                self.group.restore(own.leader, at, members, now);
+                return Some(Rest::More);
+            }
+            None if own.point.is_some() => log.store_applied(),
+            None => {}
+        }
+        self.receiving = Some(own);
+        Some(rest)
+    }
+}
+
+/// Applies removals as erasures, and takes them off `bytes`.
+fn erase_some(bytes: &mut Bytes, machine: &mut impl Machine) -> Option<Rest> {
+    machine.log().meter.count(price::SLICE);
+    for _ in 0..ERASED_AT_ONCE {
+        if bytes.is_empty() {
+            return Some(Rest::Idle);
+        }
+        let mut after = &bytes[..];
+        let Change::Remove(first, last) = Change::read(&mut after)? else {
+            return None;
+        };
+        match machine.log().first_in(first, last) {
+            None => bytes.advance(bytes.len() - after.len()),
+            Some(sequence) if machine.apply(&Change::Erase(sequence)) == Forgotten::All => {}
+            Some(_) => return Some(Rest::Reading),
+        }
+    }
+    Some(Rest::More)
+}
+
+/// Replaces the states, and returns the point. Nothing changes unless all of the slice is valid.
+fn apply_end(mut rest: &[u8], machine: &mut impl Machine) -> Option<((u64, u64), Members)> {
+    let [index, term, erased_at] = rest.numbers()?;
+    let members = Members::read(&mut rest).filter(|_| index < 1 << 62)?;
+    machine.log().meter.count(rest.len() / price::COPIED);
+    let (mut changes, mut names) = (Vec::new(), BTreeSet::from([MARK_STATE]));
+    while !rest.is_empty() {
+        changes.push(Change::read(&mut rest)?);
+        match *changes.last()? {
+            Change::PutState(name, _) => drop(names.insert(name)),
+            Change::ChangeState(..) | Change::SkipTo(..) => {}
+            _ => return None,
+        }
+    }
+    let before = machine.log().applied();
+    // After a crash, the log may be ahead of its Raft log.
+    if before.index < index {
+        let known = machine.log().states().keys();
+        let gone: Vec<_> = known
+            .filter(|name| !names.contains(&***name))
+            .cloned()
+            .collect();
+        for change in gone
+            .iter()
+            .map(|name| Change::RemoveState(name))
+            .chain(changes)
+        {
+            machine.apply(&change);
+        }
+        machine.log().replicator().set_applied(Applied {
+            index,
+            erased_at,
+            ..before
+        });
+    }
+    Some(((index, term), members))
+}

@@ -1,0 +1,434 @@
+//! The leader's side of a copy. *Control path.*
+//!
+//! 1. The member names its next sequence. The leader sends the first holes before it, which may
+//!    free the room that the member needs, and then the messages from there on.
+//! 2. Near the end of its log, the leader chooses a *point* between two entries, and notes its
+//!    states. It sends the rest of the messages before the point, and the holes among them.
+//! 3. The last slice has the states. The member then takes the entries behind the point.
+//!
+//! Before the first step and before the last one, the member checks that its log fits the leader's.
+//!
+//! The owner of the log may know more than the log has. That knowledge goes along: most of it
+//! before the point is chosen, and the rest after the holes.
+//!
+//! The log goes on meanwhile, so a copy may lack messages that entries behind the point remove.
+//!
+//! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
+//! message whose removal is taken back.
+
+use super::fork_check::Check;
+use super::{Machine, Replica, TURN_WAIT_MAX};
+use crate::{Body, CopyStep, Group, Peers};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::codec::Put;
+use trunkline_log::Rest;
+use trunkline_log::{Copied, Log, Position, Sequence};
+
+/// The first byte of a slice. Changes follow.
+pub(super) const CHANGES: u8 = 1;
+/// The member erases what these changes remove.
+pub(super) const ERASURES: u8 = 2;
+/// The index and the term of the point, its last erasure and its members stand before the changes.
+pub(super) const END: u8 = 3;
+/// A [`Check`] in place of changes.
+pub(super) const CHECK: u8 = 4;
+
+#[derive(Debug)]
+pub(super) struct Sending {
+    pub(super) to: u64,
+    pub(super) number: u64,
+    phase: Phase,
+    /// The next message or hole.
+    from: Sequence,
+    /// The place in [`Machine::copy_knowledge`].
+    told: Sequence,
+    /// The entries that the member had.
+    applied: u64,
+    takes_checks: bool,
+    /// Each with the position and the index that must be committed first.
+    slices: VecDeque<(Position, u64, Bytes)>,
+    /// Pieces that have left, and that the member has applied.
+    sent: u64,
+    taken: u64,
+    /// At least the bytes of the pieces in between.
+    in_flight: u64,
+    heard_at: Now,
+    offer_at: Now,
+    need: Need,
+}
+
+/// Whether a commit needs the member that gets a copy.
+#[derive(Clone, Copy, Debug)]
+enum Need {
+    /// It does not vote.
+    None,
+    /// The others are a majority, but one of them may be unable to store, which it does not say.
+    /// They count as slow until no leader of this server has committed for so long.
+    IfOthersFail(Duration),
+    Certain,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Offered,
+    Check,
+    FirstHoles,
+    Messages(Option<Point>),
+    Holes(Point),
+    Knowledge(Point),
+    States(Point),
+    /// With the index of the point.
+    Finished(u64),
+}
+
+#[derive(Debug)]
+struct Point {
+    index: u64,
+    next: Sequence,
+    erased_at: u64,
+    end: Vec<u8>,
+}
+
+const PIECE_BYTES: usize = 256 << 10;
+const PIECES_IN_FLIGHT_MAX: u64 = 16;
+const SLICES_WAITING_MAX: usize = 8;
+/// The point is chosen when so many sequences are left.
+const LEFT_AT_POINT: u64 = 1024;
+const OFFER_EVERY: Duration = Duration::from_millis(100);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A leader that commits nothing for so long, and has no majority beside the members that wait for
+/// copies, needs one of these.
+const STALL_MAX: Duration = Duration::from_secs(1);
+
+impl Sending {
+    pub(super) fn hear(&mut self, step: &CopyStep, now: Now) {
+        match (step, &self.phase) {
+            (
+                &CopyStep::Accept {
+                    next,
+                    applied,
+                    takes_checks,
+                },
+                Phase::Offered,
+            ) => {
+                (self.from, self.applied, self.takes_checks) = (next, applied, takes_checks);
+                self.phase = if takes_checks {
+                    Phase::Check
+                } else {
+                    Phase::FirstHoles
+                };
+            }
+            (&CopyStep::Taken(pieces), _) => {
+                self.taken = pieces.clamp(self.taken, self.sent);
+                self.in_flight =
+                    (self.in_flight).min((self.sent - self.taken) * PIECE_BYTES as u64);
+            }
+            _ => return,
+        }
+        self.heard_at = now;
+    }
+
+    /// The memory of its slices, here and on their way.
+    pub(super) fn bytes(&self) -> u64 {
+        let waiting = self.slices.iter().map(|(.., slice)| slice.len() as u64);
+        self.in_flight + waiting.sum::<u64>()
+    }
+
+    /// It leaves when all that it rests on is committed, as the other slices do.
+    fn add_check(&mut self, check: Check, log: &Log) {
+        let mut slice = vec![CHECK];
+        check.write(&mut slice);
+        self.slices.push_back((log.end(), 0, slice.into()));
+    }
+
+    /// Makes one slice, if that is possible.
+    fn read(&mut self, machine: &mut impl Machine, group: &Group) -> Rest {
+        let mut slice = vec![CHANGES];
+        let is_near_end = self.from.saturating_add(LEFT_AT_POINT) >= machine.log().next_sequence();
+        let knows_more = match &self.phase {
+            Phase::Messages(None) if is_near_end => {
+                machine.copy_knowledge(&mut self.told, None, &mut slice)
+            }
+            Phase::Knowledge(point) => {
+                machine.copy_knowledge(&mut self.told, Some(point.next), &mut slice)
+            }
+            _ => false,
+        };
+        let log = machine.log();
+        let (mut rest, mut index) = (Rest::More, 0);
+        self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
+            phase if knows_more => phase,
+            Phase::Check => match Check::before_copy(log, group, self.from, self.applied) {
+                Some(check) => {
+                    self.add_check(check, log);
+                    Phase::FirstHoles
+                }
+                None => {
+                    rest = Rest::Reading;
+                    Phase::Check
+                }
+            },
+            // An open change may be an erasure.
+            Phase::FirstHoles if log.replication().is_some_and(|own| own.has_open_changes()) => {
+                rest = Rest::Reading;
+                Phase::FirstHoles
+            }
+            Phase::FirstHoles => {
+                if log.applied().erased_at > self.applied && self.applied > 0 {
+                    slice[0] = ERASURES;
+                }
+                log.copy_holes(&mut 1, self.from.min(log.next_sequence()), &mut slice);
+                Phase::Messages(None)
+            }
+            Phase::Messages(mut point) => {
+                if point.is_none() && is_near_end {
+                    point = Point::now(log, group, self.to);
+                }
+                let end = point
+                    .as_ref()
+                    .map_or_else(|| log.next_sequence(), |point| point.next);
+                match (
+                    log.copy_messages(&mut self.from, end, PIECE_BYTES - 4096, &mut slice),
+                    point,
+                ) {
+                    (Copied::All, Some(point)) => {
+                        self.from = 1;
+                        Phase::Holes(point)
+                    }
+                    // The only replica has lost it. With other voters, this one is repaired first.
+                    (Copied::Damaged, point) if group.members().voters().count() == 1 => {
+                        self.from += 1;
+                        Phase::Messages(point)
+                    }
+                    (copied, point) => {
+                        rest = if copied == Copied::More {
+                            Rest::More
+                        } else {
+                            Rest::Reading
+                        };
+                        Phase::Messages(point)
+                    }
+                }
+            }
+            Phase::Holes(point) if self.from < point.next => {
+                if point.erased_at > self.applied && self.applied > 0 {
+                    slice[0] = ERASURES;
+                }
+                log.copy_holes(&mut self.from, point.next, &mut slice);
+                Phase::Holes(point)
+            }
+            Phase::Holes(point) if self.told > 0 => Phase::Knowledge(point),
+            Phase::Knowledge(point) => Phase::States(point),
+            Phase::Holes(point) | Phase::States(point) => {
+                if self.takes_checks {
+                    self.add_check(Check::after_copy(log, group, point.next), log);
+                }
+                (slice, index) = (point.end, point.index);
+                Phase::Finished(index)
+            }
+            phase @ (Phase::Offered | Phase::Finished(_)) => {
+                rest = Rest::Idle;
+                phase
+            }
+        };
+        if slice.len() > 1 {
+            self.slices.push_back((log.end(), index, slice.into()));
+        }
+        rest
+    }
+
+    /// Tells a member that its copy will not end. It applies no entries while it waits for that. A
+    /// piece out of turn ends a copy, also at a server of an earlier release.
+    fn call_off(&self, group: &mut Group) {
+        if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
+            let step = CopyStep::Piece {
+                number: 0,
+                is_last: true,
+                bytes: Bytes::new(),
+            };
+            group.send(self.to, Body::Copy(self.number, step));
+        }
+    }
+
+    /// Sends what is committed, as far as the member has room.
+    fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
+        while self.sent < self.taken + PIECES_IN_FLIGHT_MAX
+            && let Some((position, index, slice)) = self.slices.front_mut()
+            && *position <= log.durable()
+            && *index <= group.committed()
+        {
+            if self.sent == self.taken {
+                self.heard_at = now;
+            }
+            let bytes = slice.split_to(slice.len().min(PIECE_BYTES));
+            self.sent += 1;
+            self.in_flight += bytes.len() as u64;
+            let (number, is_last) = (self.sent, slice.is_empty());
+            group.send(
+                self.to,
+                Body::Copy(
+                    self.number,
+                    CopyStep::Piece {
+                        number,
+                        is_last,
+                        bytes,
+                    },
+                ),
+            );
+            if is_last {
+                self.slices.pop_front();
+            }
+        }
+    }
+}
+
+impl Point {
+    /// `None` unless the log stands between two entries, and `member` is in its group there.
+    fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
+        let (applied, is_leading) = (log.applied(), log.is_leading());
+        let has_entries_out =
+            || (log.replication()).is_some_and(|own| !own.uncommitted_entries().is_empty());
+        let index = match is_leading {
+            true if has_entries_out() => group.last().0,
+            // Any later entry changes only the members, and its commit may need this very member.
+            true => group.committed(),
+            false => applied.index,
+        };
+        if log.replication().is_some_and(|own| own.has_open_changes())
+            || !is_leading && index > group.committed()
+        {
+            return None;
+        }
+        let (term, members) = group
+            .at(index)
+            .filter(|(_, all)| all.get(member).is_some())?;
+        let mut end = vec![END];
+        end.numbers(&[index, term, applied.erased_at]);
+        members.write(&mut end);
+        log.copy_states(&mut end);
+        Some(Point {
+            index,
+            next: log.next_sequence(),
+            erased_at: applied.erased_at,
+            end,
+        })
+    }
+}
+
+impl Replica {
+    /// Whether a copy waits for the commit of the log's changes.
+    pub(super) fn holds_copies(&self) -> bool {
+        let is_reading = |one: &Sending| !matches!(one.phase, Phase::Offered | Phase::Finished(_));
+        self.sendings
+            .iter()
+            .any(|one| !one.slices.is_empty() || is_reading(one))
+    }
+
+    /// Whether the log must cease to lead, so that a copy can be made of what is committed.
+    pub fn is_deadlocked(&self, now: Now) -> bool {
+        let since = self.stalled_since;
+        let is_over = |one: &Sending| match one.need {
+            Need::None => false,
+            Need::IfOthersFail(wait) => {
+                since.max(self.group.server_committed_at()).after(wait) <= now
+                    || since.after(TURN_WAIT_MAX.max(wait)) <= now
+            }
+            Need::Certain => since.after(STALL_MAX) <= now,
+        };
+        self.holds_copies() && self.sendings.iter().any(is_over)
+    }
+
+    /// Does one slice of the copies for members that are behind.
+    pub fn send_copies(
+        &mut self,
+        machine: &mut impl Machine,
+        known_peers: &Peers,
+        now: Now,
+    ) -> Rest {
+        let (group, log) = (&mut self.group, machine.log());
+        if !log.is_leading() {
+            group.note_committed(log.applied().index);
+        }
+        let base = group.window().0;
+        for to in group.take_behind() {
+            if !self.sendings.iter().any(|one| one.to == to) {
+                self.sendings.push(Sending {
+                    to,
+                    number: self.rng.next_u64(),
+                    phase: Phase::Offered,
+                    from: 0,
+                    told: 0,
+                    applied: 0,
+                    takes_checks: false,
+                    slices: VecDeque::new(),
+                    sent: 0,
+                    taken: 0,
+                    in_flight: 0,
+                    heard_at: now,
+                    offer_at: now,
+                    need: Need::None,
+                });
+            }
+        }
+        self.sendings.retain_mut(|one| {
+            let server = group.members().get(one.to).map(|it| it.peer);
+            let is_up = server.is_some_and(|it| known_peers.is_up(it));
+            // Its answers are held up like its beats, and a new copy would be no faster.
+            if server.is_some_and(|it| known_peers.is_late(it, now)) {
+                one.heard_at = now;
+            }
+            let (goal, is_awaited) = match one.phase {
+                Phase::Offered => (base, true),
+                Phase::Finished(index) => (
+                    index.min(base),
+                    one.slices.is_empty() || one.sent > one.taken,
+                ),
+                _ => (base, one.sent > one.taken),
+            };
+            let is_silent = is_awaited && one.heard_at.after(SILENCE_MAX) <= now;
+            let is_open = group.is_leader() && is_up;
+            let goes_on = is_open && !is_silent && group.progress(one.to, now).matched < goal;
+            if is_open && !goes_on {
+                one.call_off(group);
+            }
+            goes_on
+        });
+        if !self.sendings.is_empty() {
+            if group.has_moved_since(self.stalled_since, known_peers, now) {
+                self.stalled_since = now;
+            }
+            let can_commit = group.is_majority(|voter| {
+                // A server that asks to join has lost its voter.
+                known_peers.is_up(voter.peer)
+                    && !group.is_joining(voter.peer)
+                    && self.sendings.iter().all(|it| it.to != voter.id)
+            });
+            for one in &mut self.sendings {
+                one.need = match (group.members().is_voter(one.to), can_commit) {
+                    (false, _) => Need::None,
+                    (true, true) => Need::IfOthersFail(known_peers.patience().saturating_mul(2)),
+                    (true, false) => Need::Certain,
+                };
+            }
+        }
+        let mut rest = Rest::Idle;
+        for one in &mut self.sendings {
+            if matches!(one.phase, Phase::Offered) && one.offer_at <= now {
+                one.offer_at = now.after(OFFER_EVERY);
+                group.send(
+                    one.to,
+                    Body::Copy(one.number, CopyStep::Offer { term: group.term() }),
+                );
+            }
+            one.send(machine.log(), group, now);
+            if one.slices.len() < SLICES_WAITING_MAX && group.share.may_copy(one.bytes()) {
+                rest = rest.or(one.read(machine, group));
+                one.send(machine.log(), group, now);
+            }
+        }
+        rest
+    }
+}

@@ -1,0 +1,270 @@
+//! When a member ticks, campaigns and rests. *Control path.*
+//!
+//! A group in which all members that are up have all entries *rests*: it has no timer. The list of
+//! peers tells its members when the server of their leader is gone, and they campaign one after the
+//! other. `timeouts` deals with members that are silent although their servers are up.
+//!
+//! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
+
+use super::elections::Election;
+use super::timeouts::{DiskRace, Waited};
+use super::{Body, Group, Peer, Peers};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+
+#[derive(Debug)]
+pub(super) struct Timing {
+    pub(super) rng: Rng,
+    pub(super) is_resting: bool,
+    woken_at: Now,
+    tick_at: Now,
+    /// Ticks of a leader since something has happened.
+    quiet_ticks: u32,
+    /// While it knows no leader: its next attempt, and how many it has made.
+    attempt: Option<(Now, u32)>,
+    pub(super) ever_had_leader: bool,
+    /// A follower waits for its leader, and a leader for a majority.
+    pub(super) waited: Waited,
+    pub(super) disk_race: DiskRace,
+    pub(super) election: Election,
+    /// The last term in which it has stood back for another member, or 0.
+    stood_back_in: u64,
+}
+
+pub(super) const TICK: Duration = Duration::from_millis(100);
+const QUIET_TICKS: u32 = 3;
+/// Between the campaigns of two members.
+const STAGGER: Duration = Duration::from_millis(40);
+/// After the first attempt. It doubles with each further one.
+const ATTEMPT_WAIT_MIN: Duration = Duration::from_millis(120);
+const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a member that has voted lets the candidate try.
+const VOTE_WAIT: Duration = Duration::from_millis(400);
+
+impl Timing {
+    pub(super) fn new(seed: u64) -> Timing {
+        Timing {
+            rng: Rng::from_seed(seed),
+            is_resting: false,
+            woken_at: Now::ZERO,
+            tick_at: Now::ZERO,
+            quiet_ticks: 0,
+            attempt: None,
+            ever_had_leader: false,
+            waited: Waited::default(),
+            disk_race: DiskRace::default(),
+            election: Election::default(),
+            stood_back_in: 0,
+        }
+    }
+
+    pub(super) fn put_off_campaign(&mut self, now: Now) {
+        self.put_off_by(VOTE_WAIT, now);
+    }
+
+    /// Lets another member try first. Only the first wait of a term is long, so that one which asks
+    /// again and again, and cannot win, leaves gaps for the others.
+    pub(super) fn stand_back(&mut self, term: u64, now: Now) {
+        match std::mem::replace(&mut self.stood_back_in, term) == term {
+            true => self.put_off_by(VOTE_WAIT, now),
+            false => self.put_off_by(ATTEMPT_WAIT_MAX, now),
+        }
+    }
+
+    fn put_off_by(&mut self, wait: Duration, now: Now) {
+        let (at, count) = self.attempt.unwrap_or((now, 0));
+        self.attempt = Some((at.max(now.after(wait)), count));
+    }
+}
+
+impl Group {
+    pub fn is_resting(&self) -> bool {
+        self.timing.is_resting
+    }
+
+    pub fn ever_had_leader(&self) -> bool {
+        self.timing.ever_had_leader
+    }
+
+    /// The time since it has last rested.
+    pub fn awake_for(&self, now: Now) -> Duration {
+        now.since(self.timing.woken_at)
+    }
+
+    /// Something has happened, so the timers run.
+    pub fn wake(&mut self, now: Now) {
+        self.timing.quiet_ticks = 0;
+        if std::mem::take(&mut self.timing.is_resting) {
+            self.timing.woken_at = now;
+            self.timing.tick_at = now.after(TICK);
+        }
+    }
+
+    /// A server has come or gone, or the wanted ones are others.
+    pub fn look_around(&mut self, now: Now) {
+        self.wake(now);
+        (self.timing.attempt, self.timing.stood_back_in) = (None, 0);
+        self.node.ping();
+    }
+
+    pub(super) fn rest_with_leader(&mut self, leader: u64, now: Now) {
+        match self.node.raft.leader_id == leader && !self.is_leader() {
+            true => self.timing.is_resting = true,
+            false => self.wake(now),
+        }
+    }
+
+    /// If this member follows `leader`, it does so no more, and may vote for another one.
+    pub(super) fn forget_leader(&mut self, leader: u64, why: &str) {
+        let raft = &mut self.node.raft;
+        if raft.leader_id == leader && leader != raft.id {
+            if leader != raft::INVALID_ID {
+                self.debug_log
+                    .add(leader, format!("gives up its leader, because {why}"));
+            }
+            raft.become_follower(raft.term, raft::INVALID_ID);
+        }
+    }
+
+    pub(super) fn hear_join(&mut self, peer: Peer, id: u64, now: Now) {
+        self.note_replica(peer, id);
+        // The server of the leader has lost its replica, or the leader its lead.
+        if self.leader() == Some(peer) {
+            self.forget_leader(self.node.raft.leader_id, "its server asks to join");
+            self.wake(now);
+        }
+        if !self.is_leader() {
+            return;
+        }
+        self.wake(now);
+        if self.members().get(id).is_some() {
+            self.node.ping();
+        } else {
+            self.joining.retain(|(other, _)| *other != peer);
+            if self.joining.len() < self.members().0.len() + 64 {
+                self.joining.push((peer, id));
+            }
+        }
+    }
+
+    /// Does what is due. `others`: the servers that may have members. `is_fit`: this member could
+    /// serve as a leader. `is_busy`: the owner has work for which the group must not rest.
+    pub fn run_timers(
+        &mut self,
+        known_peers: &Peers,
+        others: &[Peer],
+        is_fit: bool,
+        is_busy: bool,
+        now: Now,
+    ) {
+        if self
+            .leader()
+            .is_some_and(|leader| !known_peers.is_up(leader))
+        {
+            self.forget_leader(self.node.raft.leader_id, "its server is down");
+        }
+        if is_busy {
+            self.wake(now);
+        }
+        if self.leader().is_none() {
+            self.wake(now);
+            self.timing.waited = Waited::default();
+            return self.seek_leader(known_peers, others, is_fit, now);
+        }
+        (self.timing.attempt, self.timing.ever_had_leader) = (None, true);
+        self.close_election();
+        if self.timing.is_resting || self.timing.tick_at > now {
+            return;
+        }
+        self.timing.tick_at = now.after(TICK);
+        if !self.is_leader() {
+            self.timing.disk_race = DiskRace::default();
+            if self.tick_follower(known_peers, now) {
+                self.forget_leader(self.node.raft.leader_id, "it has been silent for too long");
+                self.seek_leader(known_peers, others, is_fit, now);
+            }
+        } else if self.timing.quiet_ticks >= QUIET_TICKS && self.can_rest(known_peers) {
+            self.timing.is_resting = true;
+            self.node.ping();
+        } else {
+            self.timing.quiet_ticks += 1;
+            self.tick_leader(known_peers, now);
+        }
+    }
+
+    fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
+        self.timing.disk_race = DiskRace::default();
+        let awaits_election = self.review_election(known_peers);
+        let own = self.place_of(self.identity().member);
+        let up = self
+            .members()
+            .voters()
+            .filter(|voter| known_peers.is_up(voter.peer));
+        let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
+        let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
+        let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
+        let (at, count) = *self
+            .timing
+            .attempt
+            .get_or_insert_with(|| (now.after(wait), 0));
+        if at > now {
+            return;
+        }
+        // A leader that it rejects must not rest, or the member would not learn that it goes on.
+        let wait = attempt_wait(if self.rejects_leader() {
+            count.min(2)
+        } else {
+            count
+        });
+        let wait = wait + wait / 200 * self.timing.rng.below(100);
+        self.timing.attempt = Some((now.after(wait), count.saturating_add(1)));
+        // One that is not fit lets the others try first. But it may be the only one that can win.
+        let is_ready = self.has_written_all() && self.unwritten_since().is_none();
+        if awaits_election {
+            let waited = count.checked_sub(1).map_or(Duration::ZERO, attempt_wait);
+            self.await_election(waited, known_peers, now);
+        } else if self.is_voter() && has_majority && is_ready && (is_fit || count >= 3) {
+            let _ = self.node.campaign();
+        }
+        if !awaits_election && (!self.is_voter() || count > 0) {
+            let me = self.me;
+            for peer in others
+                .iter()
+                .filter(|peer| **peer != me && known_peers.is_up(**peer))
+            {
+                self.send_to(*peer, 0, Body::Join);
+            }
+        }
+    }
+
+    fn can_rest(&self, known_peers: &Peers) -> bool {
+        let (last, raft) = (self.last().0, &self.node.raft);
+        let mut up = self
+            .members()
+            .0
+            .iter()
+            .filter(|member| known_peers.is_up(member.peer));
+        let has_all = |id| raft.prs().get(id).is_some_and(|own| own.matched == last);
+        self.can_propose()
+            && self.committed() == last
+            && !self.has_open_reads()
+            && up.all(|member| has_all(member.id))
+            && self.is_majority(|voter| known_peers.is_up(voter.peer))
+    }
+
+    /// When [`Group::run_timers`] has something to do.
+    pub fn next_time(&self) -> Now {
+        match (self.leader(), self.timing.attempt) {
+            (None, Some((at, _))) => at,
+            (None, None) => Now::ZERO,
+            (Some(_), _) if self.timing.is_resting => Now::NEVER,
+            (Some(_), _) => self.timing.tick_at,
+        }
+    }
+}
+
+/// The least time from the attempt with this number to the next one.
+fn attempt_wait(number: u32) -> Duration {
+    (ATTEMPT_WAIT_MIN * (1 << number.min(5))).min(ATTEMPT_WAIT_MAX)
+}

@@ -1,0 +1,206 @@
+//! The part of a replica in the move of its stream to another shard (`host::stream_move`). *Per
+//! move.*
+//!
+//! While the stream's traffic switches, its replica stands still: it keeps the frames that come,
+//! and requests for its leader wait. The new host has a placeholder that does the same. The other
+//! members notice only a pause of a few trips over the lanes.
+//!
+//! Invariants
+//! - A replica that stands still neither begins nor ceases to serve. So both hosts have the same
+//!   subscriptions for it, and all of them pass the gates.
+//! - A replica leaves with no update at the write-ahead log. Its first one on the new shard has
+//!   everything.
+//! - Frames and requests that the old host has kept come before those of the new host.
+
+use super::asking::Waiting;
+use super::defining::Defined;
+use super::leading::is_quiet;
+use super::{ClusterContext, Replicas, Stage, StreamReplica};
+use crate::cluster::Assignment;
+use crate::cluster::messages::{BytesByTier, HostEvent};
+use crate::host::context::HostContext;
+use crate::host::interests::Role;
+use crate::host::slot::CountedUsage;
+use crate::host::view::StreamView;
+use crate::ids::StreamId;
+use std::sync::Arc;
+use trunkline_base::ids::ShardId;
+use trunkline_consensus::{Frame, Peers};
+
+/// The frames that have come while a replica stands still.
+#[derive(Debug, Default)]
+pub(super) struct HeldFrames {
+    frames: Vec<Frame>,
+    bytes: usize,
+}
+
+/// The new host needs this to subscribe for a replica.
+#[derive(Debug)]
+pub(in crate::host) struct Expected {
+    assignment: Arc<Assignment>,
+    /// For a host that the coordinator has not met.
+    known_peers: Arc<Peers>,
+    is_serving: bool,
+    serves_reads: bool,
+}
+
+/// A replica between two hosts, with all that its old host has kept for it.
+#[derive(Debug)]
+pub(in crate::host) struct Carried {
+    replica: Box<StreamReplica>,
+    defined: Option<Defined>,
+    requests: Waiting,
+    counted: CountedUsage,
+    /// The bytes of all streams of the account, as the old host has known them.
+    tally: BytesByTier,
+    known_peers: Arc<Peers>,
+}
+
+/// Further frames are dropped, and their senders repeat them.
+const HELD_BYTES_MAX: usize = 16 << 20;
+/// The memory of a frame beside its bytes.
+const FRAME_BYTES: usize = size_of::<Frame>();
+
+impl StreamReplica {
+    /// Whether it does nothing but lead or follow, and nothing at this host waits for its group.
+    pub(in crate::host) fn can_move(&self, context: &HostContext) -> bool {
+        let (cluster, stream) = (context.cluster(), &self.assignment);
+        let is_settled = match (&self.stage, &self.member) {
+            (Stage::Alone, _) => stream.group == 0,
+            (Stage::Member, Some(member)) => {
+                member.group.leader().is_some() && !member.is_copying() && !member.has_fault(None)
+            }
+            _ => false,
+        };
+        // A former leader answers from here what comes late.
+        let is_retiring = (self.retirement).is_some_and(|key| cluster.retirements.contains(key));
+        is_settled
+            && is_quiet(stream)
+            && !self.is_abandoned
+            && self.rollback.is_none()
+            && self.unlogged_state.is_none()
+            && self.lead.handover.is_none()
+            && !is_retiring
+            && !cluster.doubts.contains(stream.number)
+    }
+
+    /// Whether the write-ahead log of this shard has yet to answer an update of its member.
+    pub(in crate::host) fn has_update_out(&mut self) -> bool {
+        self.raft_log().is_some_and(|log| log.has_update_out())
+    }
+
+    pub(in crate::host) fn expected(&self, view: &StreamView<'_>) -> Box<Expected> {
+        Box::new(Expected {
+            assignment: Arc::clone(&self.assignment),
+            known_peers: Arc::clone(view.context.known_peers()),
+            is_serving: view.slot.is_serving,
+            serves_reads: view.slot.serves_reads,
+        })
+    }
+
+    /// Keeps a frame until the replica goes on.
+    #[cold]
+    pub(super) fn hold_frame(&mut self, frame: Frame) {
+        let held = self.held_frames.get_or_insert_default();
+        let bytes = FRAME_BYTES + frame.size_max();
+        if held.bytes + bytes <= HELD_BYTES_MAX {
+            held.bytes += bytes;
+            held.frames.push(frame);
+        }
+    }
+
+    #[cold]
+    pub(super) fn take_held_frames(&mut self, view: &mut StreamView<'_>) {
+        for frame in self.held_frames.take().into_iter().flat_map(|it| it.frames) {
+            let rebirth = self.handle_frame(view, frame);
+            assert!(rebirth.is_none(), "a stale replica does not move");
+        }
+        if let Some(member) = &self.member {
+            self.reads.wait_for(member.group.last().0);
+        }
+    }
+}
+
+impl Replicas {
+    /// Subscribes for a replica that is about to come. Its slot is there.
+    pub(in crate::host) fn expect(&mut self, view: &mut StreamView<'_>, expected: &Expected) {
+        let known_peers = &mut view.context.cluster_mut().known_peers;
+        if known_peers.servers.is_empty() {
+            *known_peers = Arc::clone(&expected.known_peers);
+        }
+        let mut placeholder = StreamReplica::new(Arc::clone(&expected.assignment), Stage::Alone);
+        view.slot.serves_reads = expected.serves_reads;
+        placeholder.set_serving(view, expected.is_serving);
+        view.follow_state();
+        self.attach(view.context, view.key, placeholder);
+    }
+
+    /// Takes out a replica that leaves, and ends its subscriptions in the system account.
+    pub(in crate::host) fn depart(&mut self, view: &mut StreamView<'_>) -> Box<Carried> {
+        let (mut replica, id) = (self.remove(view.key), view.slot.id);
+        assert!(!replica.has_update_out(), "an update stays behind");
+        replica.retirement = None;
+        (view.slot.is_serving, view.slot.serves_reads) = (false, false);
+        for role in [Role::Frames, Role::Requests, Role::Badges] {
+            view.context.interests.set((view.key, role), &[]);
+        }
+        let (counted, cluster) = (
+            std::mem::take(&mut view.slot.counted),
+            view.context.cluster_mut(),
+        );
+        cluster.placed.push_back((id.0, false));
+        cluster.waiting_gets_bytes -= replica.waiting_gets_bytes();
+        Box::new(Carried {
+            replica,
+            defined: cluster.defined.remove(&id.0),
+            requests: cluster.pending.take_of(id),
+            tally: cluster.accounts.hand_over(&counted),
+            counted,
+            known_peers: Arc::clone(&cluster.known_peers),
+        })
+    }
+
+    /// Puts a replica in the place of its placeholder.
+    pub(in crate::host) fn arrive(&mut self, view: &mut StreamView<'_>, carried: Carried) {
+        let Carried {
+            mut replica,
+            defined,
+            requests,
+            mut counted,
+            tally,
+            known_peers,
+        } = carried;
+        let (id, now) = (view.slot.id, view.context.responder.time.now);
+        let later = self.remove(view.key).held_frames;
+        for frame in later.into_iter().flat_map(|it| it.frames) {
+            replica.hold_frame(frame);
+        }
+        // It has missed a change of the servers on its way.
+        if let Some(member) = &mut replica.member
+            && !Arc::ptr_eq(&known_peers, view.context.known_peers())
+        {
+            member.group.look_around(now);
+        }
+        let cluster = view.context.cluster_mut();
+        cluster.waiting_gets_bytes += replica.waiting_gets_bytes();
+        self.insert(view.key, replica);
+        cluster.defined.extend(defined.map(|it| (id.0, it)));
+        cluster.pending.put_first(requests);
+        cluster.accounts.take_over(id, &mut counted, tally, now);
+        view.slot.counted = counted;
+    }
+}
+
+impl ClusterContext {
+    pub(in crate::host) fn ask_for_move(&mut self, stream: StreamId, to: ShardId) {
+        self.news.push_back(HostEvent::WantsMove(stream.0, to));
+    }
+
+    /// Answers the coordinator's command to move a stream.
+    pub(in crate::host) fn answer_move(&mut self, stream: StreamId, has_arrived: bool) {
+        self.news.push_back(match has_arrived {
+            true => HostEvent::Arrived(stream.0),
+            false => HostEvent::Stayed(stream.0),
+        });
+    }
+}

@@ -1,0 +1,192 @@
+//! Answers for subjects that are used once. *Hot path of replies.*
+//!
+//! A client has one subscription for all replies to it, such as `_INBOX.abc.*`, and each reply has
+//! a subject of its own. To remember the answer for each would push useful answers out of the
+//! cache, and to make each is expensive. So the answer for the subject `_INBOX.abc.*` is
+//! remembered, and used for all subjects that differ in the last token only.
+//!
+//! As a token of a subject, `*` is a word that no literal token equals. So the answer for
+//! `_INBOX.abc.*` has the patterns that match whatever the last token is. It is complete for a
+//! subject if no pattern names that subject's last token:
+//! - No literal pattern is equal to the subject. This is looked up each time.
+//! - No wildcard pattern has a literal token in that place ([`AnswerKind::General`]).
+//!
+//! The subjects of a stream's acks differ in many tokens. The answer for `$JS.ACK.<stream>.*`
+//! serves them all, unless a wildcard pattern looks at these tokens ([`AnswerKind::OpenEnded`]).
+//!
+//! The keys of a large bucket are served in that way too, for puts and for direct gets. They do
+//! come again, but an entry for each would be far from the processor's cache when it is needed.
+
+use super::cache::Found;
+use super::fanout::{AnswerKind, Recipients};
+use super::matching::hops;
+use super::space::{Layer, Scope};
+use super::{Interest, Memo};
+use trunkline_base::budget::price;
+use trunkline_base::subject::{INBOX_PREFIX, Subject};
+
+const ACK: &[u8] = b"$JS.ACK.";
+/// The name of a bucket or of its stream follows these, and then a key.
+const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
+
+/// Of so many replies, the cache considers one. An inbox that gets many messages is soon in it.
+const REPLIES_A_SAMPLE: u8 = 31;
+
+impl Interest {
+    /// Whether a subject without an entry is so unlikely to come again that the cache is not asked
+    /// to take it: its sketch would cost each such subject a miss of the processor's cache.
+    #[inline]
+    pub(super) fn is_used_once(&mut self, subject: &[u8]) -> bool {
+        if subject.starts_with(INBOX_PREFIX) && self.cache.is_selective() {
+            self.scratch.replies = (self.scratch.replies + 1) % REPLIES_A_SAMPLE;
+            return self.scratch.replies != 0;
+        }
+        subject.starts_with(ACK)
+    }
+
+    /// Makes [`Interest::once`] the answer for a subject, if another subject's answer gives it.
+    /// Returns whether it does. `hash` is that of the subject.
+    pub(super) fn answer_once(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> bool {
+        let bytes = subject.as_bytes();
+        let Some(recipients) = self.general_recipients(scope, bytes, hash) else {
+            return false;
+        };
+        self.set_once(bytes, recipients);
+        true
+    }
+
+    /// [`Interest::answer_once`] for a put or a get of a key, if the cache has many entries and the
+    /// bucket's answer is as cheap to use as one of them.
+    #[inline]
+    pub(super) fn answer_for_key(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+        // Some patterns of links are not in the trie, and no walk has seen how far they reach.
+        if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.has_patterns() {
+            return false;
+        }
+        let Some(recipients) = self.recipients_of_bucket(scope, subject, hash) else {
+            return false;
+        };
+        self.set_once(subject, recipients);
+        true
+    }
+
+    fn recipients_of_bucket(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+        hash: u64,
+    ) -> Option<Recipients> {
+        let named = (BEFORE_KEYS.iter()).find_map(|start| subject.strip_prefix(*start))?;
+        let dot = subject.len() - named.len() + named.iter().position(|byte| *byte == b'.')?;
+        if self.may_be_named(scope, subject, hash) {
+            return None;
+        }
+        let memo = self.general_answer(scope, &subject[..=dot], true)?;
+        let general = self.cache.answer(memo);
+        match (general.kind, general.recipients()) {
+            (AnswerKind::OpenEnded, &Recipients::Shards(shards)) => {
+                Some(Recipients::Shards(shards))
+            }
+            (AnswerKind::OpenEnded, &Recipients::One { slot, subscription }) => {
+                Some(Recipients::One { slot, subscription })
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a literal pattern, a permission or a service import may name the subject.
+    #[inline]
+    fn may_be_named(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+        !self.own.hidden.is_empty()
+            || self.has_literal(scope, subject, hash)
+            || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
+    }
+
+    #[inline]
+    fn set_once(&mut self, subject: &[u8], recipients: Recipients) {
+        let sid = match &recipients {
+            Recipients::One { subscription, .. } => {
+                self.own.subscriptions[*subscription].sid.as_slice()
+            }
+            _ => b"",
+        };
+        self.budget.charge(price::LOOK_UP / 4);
+        self.once.replace(subject, sid, recipients);
+    }
+
+    #[inline]
+    fn general_recipients(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+        hash: u64,
+    ) -> Option<Recipients> {
+        if self.may_be_named(scope, subject, hash) {
+            return None;
+        }
+        // Some patterns of links are not in the trie, and no walk has seen how far they reach.
+        let is_ack = subject.starts_with(ACK) && !self.remote.has_patterns();
+        let dot = match is_ack {
+            true => ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?,
+            false => memchr::memrchr(b'.', subject)?,
+        };
+        let memo = self.general_answer(scope, &subject[..=dot], true)?;
+        let general = self.cache.answer(memo);
+        match general.kind {
+            AnswerKind::OpenEnded => {}
+            AnswerKind::General if !is_ack => {}
+            _ => return None,
+        }
+        Some(match general.recipients() {
+            Recipients::None => Recipients::None,
+            Recipients::Shards(shards) => Recipients::Shards(*shards),
+            &Recipients::One { slot, subscription } => Recipients::One { slot, subscription },
+            Recipients::Many(fanout) => Recipients::Many(Box::new(fanout.without_heads()?)),
+        })
+    }
+
+    /// Whether a literal pattern or a way back names a subject.
+    pub(super) fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+        let account = scope.account();
+        let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
+        is_in(Layer::own(account))
+            || self.has_nameless(account, hash)
+            || self.own.shadows.has_importers(account) && is_in(Layer::importers(account))
+            || self.remote.has_patterns()
+                && (self.remote.layers().map(|layer| layer.of(account)))
+                    .any(|layer| is_in(layer) || self.remote.digest.has_literal(layer, subject))
+            || self.ways.of(scope, subject).is_some()
+    }
+
+    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.
+    /// Unless it `may_be_new`, the cache is not asked to take it.
+    #[inline]
+    pub(super) fn general_answer(
+        &mut self,
+        scope: Scope,
+        stem: &[u8],
+        may_be_new: bool,
+    ) -> Option<Memo> {
+        let mut general = std::mem::take(&mut self.scratch.general);
+        general.clear();
+        general.extend_from_slice(stem);
+        general.push(b'*');
+        let last = self.scratch.general_memo;
+        let memo = match self.cache.look_up(scope, &general, last, &self.epochs) {
+            Found::Current(memo) => Some(memo),
+            Found::Absent if !may_be_new => None,
+            missed => self.remember_general(scope, &general, missed),
+        };
+        self.scratch.general = general;
+        self.scratch.general_memo = memo.unwrap_or(last);
+        memo
+    }
+
+    #[inline(never)]
+    fn remember_general(&mut self, scope: Scope, general: &[u8], missed: Found) -> Option<Memo> {
+        self.budget.charge(general.len() / price::SUBJECT_BYTES);
+        let hash = self.hasher.hash_bytes(general);
+        self.make_remembered(scope, Subject::new(general)?, hash, missed)?
+            .ok()
+    }
+}

@@ -1,0 +1,58 @@
+//! Reply subjects that go to a link for a moment, although it has not told of their subscription
+//! (`router::relay::reply_routes`). *When an answer is made.*
+//!
+//! Invariant: a detour holds only for messages that may go to a gateway. So it does not hold for
+//! the copy that comes back.
+
+use super::Interest;
+use super::space::{Audience, Scope};
+use std::collections::BTreeMap;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
+
+/// The links that get the messages of a subject.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WayBack {
+    /// Those of this shard.
+    pub links: Vec<Slot>,
+    /// The shards that have the others.
+    pub shards: ShardSet,
+    /// They are the only recipients. The message comes back from there for all others.
+    pub is_detour: bool,
+}
+
+/// The router limits their number.
+#[derive(Debug, Default)]
+pub(super) struct Ways(BTreeMap<AccountId, BTreeMap<Box<[u8]>, WayBack>>);
+
+impl Ways {
+    pub(super) fn has_any(&self, account: AccountId) -> bool {
+        self.0.contains_key(&account)
+    }
+
+    #[inline]
+    pub(super) fn of(&self, scope: Scope, subject: &[u8]) -> Option<&WayBack> {
+        let way = self.0.get(&scope.account())?.get(subject)?;
+        let audience = scope.audience();
+        let is_left_out = audience == Audience::CLIENTS || way.is_detour && audience.is_of_peer();
+        (!is_left_out).then_some(way)
+    }
+}
+
+impl Interest {
+    /// Sets the way back of a subject, or with `None`, ends it.
+    pub fn set_way_back(&mut self, account: AccountId, subject: &[u8], way: Option<WayBack>) {
+        self.budget.charge(price::SUBSCRIPTION);
+        let own = self.ways.0.entry(account).or_default();
+        match way {
+            Some(way) => own.insert(subject.into(), way),
+            None => own.remove(subject),
+        };
+        if own.is_empty() {
+            self.ways.0.remove(&account);
+        }
+        self.watches.note(account);
+        let hash = self.hasher.hash_bytes(subject);
+        self.cache.outdate(account, subject, hash);
+    }
+}

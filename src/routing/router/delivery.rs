@@ -1,0 +1,710 @@
+//! The way of messages to their recipients. *Hot path.*
+//!
+//! [`Delivering::deliver_here`] has an arm for each kind of recipient that a shard serves itself.
+//! With an arm there, a new kind gets the messages of this shard's publishers and those from other
+//! shards.
+//!
+//! Invariant: a delivery is counted once, whether it is observed or not.
+
+use super::delivery_hooks::{Miss, Watch};
+use super::observed_deliveries::{Asked, Observed};
+use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
+use super::queue_batch::Shares;
+use super::queue_choice::{Among, Far};
+use super::relay::{NotedTail, imports_copy};
+use super::{Counters, Links, Outboxes};
+use crate::interest::{
+    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
+};
+use crate::lanes::{Lanes, Routing};
+use bytes::Bytes;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{ShardId, ShardSet, Slot};
+use trunkline_base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
+use trunkline_base::rng::Rng;
+use trunkline_base::subject::user_inbox;
+use trunkline_protocols::protocol::dialect::{Dialect, client};
+use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::mqtt::window::Taken;
+use trunkline_protocols::protocol::route::delivery;
+
+/// Messages with what recipients, and other shards, must know of them.
+#[derive(Clone, Copy, Debug)]
+pub struct Copy<'a> {
+    pub run: &'a Run<'a>,
+    /// The tail as a shared buffer, if it is in one. The run has one message then.
+    pub shared: Option<&'a Bytes>,
+    pub routing: Routing,
+}
+
+impl Copy<'_> {
+    /// Whether the messages have come from another server, and no link is among their recipients.
+    #[inline]
+    pub(super) fn is_routed(&self) -> bool {
+        self.routing.scope.audience() == Audience::ROUTED
+    }
+}
+
+/// The parts of a router that deliveries need, beside the answer.
+pub(super) struct Delivering<'a, W> {
+    pub(super) outboxes: &'a mut Outboxes,
+    pub(super) lanes: &'a mut Lanes,
+    pub(super) links: &'a mut Links,
+    pub(super) counters: &'a mut Counters,
+    pub(super) spent: &'a mut Vec<SubscriptionId>,
+    pub(super) observed: Option<&'a mut Observed>,
+    pub(super) rng: &'a mut Rng,
+    pub(super) scratch: &'a mut Scratch,
+    pub(super) tallies: &'a mut Tallies,
+    pub(super) subscribers: &'a Subscribers,
+    /// The connection that must not get its own messages.
+    pub(super) no_echo: Option<Slot>,
+    pub(super) watch: &'a mut W,
+}
+
+/// Makes a [`Delivering`] of a router. It is no function, because an answer borrows the router's
+/// interest meanwhile.
+macro_rules! delivering {
+    ($router:ident, $tallies:expr, $subscribers:expr, $no_echo:expr, $watch:expr) => {
+        $crate::router::delivery::Delivering {
+            no_echo: $no_echo,
+            outboxes: &mut $router.outboxes,
+            lanes: &mut $router.lanes,
+            links: &mut $router.links,
+            counters: &mut $router.counters,
+            spent: &mut $router.spent,
+            observed: $router.observed.as_mut(),
+            rng: &mut $router.rng,
+            scratch: &mut $router.scratch,
+            tallies: $tallies,
+            subscribers: $subscribers,
+            watch: $watch,
+        }
+    };
+}
+pub(super) use delivering;
+
+/// Who gets a message for a queue group.
+enum Picked {
+    /// A member of this shard, or one behind its links.
+    Here,
+    Shard(ShardId),
+    None,
+}
+
+/// Lists that are filled anew for each message. They are kept because they have memory.
+#[derive(Debug, Default)]
+pub(super) struct Scratch {
+    /// The shards that were picked for queue groups, which are named by their index.
+    picks: Vec<(ShardId, usize)>,
+    /// The same for the links of this shard.
+    pub(super) link_picks: Vec<(Slot, usize)>,
+    /// The members that each other shard has for one message.
+    pub(super) weights: Vec<(ShardId, u32)>,
+    /// The queue groups in which no member has taken a message of another server.
+    pub(super) unserved: Vec<usize>,
+    /// The beginning of a line for a link.
+    pub(super) link_head: Vec<u8>,
+    /// The tails of an MQTT message with each note that a link has needed, for the other links.
+    pub(super) noted: Vec<NotedTail>,
+    /// A head that the answer does not hold.
+    head: Vec<u8>,
+    /// A head with another subject than that of the answer.
+    shown_head: Vec<u8>,
+    /// A recipient is denied the subject that the message shows.
+    pub(super) has_withheld: bool,
+    /// Tracked deliveries of which their sessions have yet to hear.
+    pub(super) tracked: Vec<Asked>,
+    pub(super) shares: Shares,
+    /// A run as several recipients get it.
+    text: Vec<u8>,
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Delivers to all recipients, here and on other shards. Returns whether there was one.
+    pub(super) fn deliver_everywhere(&mut self, copy: &Copy<'_>, answer: &Answer) -> bool {
+        self.deliver_with_groups(copy, answer, |fanout| 0..fanout.groups.len())
+    }
+
+    /// The same, but of the queue groups only those whose places `groups` gives.
+    #[inline(always)]
+    pub(super) fn deliver_with_groups<G: Iterator<Item = usize>>(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        groups: impl FnOnce(&Fanout) -> G,
+    ) -> bool {
+        let shared = worth_sharing(copy, answer);
+        let copy = Copy {
+            shared: copy.shared.or(shared.as_ref()),
+            ..*copy
+        };
+        let reached = self.deliver_here(&copy, answer);
+        match answer.recipients() {
+            Recipients::None | Recipients::One { .. } => reached,
+            Recipients::Shards(shards) => {
+                for shard in shards.iter() {
+                    self.watch.send(self.lanes, shard, copy, std::iter::empty());
+                }
+                true
+            }
+            Recipients::Many(fanout) => {
+                let (has_member, shards) = self.deliver_to_groups(&copy, fanout, groups(fanout));
+                if !shards.is_empty() {
+                    self.send_to_shards(copy, fanout, shards);
+                }
+                let is_linked = fanout.has_links && self.deliver_to_links(&copy, fanout, true);
+                reached || has_member || is_linked || !shards.is_empty()
+            }
+        }
+    }
+
+    /// Delivers to all recipients of this shard that get a copy of their own. Returns whether there
+    /// was one.
+    pub(super) fn deliver_here(&mut self, copy: &Copy<'_>, answer: &Answer) -> bool {
+        match answer.recipients() {
+            Recipients::None | Recipients::Shards(_) => false,
+            Recipients::One { slot, subscription } => {
+                self.deliver(copy, *slot, *subscription, answer.head_of_one())
+            }
+            Recipients::Many(fanout) if copy.run.count > 1 => self.deliver_run_to_all(copy, fanout),
+            Recipients::Many(fanout) if fanout.has_all_heads() => {
+                let mut reached = false;
+                for target in &fanout.targets {
+                    let head = fanout.head(target);
+                    reached |= self.deliver(copy, target.slot, target.subscription, head);
+                }
+                reached
+            }
+            Recipients::Many(fanout) => self.deliver_without_heads(copy, fanout),
+        }
+    }
+
+    /// Delivers a run. Targets with the same head get the same bytes, which are written once.
+    fn deliver_run_to_all(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
+        let mut text = std::mem::take(&mut self.scratch.text);
+        let mut reached = false;
+        for alike in fanout.targets.chunk_by(Target::shares_head) {
+            let is_shared = alike.len() > 1;
+            if is_shared {
+                let head = client::head_for(fanout.head(&alike[0]), &copy.run.first);
+                text.clear();
+                copy.run.write_behind(head, &mut text);
+            }
+            let rendered = is_shared.then_some(&text[..]);
+            for target in alike {
+                let (slot, id, head) = (target.slot, target.subscription, fanout.head(target));
+                reached |= self.deliver_run(copy, slot, id, head, rendered);
+            }
+        }
+        // Long heads can make a text many times as large as its run.
+        if text.capacity() <= BATCH_BYTES * 2 {
+            self.scratch.text = text;
+        }
+        reached
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn deliver_without_heads(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
+        let subject = copy.run.first.subject;
+        let mut head = std::mem::take(&mut self.scratch.head);
+        let mut reached = false;
+        for target in &fanout.targets {
+            let id = target.subscription;
+            self.subscribers.write_head(id, subject, &mut head);
+            reached |= self.deliver(copy, target.slot, id, &head);
+        }
+        self.scratch.head = head;
+        reached
+    }
+
+    /// Whether a run can be delivered as a whole. It cannot if a recipient may reach a limit, does
+    /// not get the messages as they are, or is picked anew for each message.
+    pub(super) fn takes_whole(&self, run: &Run<'_>, answer: &Answer) -> bool {
+        match answer.recipients() {
+            Recipients::None | Recipients::Shards(_) => true,
+            Recipients::One { slot, subscription } => {
+                self.takes_all(run, *slot, *subscription, answer.head_of_one())
+            }
+            Recipients::Many(fanout) => {
+                fanout.groups.is_empty()
+                    && fanout.has_all_heads()
+                    && fanout.targets.iter().all(|target| {
+                        let head = fanout.head(target);
+                        self.takes_all(run, target.slot, target.subscription, head)
+                    })
+            }
+        }
+    }
+
+    /// Whether a subscription takes a run as a whole.
+    pub(super) fn takes_all(
+        &self,
+        run: &Run<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let bytes = run.count * (head.len() + run.first.tail.len());
+        self.no_echo != Some(slot)
+            && self.tallies.takes_runs(id)
+            && self.outboxes.has_room(slot, bytes)
+            && self.outboxes.dialect(slot).keeps_tail(&run.first)
+    }
+
+    /// Delivers to one subscription. Returns whether it has taken the messages. A run is taken as a
+    /// whole ([`Delivering::takes_whole`]), unless other subscriptions of the connection have
+    /// filled its outbox.
+    pub(super) fn deliver(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        if copy.run.count > 1 {
+            self.deliver_run(copy, slot, id, head, None)
+        } else {
+            self.deliver_one(copy, slot, id, head)
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn deliver_one(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let sees_it = |_: &&[u8]| {
+            self.outboxes.dialect(slot) != Dialect::Internal
+                || client::split_head(head)
+                    .1
+                    .starts_with(SINK_SEES_SHOWN.as_bytes())
+        };
+        let Some(shown) = self.watch.shown().filter(sees_it) else {
+            if self.tallies.is_user_inbox(id) {
+                return self.deliver_to_user_inbox(copy, slot, id, head);
+            }
+            return self.deliver_with(copy, slot, id, head);
+        };
+        if self.subscribers.hides_some() && self.subscribers.is_shown_hidden(id, shown) {
+            self.scratch.has_withheld = true;
+            return false;
+        }
+        if (self.subscribers).is_beyond_grants(id, shown, copy.run.first.reply()) {
+            self.scratch.has_withheld = true;
+            return false;
+        }
+        let mut head = std::mem::take(&mut self.scratch.shown_head);
+        self.subscribers.write_shown_head(id, shown, &mut head);
+        let is_taken = self.deliver_with(copy, slot, id, &head);
+        let message = &copy.run.first;
+        if is_taken && delivery::is_tracked(message.headers(), message.reply()) {
+            self.scratch.tracked.push(Asked {
+                slot,
+                reply: message.reply().into(),
+                is_tracked: true,
+            });
+        }
+        self.scratch.shown_head = head;
+        is_taken
+    }
+
+    /// Delivers to an inbox of a user with grants, under the name that its client knows. The alias
+    /// of the inbox may be the inbox of any other client. So it gets only a consumer's statuses,
+    /// beside the deliveries that the grants cover.
+    #[inline(never)]
+    fn deliver_to_user_inbox(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let (message, (subject, sid)) = (&copy.run.first, client::split_head(head));
+        let is_status = || {
+            let begins = |it: &&[u8; 12]| message.headers().starts_with(*it);
+            message.payload().is_empty() && [b"NATS/1.0 100", b"NATS/1.0 409"].iter().any(begins)
+        };
+        let known = match self.subscribers.is_alias(id) {
+            true if is_status() => None,
+            true => return false,
+            false => user_inbox::unqualified(subject),
+        };
+        let mut head = std::mem::take(&mut self.scratch.shown_head);
+        head.clear();
+        client::write_head(known.as_deref().unwrap_or(subject), sid, &mut head);
+        let is_taken = self.deliver_with(copy, slot, id, &head);
+        self.scratch.shown_head = head;
+        is_taken
+    }
+
+    #[inline(always)]
+    fn deliver_with(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        if self.no_echo == Some(slot) {
+            self.watch.saw(slot, id, Some(Miss::NoEcho));
+            return false;
+        }
+        if self.tallies.is_spent(id) {
+            self.watch.saw(slot, id, Some(Miss::Spent));
+            return false;
+        }
+        if self.watch.is_traced() && self.outboxes.is_sink(slot) {
+            return self.deliver_traced_to_sink(copy, slot, id, head);
+        }
+        if !self.watch.delivers() {
+            self.watch.saw(slot, id, None);
+            return true;
+        }
+        let message = &copy.run.first;
+        let size = message.size();
+        let delivered = if self.outboxes.dialect(slot).keeps_tail(message) {
+            let head = client::head_for(head, message);
+            self.outboxes
+                .deliver(slot, head, message.tail, copy.shared, size)
+        } else {
+            self.deliver_rewritten(copy, slot, id, head)
+        };
+        if delivered == Delivered::No {
+            return self.refused(copy, slot, id, head);
+        }
+        self.watch.saw(slot, id, None);
+        if let Some(observed) = &mut self.observed {
+            observed.note_delivery(slot, self.outboxes.dialect(slot), head, message);
+            observed.note_reply(slot, message.reply());
+        }
+        if self.tallies.count(id) {
+            self.spent.push(id);
+        }
+        self.counters.delivered.count(size);
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+
+    /// Delivers to a connection that does not get the publisher's bytes.
+    #[inline(never)]
+    fn deliver_rewritten(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> Delivered {
+        let (message, publisher) = (&copy.run.first, copy.routing.publisher);
+        if self.outboxes.dialect(slot) != Dialect::Mqtt {
+            return self.outboxes.deliver_rewritten(slot, head, message);
+        }
+        let is_own = publisher.shard == self.lanes.shard() && publisher.slot() == slot;
+        let subscribers = self.subscribers;
+        let lacks_copy = || {
+            subscribers.import_of(id).is_some_and(|(importer, import)| {
+                !imports_copy(
+                    subscribers.accounts(),
+                    importer,
+                    import.from,
+                    message.subject,
+                )
+            })
+        };
+        let (delivered, taken) =
+            self.outboxes
+                .deliver_to_window(slot, (head, message), is_own, lacks_copy);
+        self.counters.dropped_unfit += u64::from(taken == Taken::Unfit);
+        delivered
+    }
+
+    /// Delivers to a session without a socket.
+    #[inline(never)]
+    fn deliver_to_sink(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let incoming = incoming(copy, head, None);
+        if !self.outboxes.deliver_to_sink(slot, incoming) {
+            self.counters.refused_closing += 1;
+            return false;
+        }
+        if self.tallies.count(id) {
+            self.spent.push(id);
+        }
+        self.counters.delivered.count(copy.run.first.size());
+        true
+    }
+
+    /// Gives a traced message to the streams of an account, also one that is only traced. They
+    /// report what becomes of it.
+    #[cold]
+    #[inline(never)]
+    fn deliver_traced_to_sink(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> bool {
+        let key = incoming(copy, head, None).key;
+        if let Some(has_copy) = self.outboxes.sink_keeps_out(slot, key) {
+            return has_copy;
+        }
+        let import = self.subscribers.import_of(id);
+        let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
+        let (outboxes, mut is_taken) = (&mut *self.outboxes, true);
+        self.watch.reach_streams(id, may_be_shown, &mut |trace| {
+            is_taken = outboxes.deliver_to_sink(slot, incoming(copy, head, trace));
+            is_taken
+        });
+        if !is_taken {
+            self.counters.refused_closing += 1;
+            self.watch.saw(slot, id, Some(Miss::Closed));
+        } else if self.watch.delivers() {
+            self.counters.delivered.count(copy.run.first.size());
+        }
+        is_taken
+    }
+
+    /// The outbox has not taken a message: its slot has a sink, or its connection moves or is about
+    /// to be closed.
+    #[cold]
+    #[inline(never)]
+    fn refused(&mut self, copy: &Copy<'_>, slot: Slot, id: SubscriptionId, head: &[u8]) -> bool {
+        if self.outboxes.is_sink(slot) {
+            return self.deliver_to_sink(copy, slot, id, head);
+        }
+        match self.outboxes.passage(slot) {
+            Passage::Here => {
+                self.outboxes.open_gate(slot);
+                let is_taken = self.deliver_one(copy, slot, id, head);
+                self.outboxes.shut_gate(slot);
+                is_taken
+            }
+            Passage::OldShard | Passage::NewShard(_) => false,
+            Passage::None => {
+                self.counters.refused_closing += 1;
+                self.watch.saw(slot, id, Some(Miss::Closed));
+                false
+            }
+        }
+    }
+
+    /// Delivers a run. It is never traced, because traced messages come one by one. `rendered` is
+    /// what [`Run::write_behind`] writes, if that is known.
+    #[inline(never)]
+    fn deliver_run(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+        rendered: Option<&[u8]>,
+    ) -> bool {
+        let run = copy.run;
+        let head = client::head_for(head, &run.first);
+        let (count, delivered) = self.outboxes.deliver_run(slot, head, run, rendered);
+        self.counters.refused_closing += (run.count - count) as u64;
+        if count == 0 {
+            return false;
+        }
+        if let Some(observed) = &mut self.observed {
+            observed.note_reply(slot, run.first.reply());
+        }
+        self.tallies.count_run(id, count);
+        self.counters.delivered.count_run(count, run.first.size());
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+
+    /// Picks a member of each queue group, and delivers to those of this shard. Returns whether
+    /// there was one, and all shards that get a copy.
+    fn deliver_to_groups(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        groups: impl Iterator<Item = usize>,
+    ) -> (bool, ShardSet) {
+        let mut reached = false;
+        let mut shards = fanout.shards;
+        self.scratch.picks.clear();
+        for index in groups {
+            let group = &fanout.groups[index];
+            let number = self.rng.below(group.weight.max(1));
+            let is_served = match group.linked {
+                0 => number < group.here && self.deliver_to_member(copy, fanout, group, number),
+                _ => number < group.served_here() && self.pick_here(copy, fanout, index, number),
+            };
+            if is_served {
+                reached = true;
+                continue;
+            }
+            let picked = match self.pick_shard(copy, group) {
+                Some(shard) => Picked::Shard(shard),
+                None => self.pick_without_shard(copy, fanout, index, number),
+            };
+            match picked {
+                Picked::Here => reached = true,
+                Picked::Shard(shard) => {
+                    shards.insert(shard);
+                    self.scratch.picks.push((shard, index));
+                }
+                Picked::None if copy.is_routed() => self.scratch.unserved.push(index),
+                Picked::None => self.counters.refused_by_group += 1,
+            }
+        }
+        (reached, shards)
+    }
+
+    /// No other shard has a member in this cluster that takes a message. `number` is that of the
+    /// member that was drawn.
+    #[inline(never)]
+    fn pick_without_shard(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        index: usize,
+        number: u32,
+    ) -> Picked {
+        let group = &fanout.groups[index];
+        let served = group.served_here();
+        let untried = number.checked_rem(served).filter(|_| number >= served);
+        if untried.is_some_and(|number| self.pick_here(copy, fanout, index, number)) {
+            return Picked::Here;
+        }
+        match self.pick_far(copy, fanout, group, Among::All) {
+            Some(Far::Link(slot)) => {
+                self.scratch.link_picks.push((slot, index));
+                Picked::Here
+            }
+            Some(Far::Shard(shard)) => Picked::Shard(shard),
+            None => Picked::None,
+        }
+    }
+
+    /// Delivers to the member of a group with that number, or to the next one that takes the
+    /// message. `number` is below [`GroupFanout::here`].
+    pub(super) fn deliver_to_member(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        number: u32,
+    ) -> bool {
+        self.watch.enter_group(&group.name);
+        let refused = self.counters.refused_closing;
+        let mut reached = false;
+        let mut next = number;
+        for _ in 0..group.here {
+            reached = match group.members.get(next as usize) {
+                Some(member) if !fanout.head(member).is_empty() => {
+                    let head = fanout.head(member);
+                    self.deliver(copy, member.slot, member.subscription, head)
+                }
+                _ => self.deliver_to_unlisted(copy, group, next),
+            };
+            if reached {
+                break;
+            }
+            next = if next + 1 == group.here { 0 } else { next + 1 };
+        }
+        self.watch.enter_group(b"");
+        // Another member gets what one refuses.
+        self.counters.refused_closing = refused;
+        reached
+    }
+
+    /// Delivers to a member that the answer does not list, or whose head it does not hold.
+    #[inline(never)]
+    fn deliver_to_unlisted(&mut self, copy: &Copy<'_>, group: &GroupFanout, number: u32) -> bool {
+        let subject = copy.run.first.subject;
+        let listed = group.members.get(number as usize);
+        let found = match listed {
+            Some(member) => Some((member.slot, member.subscription)),
+            None => self.subscribers.member(group, number, subject),
+        };
+        let Some((slot, id)) = found else {
+            return false;
+        };
+        let mut head = std::mem::take(&mut self.scratch.head);
+        self.subscribers.write_head(id, subject, &mut head);
+        let reached = self.deliver(copy, slot, id, &head);
+        self.scratch.head = head;
+        reached
+    }
+
+    /// Sends one copy to each of these shards, with the names of the groups that were picked there.
+    fn send_to_shards(&mut self, copy: Copy<'_>, fanout: &Fanout, shards: ShardSet) {
+        let picks = &mut self.scratch.picks;
+        if picks.len() > 1 {
+            picks.sort_unstable_by_key(|(shard, index)| (shard.0, *index));
+        }
+        let mut left = &**picks;
+        for shard in shards.iter() {
+            // Both are in the order of the shards.
+            let count = left.iter().take_while(|(other, _)| *other == shard).count();
+            let (here, others) = left.split_at(count);
+            left = others;
+            let names = here.iter().map(|(_, index)| &*fanout.groups[*index].name);
+            let plain = fanout.shards.contains(shard);
+            let mut steps = count * price::PICK;
+            if plain && fanout.is_expensive_elsewhere() {
+                let run = copy.run;
+                steps += fanout.price_elsewhere(run.first.tail.len()) * run.count;
+            }
+            // The work of a single pick is bounded by the bytes of the parcel.
+            if steps > price::PICK {
+                self.lanes.burden(shard, steps);
+            }
+            let routing = Routing {
+                plain,
+                ..copy.routing
+            };
+            let copy = Copy { routing, ..copy };
+            self.watch.send(self.lanes, shard, copy, names);
+        }
+    }
+}
+
+/// A subscription of a sink sees the subject by which a message is routed, unless its number has
+/// this in front.
+pub const SINK_SEES_SHOWN: &str = "00";
+
+/// A message for a sink.
+#[inline]
+fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) -> Incoming<'a> {
+    let (subject, sid) = client::split_head(head);
+    Incoming {
+        key: sink_key(sid),
+        subject,
+        message: &copy.run.first,
+        shared: copy.shared,
+        sender: copy.routing.publisher,
+        is_imported: copy.routing.scope.audience() == Audience::SERVED,
+        trace,
+    }
+}
+
+/// A shared copy of a large tail that several outboxes or parcels will hold.
+#[inline]
+fn worth_sharing(copy: &Copy<'_>, answer: &Answer) -> Option<Bytes> {
+    let tail = copy.run.first.tail;
+    if tail.len() < SHARED_TAIL_BYTES || copy.shared.is_some() {
+        return None;
+    }
+    // On its way to another shard, a tail that is not shared is copied twice.
+    let holders = answer.width() + 2 * answer.shards().len() as usize;
+    (holders > 1).then(|| Bytes::copy_from_slice(tail))
+}

@@ -1,0 +1,207 @@
+//! Consecutive messages with one recipient: the deliveries for an inbox, and the answers for a
+//! client. *Hot path* of the messages of streams.
+//!
+//! Unlike those of a run, the messages of a *series* differ in their lengths, their reply subjects
+//! and the last tokens of their subjects. The series keeps the way of its last subject, and each
+//! message is written once, into an outbox, a parcel or a route. For all other recipients, and
+//! whenever a limit is near, it does nothing, and its caller takes the general way.
+//!
+//! Invariants
+//! - A message has the same effects in a series as on the general way.
+//! - No subscription or link begins or ends while a series is in use.
+
+mod writer;
+
+#[cfg(test)]
+mod tests;
+
+use super::{Router, Sender};
+use crate::interest::{Fanout, FarStream, Memo, Recipients, Scope, SubscriptionId};
+use crate::links::LinkKind;
+use trunkline_base::bytes::same;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::subject::INBOX_PREFIX;
+
+/// Longer subjects take the general way.
+const SUBJECT_BYTES_MAX: usize = 128;
+
+/// The publisher of consecutive messages, and where the last one has gone. It gets its own messages
+/// if it has subscribed to them.
+#[derive(Debug)]
+pub struct Series {
+    scope: Scope,
+    sender: Sender,
+    /// The last subject is the first `len` bytes. Its *stem*, the first `stem_len` of them, ends
+    /// with its last dot.
+    subject: [u8; SUBJECT_BYTES_MAX],
+    len: usize,
+    stem_len: usize,
+    way: Way,
+    /// The way of the subjects with that stem that nothing names in particular.
+    way_of_stem: Way,
+}
+
+/// Where the messages of a subject go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    /// It has not been looked up.
+    Unknown,
+    General,
+    NoRecipient,
+    /// A subscription without a last delivery, of a NATS client that is not observed.
+    Client(Slot, SubscriptionId),
+    Shard(ShardId),
+    /// A route without permissions that takes headers.
+    Route(Slot),
+}
+
+impl Series {
+    #[inline]
+    pub fn new(scope: Scope, sender: Sender) -> Series {
+        Series {
+            scope,
+            sender,
+            subject: [0; SUBJECT_BYTES_MAX],
+            len: 0,
+            stem_len: 0,
+            way: Way::General,
+            way_of_stem: Way::Unknown,
+        }
+    }
+
+    /// Whether it is for the messages of this publisher and audience.
+    #[inline]
+    pub fn is_of(&self, scope: Scope, sender: Sender) -> bool {
+        (self.scope, self.sender) == (scope, sender)
+    }
+
+    /// Forgets what it has looked up, because interest may have changed.
+    #[inline]
+    pub fn forget(&mut self) {
+        (self.len, self.stem_len, self.way) = (0, 0, Way::General);
+    }
+
+    /// Makes `subject` the last one. Returns whether it has the stem of the one before.
+    #[inline(always)]
+    fn turn_to(&mut self, subject: &[u8]) -> bool {
+        let stem = &self.subject[..self.stem_len];
+        let is_alike = subject
+            .split_at_checked(stem.len())
+            .is_some_and(|(own, last)| {
+                !stem.is_empty() && same(own, stem) && !last.is_empty() && !last.contains(&b'.')
+            });
+        if !is_alike {
+            let dot = memchr::memrchr(b'.', subject).filter(|dot| dot + 1 < subject.len());
+            self.stem_len = dot.map_or(0, |dot| dot + 1);
+            self.way_of_stem = Way::Unknown;
+        }
+        self.len = subject.len();
+        self.subject[..subject.len()].copy_from_slice(subject);
+        is_alike
+    }
+}
+
+impl Router {
+    /// The way of exactly this subject.
+    #[inline(never)]
+    fn way_of(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Way {
+        let way = match self.interest.answer(scope, subject, memo) {
+            Some(known) if !known.answer.is_filtered() => Way::to(known.answer.recipients()),
+            _ => Way::General,
+        };
+        self.if_short(way)
+    }
+
+    /// The general way, if the recipient needs more than its bytes.
+    #[inline]
+    fn if_short(&self, way: Way) -> Way {
+        let is_observed = |slot| (self.observed.as_ref()).is_some_and(|all| all.observes(slot));
+        let is_short = match way {
+            Way::Client(slot, id) => !self.interest.is_limited(id) && !is_observed(slot),
+            Way::Route(slot) => self.links.get(slot).is_some_and(|link| {
+                let has_terms = link.terms.permissions.is_some() || link.terms.border.is_some();
+                let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_terms;
+                let is_settled = !self.links.moving.has(slot);
+                is_plain && is_settled && !self.links.relays() && !is_observed(slot)
+            }),
+            Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => true,
+        };
+        if is_short { way } else { Way::General }
+    }
+}
+
+impl Series {
+    /// The way of the next message of a self.
+    #[inline(always)]
+    fn way_in(&mut self, router: &mut Router, subject: &[u8], memo: &mut Memo) -> Way {
+        if !same(subject, &self.subject[..self.len]) {
+            self.way = self.way_of_new(router, subject, memo);
+        } else if self.way == Way::Unknown {
+            self.way = router.way_of(self.scope, subject, memo);
+        }
+        self.way
+    }
+
+    /// The way of another subject than the last one. If it cannot be short, the general way looks
+    /// the subject up once more. So only inboxes are looked up for their first message.
+    fn way_of_new(&mut self, router: &mut Router, subject: &[u8], memo: &mut Memo) -> Way {
+        if subject.len() > SUBJECT_BYTES_MAX {
+            self.forget();
+            return Way::General;
+        }
+        let (scope, is_alike) = (self.scope, self.turn_to(subject));
+        let is_inbox = subject.starts_with(INBOX_PREFIX);
+        let has_stem = self.stem_len > 0 && (is_alike || is_inbox);
+        if !has_stem || self.way_of_stem == Way::General || router.interest.hides_subjects() {
+            return Way::Unknown;
+        }
+        if router.interest.names(scope, subject) {
+            return match is_inbox {
+                true => router.way_of(scope, subject, memo),
+                false => Way::Unknown,
+            };
+        }
+        if self.way_of_stem == Way::Unknown {
+            let stem = &subject[..self.stem_len];
+            self.way_of_stem = match router.interest.recipients_below(scope, stem, is_alike) {
+                Some(recipients) => {
+                    let way = Way::to(recipients);
+                    router.if_short(way)
+                }
+                None if is_alike => Way::General,
+                None => Way::Unknown,
+            };
+        }
+        match self.way_of_stem {
+            Way::General => Way::Unknown,
+            way => way,
+        }
+    }
+}
+
+impl Way {
+    #[inline]
+    fn to(recipients: &Recipients) -> Way {
+        match recipients {
+            Recipients::None => Way::NoRecipient,
+            Recipients::One { slot, subscription } => Way::Client(*slot, *subscription),
+            Recipients::Shards(shards) => match shards.iter().next() {
+                Some(shard) if shards.len() == 1 => Way::Shard(shard),
+                _ => Way::General,
+            },
+            Recipients::Many(fanout) => only_link(fanout).map_or(Way::General, Way::Route),
+        }
+    }
+}
+
+/// The link with plain subscriptions, if there is no other recipient and no stream behind it.
+fn only_link(fanout: &Fanout) -> Option<Slot> {
+    let has_others = !fanout.targets.is_empty()
+        || !fanout.groups.is_empty()
+        || !fanout.shards.is_empty()
+        || fanout.hops.is_some();
+    match fanout.links[..] {
+        [slot] if !has_others && fanout.far_stream == FarStream::None => Some(slot),
+        _ => None,
+    }
+}

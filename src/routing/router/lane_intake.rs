@@ -1,0 +1,199 @@
+//! Messages that other shards send. *Hot path.*
+
+use super::budget::paid_part;
+use super::client_move::is_for_moving;
+use super::delivery::{Copy, Delivering, delivering};
+use super::delivery_hooks::{Unwatched, Watch};
+use super::{Origin, Router};
+use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
+use crate::lanes::{Carried, Routing};
+use trunkline_base::budget::price;
+
+/// What became of messages from another shard.
+struct Received {
+    /// How many the budget sufficed for.
+    count: usize,
+    /// They are responses to requests from another account.
+    is_response: bool,
+}
+
+impl Router {
+    /// Delivers messages of another shard. Returns how many the budget sufficed for, which is at
+    /// least one. `None` if they may go on into another account: nothing has been delivered then,
+    /// and `services` is to receive them.
+    #[inline]
+    pub fn receive(&mut self, carried: &Carried<'_>, memo: &mut Memo) -> Option<usize> {
+        let received = self.receive_in::<true, _>(carried, memo, Unwatched);
+        received.map(|received| received.count)
+    }
+
+    /// Delivers one message of another shard within its account, even if it may go on into others.
+    /// Returns whether it is a response to a request from another account.
+    #[inline(never)]
+    pub fn receive_here(
+        &mut self,
+        carried: &Carried<'_>,
+        memo: &mut Memo,
+        watch: impl Watch,
+    ) -> bool {
+        let received = self.receive_in::<false, _>(carried, memo, watch);
+        received.is_some_and(|received| received.is_response)
+    }
+
+    #[inline(always)]
+    fn receive_in<const IS_FIRST: bool, W: Watch>(
+        &mut self,
+        carried: &Carried<'_>,
+        memo: &mut Memo,
+        mut watch: W,
+    ) -> Option<Received> {
+        let subject = carried.run.first.subject;
+        let Some(known) = self.interest.answer(carried.scope, subject, memo) else {
+            unreachable!("shards send no message whose subject has an empty token");
+        };
+        let Known {
+            answer,
+            tallies,
+            subscribers,
+            budget,
+        } = known;
+        if IS_FIRST && answer.hops().is_some() {
+            return None;
+        }
+        let copy = Copy {
+            run: &carried.run,
+            shared: carried.shared,
+            // For the next shard, if the message is handed on.
+            routing: Routing {
+                scope: carried.scope,
+                publisher: carried.publisher,
+                plain: false,
+                echo: carried.echo,
+                hops: carried.hops + 1,
+            },
+        };
+        // A message that is handed on may come back to its publisher's shard.
+        let is_own = carried.publisher.shard == self.lanes.shard();
+        let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
+        let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
+        let mut count = carried.run.count;
+        let mut is_response = false;
+        let is_filtered =
+            delivering.watch.shown().is_some() && carried.plain && answer.is_filtered();
+        let responds = |hops: &[Hop]| hops.contains(&Hop::Response);
+        if answer.has_links() {
+            let reached;
+            (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
+            is_response = carried.plain && answer.hops().is_some_and(responds);
+            // The other shard cannot know that a link must refuse what another link has brought.
+            let is_refused = carried.publisher.origin() == Origin::Link && answer.has_plain_links();
+            let is_missed = carried.plain
+                && !is_response
+                && reached < count
+                && !is_refused
+                && !delivering.has_link_left(answer);
+            if is_missed && !is_filtered {
+                delivering.counters.dropped_interest_gone += (count - reached) as u64;
+            }
+            let gone = match copy.is_routed() {
+                true => delivering.unserved_picks(carried, answer),
+                false => Vec::new(),
+            };
+            self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
+            if reached == 0 && is_missed {
+                self.report_strays(&copy, count, &watch);
+            }
+            if !gone.is_empty() {
+                self.hand_to_other_servers(copy, &gone, &watch);
+            }
+            watch.conclude(&self.interest, subject);
+            return Some(Received { count, is_response });
+        }
+        let mut are_strays = false;
+        if carried.plain {
+            let reached;
+            (reached, count) = delivering.route_here(&copy, answer, budget);
+            is_response = !IS_FIRST && answer.hops().is_some_and(responds);
+            let is_dropped = reached < count && !is_response && !is_filtered;
+            if is_dropped
+                && !is_for_moving(answer, delivering.outboxes)
+                && !delivering.has_link_left(answer)
+            {
+                delivering.counters.dropped_interest_gone += (count - reached) as u64;
+                are_strays = reached == 0;
+            }
+        }
+        let mut gone = Vec::new();
+        for name in carried.picks() {
+            let mut part = carried.run;
+            if !carried.plain {
+                let refusals = match answer.recipients() {
+                    Recipients::Many(fanout) => delivering.price_of_refusals(fanout),
+                    _ => 0,
+                };
+                part = paid_part(&carried.run, price::PICK + refusals, budget);
+                // Only a single message has several picks, so the count is the same for all.
+                count = part.count;
+            }
+            if !delivering.deliver_pick(&Copy { run: &part, ..copy }, answer, name) {
+                gone.push(name);
+            }
+        }
+        self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
+        if are_strays {
+            self.report_strays(&copy, count, &watch);
+        }
+        if !gone.is_empty() {
+            let run = &carried.run.beginning(count);
+            self.miss_groups(Copy { run, ..copy }, &gone, &watch);
+        }
+        watch.conclude(&self.interest, subject);
+        Some(Received { count, is_response })
+    }
+
+    /// No shard has a member of these groups that takes the messages.
+    #[cold]
+    fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
+        if copy.is_routed() {
+            self.hand_to_other_servers(copy, names, watch);
+        } else {
+            self.drop_for_groups(&copy, names, watch);
+        }
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Delivers to a member that has just come from another shard, and would get the message there.
+    /// That shard has no members any more, so the message is as good as handed on there and back.
+    #[cold]
+    pub(super) fn deliver_to_moved(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        number: u32,
+    ) -> bool {
+        let source = self.outboxes.set_source(self.lanes.shard());
+        let is_taken = self.deliver_to_member(copy, fanout, group, number);
+        self.outboxes.set_source(source);
+        self.counters.handed_on += u64::from(is_taken);
+        is_taken
+    }
+
+    /// Delivers to members of a queue group that another shard has picked here. If the group has no
+    /// member left here, hands the messages on. Returns `false` if there is no such group, or if
+    /// other servers are to get the message.
+    fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
+        let Recipients::Many(fanout) = answer.recipients() else {
+            return false;
+        };
+        let Some(group) = self.subscribers.group_named(fanout, name) else {
+            return false;
+        };
+        let is_served = match group.here {
+            0 => self.hand_on(copy, fanout, group, 0),
+            here => self.share_out(copy, fanout, group, here) > 0,
+        };
+        is_served || !copy.is_routed()
+    }
+}

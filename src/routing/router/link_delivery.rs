@@ -1,0 +1,580 @@
+//! Messages to and from other servers. *Hot path* in a cluster.
+//!
+//! Invariants
+//! - A link gets one line for a message, with the names of all queue groups that were picked behind
+//!   it. The other server gives every line to its plain subscriptions, so a second line would be a
+//!   second copy.
+//! - A message of a route goes to no route (`relay` has the other links). The exception is a
+//!   message for a queue group in which no member here takes it: it goes on to a server with
+//!   members, over a link of any kind. A Trunkline is told that it is for the group only
+//!   ([`Groups::repetitions`]). A nats-server cannot be told, so it is left out if it is known to
+//!   want the subject for plain subscriptions, too.
+//! - No message circles. Trunklines count its hops over all servers, up to [`QUEUE_HOPS_MAX`]. A
+//!   nats-server does not pass the count on. So it gets a message only from a server that is about
+//!   to take its interest back, and not from one whose members are denied the subject.
+//! - A link that is full loses messages, which are counted. It is not closed for them.
+//! - A leaf node or a hub gets no message beyond its `max_payload`, since it would close the link.
+//!   In place of the answer to a direct get, it gets an error.
+
+use super::delivery::{Copy, Delivering, delivering};
+use super::delivery_hooks::{Onward, Shown, Unwatched, Watch};
+use super::outbox::Delivered;
+use super::queue_choice::{Among, Far};
+use super::{API_GROUP_PREFIX, Publisher, Router};
+use super::{OpenLink, Oversized};
+use crate::interest::{
+    Answer, Fanout, FarStream, GroupFanout, Known, Memo, Recipients, Scope, is_for_replicas,
+};
+use crate::lanes::{Carried, Routing};
+use bytes::Bytes;
+use trunkline_base::budget::{Budget, price};
+use trunkline_base::ids::Slot;
+use trunkline_base::limits::QUEUE_HOPS_MAX;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::reply::TOO_LARGE_FOR_LINK;
+use trunkline_protocols::protocol::route::{Groups, LINE_BYTES_MAX, delivery, writer};
+
+/// [`Routing::hops`] of a message whose first copy has been to all links with plain subscriptions.
+pub(super) const HANDED_ON: u8 = 2;
+/// The hops that count for each server that hands a message on. It uses them for its own shards,
+/// before it considers the members on other servers too.
+pub(super) const HOPS_PER_SERVER: u8 = 4;
+/// [`Routing::hops`] from which on a message goes to no nats-server.
+pub(super) const FOR_TRUNKLINES_ONLY: u8 = 8 * HOPS_PER_SERVER;
+/// The marker and the blanks of a line with queue groups, and the empty length of its headers.
+const GROUPS_FRAME_BYTES: usize = 4;
+
+/// What became of messages of another server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Routed {
+    /// How many the budget sufficed for. At least one.
+    pub count: usize,
+    /// They go on into another account, to which `services` takes them. Only those of a leaf node
+    /// can be anything but responses that this shard awaits.
+    pub is_response: bool,
+    pub is_reached: bool,
+}
+
+impl Router {
+    /// Routes messages of another server: to one member of each of `groups`, and with `plain` to
+    /// all plain subscriptions. A run has one message if there are groups.
+    pub fn publish_routed(
+        &mut self,
+        publisher: Publisher<'_>,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        groups: Groups<'_>,
+        plain: bool,
+        mut watch: impl Watch,
+    ) -> Routed {
+        let mut routed = Routed {
+            count: run.count,
+            is_response: false,
+            is_reached: false,
+        };
+        let subject = run.first.subject;
+        let Some(known) = self
+            .interest
+            .answer(publisher.scope, subject, publisher.memo)
+        else {
+            self.counters.dropped_no_interest += run.count as u64;
+            return routed;
+        };
+        let Known {
+            answer,
+            tallies,
+            subscribers,
+            budget,
+        } = known;
+        let routing = Routing {
+            scope: publisher.scope,
+            publisher: publisher.sender,
+            plain,
+            echo: true,
+            hops: if plain { 0 } else { hops_before(groups) },
+        };
+        let copy = Copy {
+            run,
+            shared,
+            routing,
+        };
+        let (mut named, mut gone) = (Vec::new(), Vec::new());
+        for name in groups.names() {
+            budget.charge(price::PICK);
+            match subscribers.index_of_group_in(answer, name) {
+                Some(index) => named.push((index, name)),
+                None if name.starts_with(API_GROUP_PREFIX) && !copy.is_routed() => {}
+                None => gone.push(name),
+            }
+        }
+        named.sort_unstable();
+        named.dedup();
+        let mut delivering = delivering!(self, tallies, subscribers, None, &mut watch);
+        let deliver = |delivering: &mut Delivering<'_, _>, copy: &Copy<'_>, answer: &Answer| {
+            let named = named.iter().map(|(index, _)| *index);
+            if plain {
+                return delivering.deliver_with_groups(copy, answer, |_| named);
+            }
+            if let Recipients::Many(fanout) = answer.recipients() {
+                let names = named.map(|index| &*fanout.groups[index].name);
+                delivering.deliver_picks(copy, answer, names, false);
+            }
+            true
+        };
+        let mut reached;
+        (reached, routed.count) =
+            delivering.route_by(&copy, answer, budget, Fanout::price, deliver);
+        routed.is_response = plain && answer.hops().is_some();
+        let is_filtered = plain && answer.is_filtered();
+        if self.finish_shown(&copy, is_filtered, None, &mut watch) {
+            reached = routed.count;
+        }
+        routed.is_reached = reached > 0;
+        watch.conclude(&self.interest, subject);
+        while let Some(unserved) = self.scratch.unserved.pop() {
+            let place = named.binary_search_by_key(&unserved, |(index, _)| *index);
+            gone.extend(place.map(|place| named[place].1));
+        }
+        if !gone.is_empty() {
+            gone.sort_unstable();
+            gone.dedup();
+            self.hand_to_other_servers(copy, &gone, &watch);
+        } else if !routed.is_response {
+            self.counters.dropped_interest_gone += (routed.count - reached) as u64;
+            if reached == 0 && plain {
+                self.report_strays(&copy, routed.count, &watch);
+            }
+        }
+        routed
+    }
+
+    /// Gives a message of another server to members anywhere in the cluster. In these queue groups
+    /// no member here has taken it: each has left, has had its last delivery, is about to be
+    /// closed, or is denied the subject.
+    #[cold]
+    pub(super) fn hand_to_other_servers(
+        &mut self,
+        copy: Copy<'_>,
+        names: &[&[u8]],
+        watch: &impl Watch,
+    ) {
+        if !watch.delivers() {
+            return;
+        }
+        if copy.routing.hops > QUEUE_HOPS_MAX {
+            return self.drop_for_groups(&copy, names, watch);
+        }
+        match watch.shown() {
+            Some(shown) => self.pick_in_cluster(copy, names, Shown(shown)),
+            None => self.pick_in_cluster(copy, names, Unwatched),
+        }
+    }
+
+    /// Drops messages for queue groups that have no member left.
+    pub(super) fn drop_for_groups(&mut self, copy: &Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
+        self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+        for name in names {
+            self.links.awaited.miss_group(copy, name, watch);
+        }
+    }
+
+    fn pick_in_cluster(&mut self, copy: Copy<'_>, names: &[&[u8]], mut watch: impl Watch) {
+        let scope = Scope::published(copy.routing.scope.account());
+        let subject = copy.run.first.subject;
+        let Some(known) = self.interest.answer(scope, subject, &mut Memo::default()) else {
+            return;
+        };
+        let may_hide_shown = watch.shown().is_some() && known.subscribers.hides_some();
+        let hops_min = match known.answer.recipients() {
+            _ if may_hide_shown => FOR_TRUNKLINES_ONLY,
+            Recipients::Many(fanout) if fanout.hides_from_members => FOR_TRUNKLINES_ONLY,
+            _ => HANDED_ON,
+        };
+        // The search among the shards begins anew, now for members behind any link.
+        let hops = copy.routing.hops - copy.routing.hops % HOPS_PER_SERVER;
+        let routing = Routing {
+            scope,
+            plain: false,
+            hops: hops.max(hops_min),
+            ..copy.routing
+        };
+        let copy = Copy { routing, ..copy };
+        known.budget.charge(names.len() * price::PICK);
+        let mut delivering = delivering!(self, known.tallies, known.subscribers, None, &mut watch);
+        delivering.deliver_picks(&copy, known.answer, names.iter().copied(), false);
+        self.finish_shown(&copy, false, None, &mut watch);
+    }
+}
+
+/// All links, from the one on behind which the member with this number is.
+pub(super) fn from_number<K: std::marker::Copy>(
+    links: &[(K, u32)],
+    number: u32,
+) -> impl Iterator<Item = K> {
+    let mut left = number;
+    let is_passed = |(_, weight): &&(K, u32)| {
+        let is_passed = left >= *weight;
+        left = left.saturating_sub(*weight);
+        is_passed
+    };
+    let (before, from) = links.split_at(links.iter().take_while(is_passed).count());
+    from.iter().chain(before).map(|(link, _)| *link)
+}
+
+/// [`Routing::hops`] of a message that other servers have handed on.
+fn hops_before(groups: Groups<'_>) -> u8 {
+    let servers = u8::try_from(groups.repetitions()).unwrap_or(u8::MAX);
+    servers.clamp(1, QUEUE_HOPS_MAX / HOPS_PER_SERVER + 1) * HOPS_PER_SERVER
+}
+
+/// How often the name of the first group is repeated for a Trunkline ([`Groups::repetitions`]).
+fn repetitions(hops: u8) -> usize {
+    usize::from(hops / HOPS_PER_SERVER) + 1
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Delivers messages of another shard whose answer names links of this one. Returns how many
+    /// had a recipient, and how many the budget sufficed for.
+    #[inline(never)]
+    pub(super) fn receive_for_links(
+        &mut self,
+        copy: &Copy<'_>,
+        carried: &Carried<'_>,
+        answer: &Answer,
+        budget: &mut Budget,
+    ) -> (usize, usize) {
+        let deliver = |delivering: &mut Self, copy: &Copy<'_>, answer: &Answer| {
+            let is_taken = carried.plain && delivering.deliver_here(copy, answer);
+            delivering.deliver_picks(copy, answer, carried.picks(), carried.plain) || is_taken
+        };
+        self.route_by(copy, answer, budget, Fanout::price_here, deliver)
+    }
+
+    /// The groups that were picked for a message of a route, and that no member here has taken.
+    #[inline(never)]
+    pub(super) fn unserved_picks<'p>(
+        &mut self,
+        carried: &Carried<'p>,
+        answer: &Answer,
+    ) -> Vec<&'p [u8]> {
+        let unserved = &mut self.scratch.unserved;
+        unserved.sort_unstable();
+        let is_unserved = |name: &&[u8]| {
+            let index = self.subscribers.index_of_group_in(answer, name);
+            index.is_none_or(|index| unserved.binary_search(&index).is_ok())
+        };
+        let names = carried.picks().filter(is_unserved).collect();
+        unserved.clear();
+        names
+    }
+
+    /// Gives a message to one member of each of these groups, here or behind a link, and with
+    /// `plain` to the links with plain subscriptions. Returns whether a link has got it.
+    fn deliver_picks<'p>(
+        &mut self,
+        copy: &Copy<'_>,
+        answer: &Answer,
+        names: impl Iterator<Item = &'p [u8]>,
+        plain: bool,
+    ) -> bool {
+        let Recipients::Many(fanout) = answer.recipients() else {
+            names.for_each(|name| self.drop_for_group(copy, name));
+            return false;
+        };
+        for name in names {
+            let Some(index) = self.subscribers.index_of_group_in(answer, name) else {
+                if !copy.is_routed() {
+                    self.drop_for_group(copy, name);
+                }
+                continue;
+            };
+            let group = &fanout.groups[index];
+            let number = self.rng.below(group.served_here().max(1));
+            let is_served = self.pick_here(copy, fanout, index, number)
+                || self.pick_far_here(copy, fanout, index)
+                || self.hand_on(copy, fanout, group, 0);
+            if !is_served && copy.is_routed() {
+                self.scratch.unserved.push(index);
+            }
+        }
+        self.deliver_to_links(copy, fanout, plain)
+    }
+
+    /// Notes a link of this shard with far members of a group. Returns whether one takes the
+    /// message.
+    fn pick_far_here(&mut self, copy: &Copy<'_>, fanout: &Fanout, index: usize) -> bool {
+        let far = self.pick_far(copy, fanout, &fanout.groups[index], Among::Own);
+        if let Some(Far::Link(slot)) = far {
+            self.scratch.link_picks.push((slot, index));
+        }
+        far.is_some()
+    }
+
+    /// Drops messages for a queue group that has no member left.
+    #[cold]
+    pub(super) fn drop_for_group(&mut self, copy: &Copy<'_>, name: &[u8]) {
+        self.counters.dropped_group_gone += copy.run.count as u64;
+        self.links.awaited.miss_group(copy, name, self.watch);
+    }
+
+    /// Delivers to the member of a group with this number, or notes the link behind which it is.
+    /// Any other member of this shard or its links stands in. Returns whether one does.
+    #[inline(never)]
+    pub(super) fn pick_here(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        index: usize,
+        number: u32,
+    ) -> bool {
+        let group = &fanout.groups[index];
+        if number < group.here && self.deliver_to_member(copy, fanout, group, number) {
+            return true;
+        }
+        if let Some(slot) = self.pick_link(copy, fanout, group, number.saturating_sub(group.here)) {
+            self.scratch.link_picks.push((slot, index));
+            return true;
+        }
+        let stand_in = number
+            .checked_rem(group.here)
+            .filter(|_| number >= group.here);
+        stand_in.is_some_and(|number| self.deliver_to_member(copy, fanout, group, number))
+    }
+
+    /// The link behind which the member with this number is, or the next one that takes the
+    /// message.
+    fn pick_link(
+        &self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        number: u32,
+    ) -> Option<Slot> {
+        let takes = |slot: &Slot| self.taking_link(copy, fanout, group, *slot).is_some();
+        from_number(&group.links, number).find(takes)
+    }
+
+    /// The link in a slot, if it takes a message for a queue group.
+    pub(super) fn taking_link(
+        &self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        slot: Slot,
+    ) -> Option<&OpenLink> {
+        let hops = copy.routing.hops;
+        let has_copy = hops >= HANDED_ON && fanout.links.contains(&slot);
+        let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
+        // The subscriptions of a server that hangs last until its route is given up.
+        if self.links.awaited.is_down(slot) && is_for_replicas(copy.run.first.subject, &group.name)
+        {
+            return None;
+        }
+        self.links.get(slot).filter(|link| {
+            (link.is_trunkline || suits_nats_server)
+                && !self.is_served_elsewhere(slot)
+                && self.outboxes.pending(slot) + copy.run.first.tail.len() <= link.terms.pending_max
+                && self.links.may_pass(link, &copy.routing)
+                && link.exports_to_group(copy, &group.name, self.subscribers.accounts())
+        })
+    }
+
+    /// Writes one line to each link that [`Delivering::pick_here`] has noted, and with `plain` to
+    /// each link with plain subscriptions. Returns whether there was one.
+    #[inline(never)]
+    pub(super) fn deliver_to_links(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        plain: bool,
+    ) -> bool {
+        let mut picks = std::mem::take(&mut self.scratch.link_picks);
+        picks.sort_unstable();
+        let mut reached = false;
+        for of_link in picks.chunk_by(|one, other| one.0 == other.0) {
+            let names = of_link
+                .iter()
+                .map(|(_, index)| &*fanout.groups[*index].name);
+            reached |= self.deliver_to_link(copy, of_link[0].0, names);
+        }
+        for slot in fanout.links.iter().filter(|_| plain) {
+            if picks.binary_search_by_key(slot, |(slot, _)| *slot).is_err() {
+                reached |= self.deliver_to_link(copy, *slot, std::iter::empty());
+            }
+        }
+        if fanout.far_stream != FarStream::None {
+            self.await_answer(copy, fanout, &picks, plain);
+        }
+        picks.clear();
+        self.scratch.link_picks = picks;
+        self.scratch.noted.clear();
+        reached
+    }
+
+    /// Gives messages to a link. Returns whether it wants them.
+    #[inline]
+    fn deliver_to_link<'p>(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
+    ) -> bool {
+        if self.is_served_elsewhere(slot) {
+            return true;
+        }
+        if self.links.relays() {
+            return self.relay_to_link(copy, slot, names);
+        }
+        let (account, subject) = (copy.routing.scope.account(), copy.run.first.subject);
+        let is_exported = |link: &OpenLink| link.terms.exports(account, subject, b"");
+        (names.len() > 0 || self.links.get(slot).is_some_and(is_exported))
+            && self.write_to_link(copy, slot, names, b"")
+    }
+
+    /// Writes messages to a link, as many as it has room for. `origin` is the cluster of the leaf
+    /// node that has sent them, for a route. Returns whether there is such a link.
+    pub(super) fn write_to_link<'p>(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
+        origin: &[u8],
+    ) -> bool {
+        let (mut copy, has_groups) = (*copy, names.len() > 0);
+        let first = &copy.run.first;
+        let Some(mut link) = self.links.get_mut(slot) else {
+            return false;
+        };
+        let (mut tail, rewritten);
+        match self.watch.reach_link(link, first.headers()) {
+            Onward::Unchanged => {
+                let shown = self.watch.shown();
+                let reply = shown.and_then(|shown| delivery::join_reply(first.reply(), shown));
+                if let Some(reply) = reply {
+                    tail = Vec::new();
+                    let (subject, headers, body) =
+                        (first.subject, first.headers(), first.payload());
+                    rewritten =
+                        Run::of_one(Message::write(subject, &reply, headers, body, &mut tail));
+                    (copy.run, copy.shared) = (&rewritten, None);
+                }
+            }
+            Onward::With(headers) => {
+                tail = Vec::new();
+                let (subject, reply, payload) = (first.subject, first.reply(), first.payload());
+                rewritten =
+                    Run::of_one(Message::write(subject, reply, &headers, payload, &mut tail));
+                (copy.run, copy.shared) = (&rewritten, None);
+            }
+            Onward::Nothing => return true,
+        }
+        let (mut error_tail, error);
+        let whole = copy.run;
+        let limit = link.terms.border.as_ref().map(|border| border.size_limit);
+        if let Some(limit) = limit.filter(|limit| !limit.admits(&whole.first)) {
+            let (id, has_headers, message) = (link.id, link.has_headers, &whole.first);
+            self.counters.dropped_link_payload += whole.count as u64;
+            self.links.oversized = Some(Box::new(Oversized {
+                link: id,
+                subject: message.subject.into(),
+                size: message.size(),
+                payload_max: limit.payload_max,
+            }));
+            let is_awaited =
+                message.reply().is_empty() && delivery::is_direct_answer(message.headers());
+            if !is_awaited || !has_headers || limit.payload_max < TOO_LARGE_FOR_LINK.len() {
+                return true;
+            }
+            error_tail = Vec::new();
+            let (to, status) = (message.subject, TOO_LARGE_FOR_LINK);
+            error = Run::of_one(Message::write(to, b"", status, b"", &mut error_tail));
+            (copy.run, copy.shared) = (&error, None);
+            link = self.links.get_mut(slot).expect("it was there before");
+        }
+        let (run, message) = (copy.run, &copy.run.first);
+        let head = &mut self.scratch.link_head;
+        head.clear();
+        let account = link.name_of(copy.routing.scope.account(), self.subscribers.accounts());
+        match origin {
+            b"" if link.kind.is_leaf() => writer::write_leaf_head(message, link.has_headers, head),
+            b"" => writer::write_head(account, message, link.has_headers, head),
+            _ => writer::write_origin_head(origin, account, message, head),
+        }
+        // The other server would close the link for a longer line.
+        let mut room = LINE_BYTES_MAX.checked_sub(head.len() + message.line_len as usize);
+        room = room.filter(|_| writer::are_words([account, message.subject, message.reply()]));
+        let mut repeated = None;
+        if has_groups && link.is_trunkline && copy.routing.hops >= HANDED_ON {
+            // The count of hops must arrive whole.
+            let times = repetitions(copy.routing.hops);
+            repeated = names.clone().next().map(|name| (name, times));
+            let bytes = repeated.map_or(0, |(name, _)| (name.len() + 1) * (times + 1));
+            room = room.filter(|room| *room >= bytes + GROUPS_FRAME_BYTES);
+        }
+        let has_headers_too_many = message.header_len.is_some() && !link.has_headers;
+        let each = head.len() + message.tail.len();
+        let free = link
+            .terms
+            .pending_max
+            .saturating_sub(self.outboxes.pending(slot));
+        let count = room.map_or(0, |_| run.count.min(free / each));
+        link.dropped += (run.count - count) as u64;
+        self.counters.dropped_link_full += (run.count - count) as u64;
+        if count == 0 {
+            return true;
+        }
+        let run = run.beginning(count);
+        let size = message.size();
+        let delivered = if has_groups || has_headers_too_many || !origin.is_empty() {
+            room = room.and_then(|room| room.checked_sub(GROUPS_FRAME_BYTES));
+            let (name, times) = repeated.unwrap_or_default();
+            let first_again = std::iter::repeat_n(name, times);
+            let fitting = first_again.chain(names).filter(|name| {
+                room = room.and_then(|room| room.checked_sub(name.len() + 1));
+                self.counters.refused_by_group += u64::from(room.is_none());
+                room.is_some()
+            });
+            match origin {
+                b"" => writer::write_line_end(message, link.has_headers, fitting, head),
+                _ => writer::write_origin_line_end(message, link.has_headers, fitting, head),
+            }
+            let skipped = message.line_len
+                + message
+                    .header_len
+                    .filter(|_| has_headers_too_many)
+                    .unwrap_or(0);
+            let shared = copy.shared.map(|tail| tail.slice(skipped as usize..));
+            link.deliver(self.outboxes, |outboxes| {
+                let bodies = run.tails().map(|tail| &tail[skipped as usize..]);
+                bodies.fold(Delivered::No, |_, body| {
+                    outboxes.deliver(slot, head, body, shared.as_ref(), size)
+                })
+            })
+        } else {
+            link.deliver(self.outboxes, |outboxes| match count {
+                1 => outboxes.deliver(slot, head, message.tail, copy.shared, size),
+                _ => outboxes.deliver_run(slot, head, &run, None).1,
+            })
+        };
+        if delivered == Delivered::No {
+            self.counters.refused_closing += count as u64;
+            return true;
+        }
+        self.counters.to_links.count_run(count, size);
+        let family = link.kind.family();
+        if let Some(observed) = &mut self.observed {
+            observed.note_reply(slot, message.reply());
+        }
+        let of_account = self.links.traffic_mut(copy.routing.scope.account(), family);
+        of_account.sent.count_run(count, size);
+        if !self.links.holds.is_empty() {
+            let to = (copy.routing.scope.account(), message.subject);
+            let from = (copy.routing.publisher, count * each);
+            self.links.holds.note(to, from, self.outboxes);
+        }
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, copy.routing.publisher);
+        }
+        true
+    }
+}

@@ -1,0 +1,427 @@
+//! Links that move to another shard. *Per move, not per message.*
+//!
+//! A link moves as a client does (`shard::connection_move`): for a moment it is on both shards, and
+//! the gates of its two outboxes decide which of them gives it a message. Three things are special.
+//!
+//! - **Its queue groups** change their place in one step on each shard, with the [`Move`]. So no
+//!   shard picks the link where it would not get the message.
+//! - **Lines of interest** are written by both shards meanwhile, and each of them hears of changes
+//!   in its own order. So both note the names that have changed, and when the move is over, the new
+//!   shard tells these once more. It takes a name back only if it has seen that end itself, or
+//!   the old shard has not got round to it: the old shard may have heard of a beginning first.
+//! - **The books** do not change: they have no place for a link.
+//!
+//! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
+
+use super::delivery::Delivering;
+use super::lost_requests::OfLink;
+use super::outbox::Passage;
+use super::relay::{Name, name_of};
+use super::{LinkMail, Links, OpenLink, Router, Watch};
+use crate::interest::{
+    Answer, Entry, Interest, LinkInterest, LinkLayer, LinkPlace, OwnedWish, Wants,
+};
+use crate::lanes::Lanes;
+use crate::lanes::Move;
+use crate::links::{LinkKind, Source};
+use crate::router::Outboxes;
+use crate::router::announcer::Announcer;
+use crate::router::link_directory::LinkRegistry;
+use crate::router::relay::ReplyRouter;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
+
+/// For so long after a move, other shards may still send the messages of a link to its old shard
+/// too.
+const HEARD_AFTER: Duration = Duration::from_secs(1);
+/// A link stays while more than this part of its `max_pending` waits for it.
+const PENDING_PART: usize = 4;
+
+/// The links that are between this shard and another one.
+#[derive(Debug, Default)]
+pub(super) struct MovingLinks {
+    all: Vec<Moving>,
+    /// The new shards of the links that have left lately, and until when that counts.
+    left_for: (ShardSet, Now),
+}
+
+#[derive(Debug)]
+struct Moving {
+    slot: Slot,
+    kind: LinkKind,
+    /// That of a leaf node.
+    account: Option<AccountId>,
+    has_left: bool,
+    touched: Touched,
+}
+
+/// Names of which a link may know a wrong weight, and whether each may have to be taken back.
+#[derive(Debug, Default)]
+pub struct Touched(BTreeMap<TouchedName, bool>);
+
+/// For a route, the subscriptions of leaf nodes have an origin too.
+type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
+
+/// The router's state of a link, on its way to another shard.
+#[derive(Debug)]
+pub struct MovedLink {
+    link: OpenLink,
+    layer: LinkLayer,
+    wishes: Vec<OwnedWish>,
+    awaited: Option<OfLink>,
+    /// The patterns that the account of a leaf node has taken from it without a subscription.
+    implicit: BTreeSet<Name>,
+}
+
+/// The old shard's last news for a link, when all others have taken in its move.
+#[derive(Debug, Default)]
+pub struct LinkRest {
+    touched: Touched,
+    dropped: u64,
+}
+
+/// The move of a link, for the other shards.
+#[derive(Debug)]
+pub struct LinkMove {
+    pub moved: Move,
+    pub link: Arc<OpenLink>,
+    groups: Vec<OwnedWish>,
+}
+
+impl Touched {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn add(&mut self, name: TouchedName, may_be_stale: bool) {
+        *self.0.entry(name).or_default() |= may_be_stale;
+    }
+}
+
+impl Moving {
+    fn hears_of_clients(&self, account: AccountId) -> bool {
+        self.kind.is_told_of(Source::Clients) && self.account.is_none_or(|own| own == account)
+    }
+}
+
+impl MovingLinks {
+    #[inline]
+    pub(super) fn has(&self, slot: Slot) -> bool {
+        self.all.iter().any(|one| one.slot == slot)
+    }
+
+    /// Whether the session of a link is on its new shard, or on the way there.
+    #[inline]
+    pub(super) fn has_left(&self, slot: Slot) -> bool {
+        self.all.iter().any(|one| one.slot == slot && one.has_left)
+    }
+
+    /// The clients of this server have begun or ended such subscriptions.
+    #[inline]
+    pub(super) fn note_of_clients(&mut self, entry: Entry<'_>) {
+        for one in &mut self.all {
+            if one.hears_of_clients(entry.account) {
+                one.touched.add(of_clients(entry), !one.has_left);
+            }
+        }
+    }
+
+    /// The slots of all, for [`MovingLinks::note`].
+    pub(super) fn slots(&self) -> Vec<Slot> {
+        self.all.iter().map(|one| one.slot).collect()
+    }
+
+    /// The books have another weight for a link.
+    pub(super) fn note(&mut self, slot: Slot, name: TouchedName) {
+        if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
+            one.touched.add(name, !one.has_left);
+        }
+    }
+
+    pub(super) fn end(&mut self, slot: Slot) -> Touched {
+        self.take(slot).map(|one| one.touched).unwrap_or_default()
+    }
+
+    fn take(&mut self, slot: Slot) -> Option<Moving> {
+        self.all.extract_if(.., |one| one.slot == slot).next()
+    }
+}
+
+impl Links {
+    /// Begins to note names for a link.
+    fn begin_move(&mut self, link: &OpenLink, has_left: bool) {
+        let mut own = Moving {
+            slot: link.id.slot,
+            kind: link.kind,
+            account: link.leaf_of().map(|(account, _)| account),
+            has_left,
+            touched: Touched::default(),
+        };
+        if !has_left {
+            self.touch_fading(&mut own);
+        }
+        if let Some(account) = own.account.filter(|_| link.kind == LinkKind::Spoke) {
+            for reply in self.ways_back_in(account) {
+                own.touched.add((account, reply, None), true);
+            }
+        }
+        self.moving.all.push(own);
+    }
+
+    /// Notes the ends that this shard has not told yet, and the other one may have.
+    fn touch_fading(&self, link: &mut Moving) {
+        for entry in self.fading() {
+            if link.hears_of_clients(entry.account) {
+                link.touched.add(of_clients(entry), true);
+            }
+        }
+    }
+}
+
+fn of_clients(entry: Entry<'_>) -> TouchedName {
+    (entry.account, name_of(entry.pattern, entry.queue), None)
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Whether a link is between two shards, and gets this message from the other one.
+    #[inline]
+    pub(super) fn is_served_elsewhere(&self, slot: Slot) -> bool {
+        self.links.moving.has(slot)
+            && matches!(
+                self.outboxes.passage(slot),
+                Passage::OldShard | Passage::NewShard(_)
+            )
+    }
+
+    /// Whether a message without a recipient here may have been for a link that has just left, and
+    /// has gone to its new shard too.
+    #[cold]
+    pub(super) fn has_link_left(&self, answer: &Answer) -> bool {
+        let (shards, until) = self.links.moving.left_for;
+        self.outboxes.now() < until && answer.shards().without(shards) != answer.shards()
+    }
+}
+
+/// The old shard.
+/// Takes the steps of a move on the shard that a link leaves, and on those that hear of it.
+#[derive(Debug)]
+pub struct LinkMover<'a> {
+    interest: &'a mut Interest,
+    links: &'a mut Links,
+    lanes: &'a mut Lanes,
+    outboxes: &'a mut Outboxes,
+    now: Now,
+}
+
+impl Router {
+    #[inline]
+    pub fn link_mover(&mut self) -> LinkMover<'_> {
+        LinkMover {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+
+    /// Whether the router lets a link move now.
+    pub fn is_link_movable(&self, slot: Slot) -> bool {
+        let has_room =
+            |link: &OpenLink| self.outboxes.pending(slot) <= link.terms.pending_max / PENDING_PART;
+        self.links.get(slot).is_some_and(has_room) && !self.links.awaited.is_down(slot)
+    }
+}
+
+impl LinkMover<'_> {
+    #[inline]
+    fn link_registry(&mut self) -> LinkRegistry<'_> {
+        LinkRegistry {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    fn reply_router(&mut self) -> ReplyRouter<'_> {
+        ReplyRouter {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    /// The session of a link leaves. The link stays until `finish_link_move`.
+    pub fn depart_link(&mut self, slot: Slot, wanted: &LinkInterest) -> MovedLink {
+        let link = self.links.get(slot).expect("it was found movable").clone();
+        self.links.begin_move(&link, true);
+        MovedLink {
+            layer: wanted.layer(),
+            wishes: wanted.wishes(&self.interest),
+            awaited: self.links.awaited.take_link(slot),
+            implicit: self.links.implicit_interest_of(&link),
+            link,
+        }
+    }
+
+    /// All messages have come that this shard gives to a link.
+    pub fn finish_link_move(&mut self, moved: Move, mut wanted: LinkInterest) -> LinkRest {
+        let (slot, links) = (moved.old_id.slot, &mut self.links);
+        let mut own = links.moving.take(slot).expect("it has departed");
+        links.touch_fading(&mut own);
+        let touched = own.touched;
+        let (shards, until) = &mut links.moving.left_for;
+        let lately = if self.now < *until {
+            *shards
+        } else {
+            ShardSet::EMPTY
+        };
+        (*shards, *until) = (
+            lately.union(ShardSet::only(moved.to)),
+            self.now.after(HEARD_AFTER),
+        );
+        let dropped = links.get(slot).map_or(0, |link| link.dropped);
+        if let Some(name) = self.link_registry().remove_link(slot) {
+            self.reply_router().renew_ways_back_on(name);
+        }
+        let (interest, lanes) = (&mut self.interest, &mut self.lanes);
+        while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
+        LinkRest { touched, dropped }
+    }
+}
+
+/// All shards but the new one.
+impl LinkMover<'_> {
+    /// Follows [`LinkMail::Moved`].
+    pub fn note_link_move(&mut self, news: &LinkMove) {
+        let (old, new) = places_of(news.moved);
+        let is_old_shard = old.shard == self.lanes.shard();
+        for wish in &news.groups {
+            let group = (wish.layer, &*wish.pattern, &*wish.queue);
+            self.interest.set_linked_elsewhere(group, new, wish.weight);
+            if is_old_shard {
+                let announce = &mut |wants: &Wants<'_>| self.lanes.announce_change(wants);
+                Interest::announce_moved_group(wish, (old.slot, new.shard), announce);
+            } else {
+                self.interest.set_linked_elsewhere(group, old, 0);
+            }
+        }
+        if is_old_shard {
+            self.link_registry()
+                .mail(new.shard, LinkMail::Closed(old.slot));
+        }
+        self.links.directory.remove(old);
+        self.link_registry()
+            .note_open_link(new.shard, Arc::clone(&news.link));
+    }
+}
+
+/// The new shard.
+impl Router {
+    /// Takes in a link, and tells all other shards of its move. `renew` gives the account of a leaf
+    /// node its implicit interest. Returns what the link wants.
+    pub fn arrive_link(
+        &mut self,
+        (moved, arrival): (Move, MovedLink),
+        renew: impl FnOnce(&mut Router),
+    ) -> LinkInterest {
+        let MovedLink {
+            mut link,
+            layer,
+            mut wishes,
+            awaited,
+            implicit,
+        } = arrival;
+        let (old, LinkPlace { slot, .. }) = places_of(moved);
+        (link.id, link.dropped) = (moved.new_id, 0);
+        let shared = link.for_directory();
+        self.add_listed_link(link, renew);
+        self.links.begin_move(&shared, false);
+        if let Some((account, _)) = shared.leaf_of() {
+            let own = self.links.implicit_interest_of(&shared);
+            for name in own.symmetric_difference(&implicit) {
+                self.links.moving.note(slot, (account, name.clone(), None));
+            }
+        }
+        if let Some(awaited) = awaited {
+            self.links.awaited.put_link(slot, awaited);
+        }
+        let mut wanted = LinkInterest::new(slot, layer);
+        let (interest, lanes) = (&mut self.interest, &mut self.lanes);
+        for wish in &wishes {
+            wanted.adopt(interest, wish, &mut plain_only(|it| lanes.announce(it)));
+        }
+        wishes.retain(|wish| !wish.queue.is_empty());
+        for wish in &wishes {
+            interest.set_linked_elsewhere((wish.layer, &wish.pattern, &wish.queue), old, 0);
+        }
+        self.reply_router().renew_ways_back_on(shared.name());
+        let news = Arc::new(LinkMove {
+            moved,
+            link: shared,
+            groups: wishes,
+        });
+        self.link_registry()
+            .mail_all(|| LinkMail::Moved(Arc::clone(&news)));
+        wanted
+    }
+}
+
+impl Links {
+    /// The move of a link is over. Returns the names for `tell_again`.
+    pub fn settle_link(&mut self, slot: Slot, mut rest: LinkRest) -> Touched {
+        if let Some(link) = self.get_mut(slot) {
+            link.dropped += rest.dropped;
+        }
+        for (name, may_be_stale) in self.moving.end(slot).0 {
+            rest.touched.add(name, may_be_stale);
+        }
+        rest.touched
+    }
+}
+
+impl LinkMover<'_> {
+    /// Tells a link the present weight of one of these names.
+    pub fn tell_again(&mut self, slot: Slot, touched: &mut Touched) {
+        if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
+            self.announcer()
+                .tell_weight(slot, (account, &name, origin.as_deref()), may_be_stale);
+        }
+    }
+}
+
+/// The old and the new place of a link.
+fn places_of(moved: Move) -> (LinkPlace, LinkPlace) {
+    let place = |shard, slot| LinkPlace { shard, slot };
+    (
+        place(moved.from, moved.old_id.slot),
+        place(moved.to, moved.new_id.slot),
+    )
+}
+
+/// Leaves out the announcements of queue groups, which move with the [`LinkMove`].
+fn plain_only(mut announce: impl FnMut(&Wants<'_>)) -> impl FnMut(&Wants<'_>) {
+    move |wants| {
+        if wants.queue.is_empty() {
+            announce(wants);
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! A shard prepares for its first link. *Once for each shard.*
+//!
+//! A link is told of subscriptions by name, and before any message that is published later. Only
+//! its own shard can write both in that order, so that shard needs the names. The first shard has
+//! them from the start. Any other one knows most subscriptions by a hash, until it gets a link:
+//!
+//! 1. It keeps names from now on, and asks the other shards to introduce themselves.
+//! 2. Each announces the subscriptions of its clients again (`interest::hashed_patterns`), and what
+//!    its links have put into the books (`relay::remote_subscriptions`). From then on it announces
+//!    each change.
+//! 3. When all have answered, the shard puts the clients into its books, and takes links.
+//!
+//! Invariant: a shard that is prepared stays so.
+
+use super::{LinkMail, Links, Router};
+use crate::interest::Cursor;
+use crate::interest::Interest;
+use crate::lanes::Lanes;
+use crate::links::FIRST_LINK_SHARD;
+use crate::router::Outboxes;
+use crate::router::announcer::Announcer;
+use crate::router::link_directory::LinkRegistry;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ShardId, ShardSet};
+
+#[derive(Debug)]
+pub(super) struct Preparation {
+    stage: Stage,
+    /// The shards that keep names and books, as far as this one has heard. It may be among them.
+    pub(super) readers: ShardSet,
+    /// Those of them that take links.
+    prepared: ShardSet,
+    /// The shards that this one has asked to prepare.
+    asked: ShardSet,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Unprepared,
+    /// It waits for the introductions of these shards.
+    Asking(ShardSet),
+    /// It puts the clients into its books.
+    Filling(Cursor),
+    Prepared,
+}
+
+impl Preparation {
+    pub(super) fn new(shard: ShardId) -> Preparation {
+        let prepared = ShardSet::only(FIRST_LINK_SHARD).union(ShardSet::only(shard));
+        Preparation {
+            stage: Stage::Prepared,
+            readers: prepared,
+            prepared,
+            asked: ShardSet::EMPTY,
+        }
+    }
+}
+
+impl Links {
+    /// Whether this shard has the books of a server with leaf nodes or gateways.
+    #[inline]
+    pub(super) fn keeps_books(&self) -> bool {
+        self.relays() && !matches!(self.preparation.stage, Stage::Unprepared)
+    }
+
+    /// The other shards that may have links.
+    pub fn other_link_shards(&self) -> ShardSet {
+        (self.preparation.readers).without(ShardSet::only(self.shard))
+    }
+
+    /// Whether another shard takes links.
+    pub fn is_prepared(&self, shard: ShardId) -> bool {
+        self.preparation.prepared.contains(shard)
+    }
+
+    /// Whether another shard has been asked to prepare, and does not take links yet.
+    pub fn awaits(&self, shard: ShardId) -> bool {
+        self.preparation.asked.contains(shard) && !self.is_prepared(shard)
+    }
+
+    /// Whether `go_on_preparing` has something to do.
+    pub fn has_to_prepare(&self) -> bool {
+        matches!(self.preparation.stage, Stage::Filling(_))
+    }
+}
+
+impl Links {
+    /// Whether this shard takes links.
+    pub fn takes_links(&self) -> bool {
+        matches!(self.preparation.stage, Stage::Prepared)
+    }
+
+    /// Follows [`LinkMail::Introduce`]. The caller then makes the introduction.
+    pub fn note_reader(&mut self, shard: ShardId) {
+        self.preparation.readers.insert(shard);
+    }
+
+    /// Follows [`LinkMail::Prepared`].
+    pub fn note_prepared(&mut self, shard: ShardId) {
+        self.preparation.prepared.insert(shard);
+    }
+}
+
+/// Takes a shard through the steps before its first link.
+#[derive(Debug)]
+pub struct LinkPreparer<'a> {
+    interest: &'a mut Interest,
+    pub(super) links: &'a mut Links,
+    pub(super) lanes: &'a mut Lanes,
+    outboxes: &'a mut Outboxes,
+    now: Now,
+}
+
+impl Router {
+    #[inline]
+    pub fn link_preparer(&mut self) -> LinkPreparer<'_> {
+        LinkPreparer {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+}
+
+impl LinkPreparer<'_> {
+    #[inline]
+    fn link_registry(&mut self) -> LinkRegistry<'_> {
+        LinkRegistry {
+            interest: self.interest,
+            links: self.links,
+            lanes: self.lanes,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    #[inline]
+    pub(super) fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    /// Lets a new shard do without the names of most subscriptions, until it prepares for a link.
+    pub fn do_without_names(&mut self) {
+        self.interest.do_without_names();
+        let (own, preparation) = (self.links.shard, &mut self.links.preparation);
+        preparation.stage = Stage::Unprepared;
+        preparation.readers.remove(own);
+        preparation.prepared.remove(own);
+    }
+
+    /// Begins to prepare this shard, unless it has.
+    pub fn prepare(&mut self) {
+        let (own, preparation) = (self.links.shard, &mut self.links.preparation);
+        if !matches!(preparation.stage, Stage::Unprepared) {
+            return;
+        }
+        let peers = self.lanes.peers().map(ShardSet::only);
+        preparation.stage = Stage::Asking(peers.fold(ShardSet::EMPTY, ShardSet::union));
+        preparation.readers.insert(own);
+        self.interest.begin_naming();
+        self.link_registry().mail_all(|| LinkMail::Introduce);
+    }
+
+    /// Has another shard prepare.
+    pub fn ask_to_prepare(&mut self, shard: ShardId) {
+        self.links.preparation.asked.insert(shard);
+        self.link_registry().mail(shard, LinkMail::Prepare);
+    }
+
+    /// One step of an introduction: see [`Interest::announce_again`].
+    ///
+    /// [`Interest::announce_again`]: crate::interest::Interest::announce_again
+    pub fn announce_again(&mut self, pattern: u32) -> Option<u32> {
+        let lanes = &mut self.lanes;
+        self.interest
+            .announce_again(pattern, &mut |wants| lanes.announce(wants))
+    }
+
+    /// Follows [`LinkMail::Introduced`].
+    pub fn note_introduced(&mut self, shard: ShardId) {
+        let stage = &mut self.links.preparation.stage;
+        let Stage::Asking(awaited) = stage else {
+            unreachable!("each shard introduces itself once, when it is asked");
+        };
+        awaited.remove(shard);
+        if awaited.is_empty() {
+            *stage = Stage::Filling(Cursor::default());
+            self.interest.end_naming();
+        }
+    }
+
+    /// Puts some more clients into the books, if it is time for that.
+    pub fn go_on_preparing(&mut self) {
+        let Stage::Filling(mut cursor) = self.links.preparation.stage else {
+            return;
+        };
+        while self.links.relays() && self.announcer().book_next_clients(&mut cursor) {
+            if self.interest.budget.is_spent() {
+                self.links.preparation.stage = Stage::Filling(cursor);
+                return;
+            }
+        }
+        self.links.preparation.stage = Stage::Prepared;
+        self.link_registry().mail_all(|| LinkMail::Prepared);
+    }
+}
+
+impl LinkPreparer<'_> {}

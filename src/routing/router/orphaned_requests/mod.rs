@@ -1,0 +1,185 @@
+//! Requests that have come for a subscription which has ended meanwhile. *Off the hot path.*
+//!
+//! The sender of such a *stray* has counted on a recipient, so its client has not been told that
+//! there are no responders. A stream that has lost its lead still owes it an answer. So the stray
+//! is published once more, in the system account and under a prefix. There a former leader listens
+//! for a while, without attracting any message that is meant for its successor.
+//!
+//! The system account has a route of its own. So a server may hear that a subscription has ended
+//! before it hears that the former leader listens. It keeps the strays of its clients for a moment.
+//!
+//! Invariant: a stray has had no recipient where it is found, and never becomes a stray again.
+
+use super::delivery::Copy;
+use super::delivery_hooks::{Unwatched, Watch};
+use super::{Origin, Publisher, Router, Sender};
+use crate::interest::{Audience, Memo, Scope};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::orphans::{self, LISTENING, is_for_leader};
+use trunkline_protocols::protocol::message::Message;
+
+/// How long a stray waits for a listener. Most have none, because they were not for a stream.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+const WAITING_BYTES_MAX: usize = 512 << 10;
+/// Each subject counts for so much more, which limits the work of a look.
+const SUBJECT_BYTES: usize = 1 << 10;
+/// The memory of a reply subject beside its bytes.
+const REPLY_BYTES: usize = 48;
+
+/// The strays for which no listener is known yet.
+#[derive(Debug, Default)]
+pub(super) struct Unheard {
+    all: Vec<Waiting>,
+    bytes: usize,
+    look_at: Option<Now>,
+}
+
+/// Strays that have come together. Their subject has the prefix.
+#[derive(Debug)]
+struct Waiting {
+    subject: Vec<u8>,
+    replies: Vec<Box<[u8]>>,
+    bytes: usize,
+    until: Now,
+}
+
+impl Unheard {
+    /// Keeps a stray, if there is room.
+    fn keep(&mut self, subject: &[u8], reply: &[u8], now: Now) {
+        let until = now.after(WAIT_MAX);
+        let is_alike = |last: &Waiting| last.until == until && last.subject == subject;
+        let is_first = !self.all.last().is_some_and(is_alike);
+        let shared = usize::from(is_first) * (SUBJECT_BYTES + subject.len());
+        let bytes = shared + REPLY_BYTES + reply.len();
+        if self.bytes + bytes > WAITING_BYTES_MAX {
+            return;
+        }
+        if is_first {
+            self.all.push(Waiting {
+                subject: subject.to_vec(),
+                replies: Vec::new(),
+                bytes: 0,
+                until,
+            });
+        }
+        let last = self.all.last_mut().expect("there is one for the subject");
+        last.replies.push(reply.into());
+        last.bytes += bytes;
+        self.bytes += bytes;
+        self.look_at = self.look_at.or_else(|| Some(now.after(LOOK_EVERY)));
+    }
+}
+
+impl Router {
+    /// Tells former leaders of the first `count` messages, which have come from another shard or
+    /// server in vain.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn report_strays(&mut self, copy: &Copy<'_>, count: usize, watch: &impl Watch) {
+        let run = copy.run.beginning(count);
+        let (first, account) = (&copy.run.first, copy.routing.scope.account());
+        let system = self.interest.accounts().system();
+        let is_request = match account == system {
+            true => is_for_leader(first.subject),
+            false => matches!(
+                copy.routing.publisher.origin(),
+                Origin::Client | Origin::Link
+            ),
+        };
+        let is_awaited = |one: &Message<'_>| account == system || !one.reply().is_empty();
+        if !is_request
+            || !watch.delivers()
+            || watch.shown().is_some()
+            || !run.singly().any(|one| is_awaited(&one.first))
+        {
+            return;
+        }
+        // Only the listener of another server can be heard of late.
+        let may_wait = account != system && !copy.is_routed() && self.links.has_routes();
+        if !may_wait
+            && !self
+                .interest
+                .has_subscription(system, LISTENING.as_bytes(), true)
+        {
+            return;
+        }
+        let name = (account != system).then(|| self.interest.accounts().name(account));
+        let subject = [orphans::prefix(name).as_bytes(), first.subject].concat();
+        let must_wait = may_wait && !self.has_stray_listener(&subject);
+        // The stray of a local client may have been meant for another server.
+        let scope = match copy.is_routed() {
+            true => Scope::new(system, Audience::ROUTED),
+            false => Scope::published(system),
+        };
+        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        for one in run.singly().filter(|one| is_awaited(&one.first)) {
+            if must_wait {
+                self.charge(price::OPERATION);
+                self.unheard.keep(&subject, one.first.reply(), self.now);
+                continue;
+            }
+            let payload = match account == system {
+                true => one.first.payload(),
+                false => b"",
+            };
+            tail.clear();
+            let message = Message::write(&subject, one.first.reply(), b"", payload, &mut tail);
+            self.publish_stray(scope, message, &mut memo);
+        }
+    }
+
+    /// When [`Router::report_waiting_strays`] has something to do.
+    pub fn strays_due_at(&self) -> Option<Now> {
+        self.unheard.look_at
+    }
+
+    /// Reports the strays whose listener has become known, and forgets old ones, if it is time.
+    pub fn report_waiting_strays(&mut self) {
+        if self.unheard.look_at.is_none_or(|at| at > self.now) {
+            return;
+        }
+        let scope = Scope::published(self.interest.accounts().system());
+        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        for waiting in std::mem::take(&mut self.unheard).all {
+            if self.has_stray_listener(&waiting.subject) {
+                for reply in &waiting.replies {
+                    tail.clear();
+                    let message = Message::write(&waiting.subject, reply, b"", b"", &mut tail);
+                    self.publish_stray(scope, message, &mut memo);
+                }
+            } else if self.now < waiting.until {
+                self.unheard.bytes += waiting.bytes;
+                self.unheard.all.push(waiting);
+                self.unheard.look_at = Some(self.now.after(LOOK_EVERY));
+            }
+        }
+    }
+
+    /// Whether a former leader on any server listens to a subject that has the prefix.
+    fn has_stray_listener(&mut self, subject: &[u8]) -> bool {
+        let system = self.interest.accounts().system();
+        self.charge(price::LOOK_UP);
+        self.interest
+            .has_subscription(system, LISTENING.as_bytes(), true)
+            && self
+                .interest
+                .is_heard(Scope::published(system), subject, &mut Memo::default())
+    }
+
+    fn publish_stray(&mut self, scope: Scope, message: Message<'_>, memo: &mut Memo) {
+        self.charge(price::OPERATION + message.tail.len() / price::COPIED);
+        let publisher = Publisher {
+            sender: Sender::server(self.lanes.shard()),
+            scope,
+            echo: true,
+            memo,
+        };
+        self.publish_here(publisher, message, None, Unwatched);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! A request crosses from one shard to another while the interest in it ends.
+
+use super::*;
+use crate::account::Accounts;
+use crate::interest::{Layer, Wants, Wish};
+use crate::lanes::{self, Item};
+use crate::router::{OpenLink, OutboxLimits};
+use std::sync::Arc;
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::Pattern;
+use trunkline_configuration::model::predefined;
+use trunkline_protocols::protocol::message::Run;
+
+const CLIENT: Slot = Slot(0);
+const LISTENER: Slot = Slot(1);
+const ROUTE: Slot = Slot(2);
+
+fn route() -> OpenLink {
+    let mut link = crate::router::tests::route(ROUTE, 1 << 20);
+    link.terms.replicates_in = Some(AccountId::SYSTEM);
+    link
+}
+
+/// The shard with the route, after it has got `count` requests of another shard in vain.
+fn with_strays(count: usize) -> Router {
+    let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid"));
+    let limits = OutboxLimits {
+        pending: 1 << 30,
+        stall: false,
+    };
+    let mut routers = lanes::build(2, 4).into_iter().map(|lanes| {
+        let (accounts, secrets) = (Arc::clone(&accounts), Secrets::from_seed(7));
+        let mut router = Router::new(lanes, accounts, limits, false, secrets);
+        for slot in [CLIENT, LISTENER, ROUTE] {
+            router.outboxes.open(slot);
+        }
+        router
+    });
+    let (mut from, mut to) = (routers.next().unwrap(), routers.next().unwrap());
+    to.links.add(route());
+    let layer = Layer::own(AccountId::GLOBAL);
+    from.peer_wants(ShardId(1), &Wants::new(layer, b"S.a", b"", 1));
+    for _ in 0..count {
+        let (slot, mut tail) = (CLIENT, Vec::new());
+        let publisher = Publisher {
+            sender: Sender::new(ShardId(0), ConnectionId { slot, reuse: 0 }),
+            scope: Scope::published(AccountId::GLOBAL),
+            echo: true,
+            memo: &mut Memo::default(),
+        };
+        let request = Message::write(b"S.a", b"inbox", b"", b"hi", &mut tail);
+        from.publish(publisher, &Run::of_one(request), None);
+        from.lanes.push(|| Now::ZERO);
+        to.lanes.begin_drain(|| Now::NEVER);
+        while let Some((_, parcel)) = to.lanes.next_arrival() {
+            for item in parcel.items() {
+                if let Item::Messages(carried) = item {
+                    to.receive(&carried, &mut Memo::default());
+                }
+            }
+        }
+    }
+    assert_eq!(to.counters.dropped_interest_gone, count as u64);
+    to
+}
+
+/// A former leader of the stream with these subjects becomes known.
+fn listen(router: &mut Router, subjects: &str) {
+    for pattern in [LISTENING, &(orphans::prefix(Some("$G")) + subjects)] {
+        let wish = Wish {
+            account: AccountId::SYSTEM,
+            slot: LISTENER,
+            pattern: Pattern::new(pattern.as_bytes()).expect("valid"),
+            queue: b"",
+            sid: b"1",
+        };
+        router.subscribe(&wish).expect("not too much");
+    }
+}
+
+/// Runs the router's looks for some time. Returns how many strays the listener has got so far.
+fn wait(router: &mut Router, time: Duration) -> u64 {
+    let end = router.now().after(time);
+    while let Some(at) = router.strays_due_at().filter(|at| *at <= end) {
+        router.set_now(at);
+        router.report_waiting_strays();
+    }
+    router.outboxes.traffic(LISTENER).messages
+}
+
+#[test]
+fn strays_reach_a_listener_that_becomes_known_after_them() {
+    let mut router = with_strays(3);
+    assert_eq!(wait(&mut router, WAIT_MAX / 4), 0);
+    listen(&mut router, "other.*");
+    assert_eq!(wait(&mut router, WAIT_MAX / 4), 0);
+    listen(&mut router, "S.*");
+    assert_eq!(wait(&mut router, LOOK_EVERY), 3);
+    assert_eq!((router.strays_due_at(), router.unheard.bytes), (None, 0));
+}
+
+#[test]
+fn strays_without_a_listener_are_forgotten() {
+    let mut router = with_strays(3);
+    wait(&mut router, WAIT_MAX);
+    assert_eq!((router.strays_due_at(), router.unheard.bytes), (None, 0));
+    listen(&mut router, "S.*");
+    assert_eq!(wait(&mut router, WAIT_MAX), 0);
+}
+
+#[test]
+fn waiting_strays_stay_within_their_limit() {
+    let (mut router, count) = (with_strays(0), WAITING_BYTES_MAX / REPLY_BYTES);
+    let subject = orphans::prefix(Some("$G")) + "S.a";
+    for _ in 0..count {
+        router.unheard.keep(subject.as_bytes(), b"inbox", Now::ZERO);
+    }
+    assert!(router.unheard.bytes <= WAITING_BYTES_MAX);
+    let kept = router.unheard.all[0].replies.len();
+    assert!((count / 2..count).contains(&kept), "{kept}");
+    listen(&mut router, "S.*");
+    assert_eq!(wait(&mut router, LOOK_EVERY), kept as u64);
+}

@@ -1,0 +1,151 @@
+//! Messages that are published on this shard. *Hot path.*
+
+use super::delivery::{Copy, delivering};
+use super::delivery_hooks::{Shown, Unwatched, Watch};
+use super::{Router, Sender};
+use crate::interest::{Known, Memo, Recipients, Scope};
+use crate::lanes::Routing;
+use bytes::Bytes;
+use trunkline_protocols::protocol::message::{Message, Run};
+
+/// The sender of messages, and their audience.
+#[derive(Debug)]
+pub struct Publisher<'a> {
+    pub sender: Sender,
+    /// The account, and which kinds of recipients may get the message.
+    pub scope: Scope,
+    /// Whether the publisher's own subscriptions get its messages.
+    pub echo: bool,
+    /// Where the answer for its last subject was found.
+    pub memo: &'a mut Memo,
+}
+
+/// What became of a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Published {
+    /// No recipient has got a message.
+    Undelivered,
+    Delivered,
+    /// Nothing has been delivered. The account imports services for the subject, so `services` is
+    /// to publish the messages.
+    Imported,
+}
+
+impl Router {
+    /// Routes messages of a session. `shared` is the tail as a shared buffer, if it is in one. The
+    /// run has one message then. When the budget does not suffice for all messages, the rest is
+    /// held back ([`Router::take_held_back`]).
+    ///
+    /// Always inlined: it is called from one place, for every run that comes in.
+    #[inline(always)]
+    pub fn publish(
+        &mut self,
+        publisher: Publisher<'_>,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+    ) -> Published {
+        self.publish_in::<true, _>(publisher, run, shared, Unwatched)
+    }
+
+    /// Routes one message within its account, even if it may go on into others. Returns whether a
+    /// recipient has got it.
+    #[inline(never)]
+    pub fn publish_here(
+        &mut self,
+        publisher: Publisher<'_>,
+        message: Message<'_>,
+        shared: Option<&Bytes>,
+        watch: impl Watch,
+    ) -> bool {
+        let run = Run::of_one(message);
+        // This may follow from a message of another shard.
+        let source = self.outboxes.set_source(self.lanes.shard());
+        let published = self.publish_in::<false, _>(publisher, &run, shared, watch);
+        self.outboxes.set_source(source);
+        published == Published::Delivered
+    }
+
+    /// Routes one message that the server says for a stream. With `shown`, subscribers see that
+    /// subject instead. No client has published the message, so it is not counted as dropped if it
+    /// has no recipient.
+    #[inline(never)]
+    pub fn publish_unasked(
+        &mut self,
+        publisher: Publisher<'_>,
+        message: Message<'_>,
+        shown: Option<&[u8]>,
+    ) -> Published {
+        let run = Run::of_one(message);
+        let dropped = self.counters.dropped_no_interest;
+        let published = match shown {
+            None => self.publish_in::<true, _>(publisher, &run, None, Unwatched),
+            Some(shown) => self.publish_in::<true, _>(publisher, &run, None, Shown(shown)),
+        };
+        self.counters.dropped_no_interest = dropped;
+        published
+    }
+
+    #[inline(always)]
+    fn publish_in<const IS_FIRST: bool, W: Watch>(
+        &mut self,
+        publisher: Publisher<'_>,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        mut watch: W,
+    ) -> Published {
+        let Publisher {
+            sender,
+            scope,
+            echo,
+            memo,
+        } = publisher;
+        let subject = run.first.subject;
+        let mut reached = 0;
+        let mut done = run.count;
+        if let Some(known) = self.interest.answer(scope, subject, memo) {
+            let Known {
+                answer,
+                tallies,
+                subscribers,
+                budget,
+            } = known;
+            let copy = Copy {
+                run,
+                shared,
+                routing: Routing {
+                    scope,
+                    publisher: sender,
+                    plain: true,
+                    echo,
+                    hops: 0,
+                },
+            };
+            let no_echo = (!echo).then_some(sender.slot());
+            let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
+            match answer.recipients() {
+                Recipients::None => {}
+                // The usual case, and so the only one that is inlined.
+                Recipients::One { slot, subscription } if run.count == 1 => {
+                    let head = answer.head_of_one();
+                    reached =
+                        usize::from(delivering.deliver_one(&copy, *slot, *subscription, head));
+                }
+                _ if IS_FIRST && answer.hops().is_some() => return Published::Imported,
+                _ => (reached, done) = delivering.route(&copy, answer, budget),
+            }
+            let is_filtered = answer.is_filtered();
+            if self.finish_shown(&copy, is_filtered, no_echo, &mut watch) {
+                reached = done;
+            }
+        }
+        watch.conclude(&self.interest, subject);
+        if IS_FIRST {
+            self.counters.dropped_no_interest += (done - reached) as u64;
+            self.held_back = run.count - done;
+        }
+        match reached {
+            0 => Published::Undelivered,
+            _ => Published::Delivered,
+        }
+    }
+}

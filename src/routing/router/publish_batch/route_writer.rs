@@ -1,0 +1,103 @@
+//! Writes a train to a route. *Hot path* of clients whose stream leads on another server.
+//!
+//! Each message gets a line of its own, and an entry in the trail if a stream owes it an answer.
+
+use super::Course;
+use crate::interest::{FarStream, Memo, Recipients};
+use crate::lanes::Routing;
+use crate::router::delivery::{Copy, Delivering, delivering};
+use crate::router::delivery_hooks::Unwatched;
+use crate::router::outbox::{Delivered, Lengths};
+use crate::router::{Router, Traffic};
+use trunkline_base::ids::Slot;
+use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::publish_batch::{TRAIN_BYTES_MAX, Train};
+use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
+
+/// The verb, and the blanks behind it, the account and the subject.
+const FRAME_BYTES: usize = 7;
+
+impl Router {
+    #[inline(never)]
+    pub(super) fn forward_train(
+        &mut self,
+        (course, link): (&Course<'_>, Slot),
+        train: Train<'_>,
+        (routing, traffic): (Routing, Traffic),
+        memo: &mut Memo,
+    ) {
+        let known = self.interest.answer(course.scope, course.subject, memo);
+        let known = known.expect("the subject has had an answer");
+        let Recipients::Many(fanout) = known.answer.recipients() else {
+            unreachable!("no interest changes during a train");
+        };
+        let each = fanout.price_here(0);
+        known.budget.charge(each * train.places.len());
+        let mut watch = Unwatched;
+        let mut delivering = delivering!(self, known.tallies, known.subscribers, None, &mut watch);
+        let is_written = delivering.write_train(link, train, (routing, traffic));
+        for message in train.messages() {
+            let copy = Copy {
+                run: &Run::of_one(message),
+                shared: None,
+                routing,
+            };
+            if !is_written {
+                delivering.deliver_to_links(&copy, fanout, true);
+            } else if message.reply_len > 0 && fanout.far_stream != FarStream::None {
+                delivering.await_answer(&copy, fanout, &[], true);
+            }
+        }
+    }
+}
+
+impl Delivering<'_, Unwatched> {
+    /// Writes all messages, if the route takes them as they are and no publisher is held for a
+    /// stream. Returns whether it has. The words of a train have no blanks or control characters.
+    fn write_train(
+        &mut self,
+        slot: Slot,
+        train: Train<'_>,
+        (routing, traffic): (Routing, Traffic),
+    ) -> bool {
+        let Some(link) = self.links.get(slot) else {
+            return false;
+        };
+        let account = routing.scope.account();
+        let name = link.name_of(account, self.subscribers.accounts());
+        let head_max = FRAME_BYTES + name.len();
+        let bytes_max = train.bytes.len() + train.places.len() * head_max;
+        let takes_all = link.has_headers
+            && self.links.holds.is_empty()
+            && !self.observed.as_ref().is_some_and(|all| all.observes(slot))
+            && head_max + TRAIN_BYTES_MAX <= LINE_BYTES_MAX
+            && self.outboxes.pending(slot) + bytes_max <= link.terms.pending_max
+            && writer::are_words([name, b"", b""]);
+        if !takes_all {
+            return false;
+        }
+        // With this much room, an outbox takes all messages or none.
+        let delivered = link.fill(self.outboxes, |outboxes| {
+            train.messages().fold(Delivered::No, |_, message| {
+                let lengths = Lengths {
+                    size: message.size(),
+                    written_max: head_max + message.subject.len() + message.tail.len(),
+                };
+                outboxes.deliver_written(slot, lengths, |into| {
+                    writer::write_head(name, &message, true, into);
+                    into.extend_from_slice(message.tail);
+                })
+            })
+        });
+        if delivered == Delivered::No {
+            return false;
+        }
+        let family = link.kind.family();
+        self.counters.to_links.add(traffic);
+        self.links.traffic_mut(account, family).sent.add(traffic);
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, routing.publisher);
+        }
+        true
+    }
+}

@@ -1,0 +1,259 @@
+//! Runs of messages for a queue group. *Hot path.*
+//!
+//! A member is drawn for each message, as if the message had come alone. Then the messages are
+//! sorted by member, and each member gets its share as a run of its own. All members of another
+//! shard have one share, which that shard divides in the same way.
+//!
+//! Invariant: a connection gets the messages in their order. So a run is not divided if a
+//! connection may have several members.
+
+use super::delivery::{Copy, Delivering};
+use super::delivery_hooks::Watch;
+use super::link_delivery::HOPS_PER_SERVER;
+use super::queue_choice::{Among, Far};
+use crate::interest::{Fanout, GroupFanout};
+use crate::lanes::Routing;
+use trunkline_base::ids::ShardId;
+use trunkline_base::limits::QUEUE_HOPS_MAX;
+use trunkline_base::rng::Rng;
+use trunkline_protocols::protocol::message::{Message, Run};
+
+/// The messages of a run, sorted by their shares: one for each member here, then one for each other
+/// shard.
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    drawn: Vec<usize>,
+    tails: Vec<u8>,
+    /// How many messages come before the end of each share.
+    ends: Vec<usize>,
+}
+
+impl Shares {
+    fn draw(&mut self, run: &Run<'_>, group: &GroupFanout, among: u32, rng: &mut Rng) {
+        self.drawn.clear();
+        self.ends.clear();
+        self.ends
+            .resize(group.here as usize + group.elsewhere.len(), 0);
+        let counts = &mut self.ends[..];
+        self.drawn.extend((0..run.count).map(|_| {
+            let share = share_of(rng.below(among), group);
+            counts[share] += 1;
+            share
+        }));
+        let mut before = 0;
+        for end in &mut self.ends {
+            before += std::mem::replace(end, before);
+        }
+        // Until all messages are sorted, a share ends where its next message goes.
+        let len = run.first.tail.len();
+        self.tails.resize(run.count * len, 0);
+        let (ends, tails) = (&mut self.ends[..], &mut self.tails[..]);
+        for (tail, share) in run.tails().zip(&self.drawn) {
+            let end = &mut ends[*share];
+            tails[*end * len..][..len].copy_from_slice(tail);
+            *end += 1;
+        }
+    }
+
+    /// A share as a run. `None` if it is empty.
+    fn get<'s>(&'s self, share: usize, run: &Run<'s>) -> Option<Run<'s>> {
+        let start = share.checked_sub(1).map_or(0, |before| self.ends[before]);
+        let count = self.ends[share] - start;
+        let len = run.first.tail.len();
+        let tails = &self.tails[start * len..][..count * len];
+        let tail = tails.get(..len)?;
+        let first = Message { tail, ..run.first };
+        Some(Run::new(first, count, tails, len))
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Gives each message to a member of the group, drawn from the first `among` ones. Those of
+    /// this shard come first. Returns how many messages have a recipient.
+    pub(super) fn share_out(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        among: u32,
+    ) -> usize {
+        let run = copy.run;
+        if run.count == 1 {
+            return usize::from(self.deliver_drawn(copy, fanout, group, among));
+        }
+        // Sorting pays off only where members get several messages.
+        if run.count < among as usize || !group.has_one_for_each_connection {
+            return self.deliver_singly(copy, fanout, group, among);
+        }
+        let mut shares = std::mem::take(&mut self.scratch.shares);
+        shares.draw(run, group, among, self.rng);
+        let reached = match self.takes_shares(&shares, run, fanout, group) {
+            true => self.deliver_shares(copy, &shares, fanout, group),
+            false => self.deliver_singly(copy, fanout, group, among),
+        };
+        self.scratch.shares = shares;
+        reached
+    }
+
+    /// Whether each member of this shard takes its share as a whole. What one refuses would reach
+    /// another one out of order.
+    fn takes_shares(
+        &self,
+        shares: &Shares,
+        run: &Run<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+    ) -> bool {
+        group.members.iter().enumerate().all(|(place, member)| {
+            let head = fanout.head(member);
+            let (slot, id) = (member.slot, member.subscription);
+            shares
+                .get(place, run)
+                .is_none_or(|share| !head.is_empty() && self.takes_all(&share, slot, id, head))
+        })
+    }
+
+    fn deliver_shares(
+        &mut self,
+        copy: &Copy<'_>,
+        shares: &Shares,
+        fanout: &Fanout,
+        group: &GroupFanout,
+    ) -> usize {
+        for (place, member) in group.members.iter().enumerate() {
+            if let Some(share) = shares.get(place, copy.run) {
+                let copy = Copy {
+                    run: &share,
+                    ..*copy
+                };
+                let head = fanout.head(member);
+                self.deliver(&copy, member.slot, member.subscription, head);
+            }
+        }
+        for ((shard, _), place) in group.elsewhere.iter().zip(group.members.len()..) {
+            if let Some(share) = shares.get(place, copy.run) {
+                self.send_pick(copy, &share, group, *shard);
+            }
+        }
+        copy.run.count
+    }
+
+    fn deliver_singly(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        among: u32,
+    ) -> usize {
+        let mut reached = 0;
+        for one in copy.run.singly() {
+            let copy = Copy { run: &one, ..*copy };
+            reached += usize::from(self.deliver_drawn(&copy, fanout, group, among));
+        }
+        reached
+    }
+
+    /// Draws a member for a single message. Returns whether the message has a recipient.
+    #[inline]
+    pub(super) fn deliver_drawn(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        among: u32,
+    ) -> bool {
+        let number = self.rng.below(among);
+        number < group.here && self.deliver_to_member(copy, fanout, group, number)
+            || self.hand_on(copy, fanout, group, number)
+    }
+
+    fn send_pick(&mut self, copy: &Copy<'_>, run: &Run<'_>, group: &GroupFanout, shard: ShardId) {
+        let routing = Routing {
+            plain: false,
+            ..copy.routing
+        };
+        let copy = Copy {
+            run,
+            routing,
+            ..*copy
+        };
+        let name = std::iter::once(&*group.name);
+        self.watch.send(self.lanes, shard, copy, name);
+    }
+
+    /// No member of this shard takes the messages: gives them to another shard that has members.
+    /// Returns whether there is one. `number` is that of the member that was drawn.
+    ///
+    /// Without one, a message of another server is not lost yet: the caller gives it to
+    /// [`Router::hand_to_other_servers`](super::Router::hand_to_other_servers).
+    pub(super) fn hand_on(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        number: u32,
+    ) -> bool {
+        let count = copy.run.count as u64;
+        let next = self.pick_shard(copy, group);
+        let next = next.or_else(|| self.pick_far_shard(copy, fanout, group));
+        if copy.routing.hops == 0 {
+            match next {
+                Some(shard) => self.send_pick(copy, copy.run, group, shard),
+                None => self.counters.refused_by_group += count,
+            }
+            return next.is_some();
+        }
+        if next.is_none() && self.deliver_to_moved(copy, fanout, group, number) {
+            return true;
+        }
+        // This shard knows all members that were in the group before the message was published.
+        let hops = copy.routing.hops;
+        let has_tried_enough = copy.is_routed() && is_last_hop_here(hops);
+        let next = next.filter(|_| hops <= QUEUE_HOPS_MAX && !has_tried_enough);
+        match next {
+            Some(shard) => {
+                self.counters.handed_on += count;
+                self.send_pick(copy, copy.run, group, shard);
+            }
+            None if copy.is_routed() => {}
+            None => self.drop_for_group(copy, &group.name),
+        }
+        next.is_some()
+    }
+
+    /// Another shard with a far member. That one does not know either which links are full, so the
+    /// search ends after a few shards.
+    #[cold]
+    fn pick_far_shard(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+    ) -> Option<ShardId> {
+        if is_last_hop_here(copy.routing.hops) {
+            return None;
+        }
+        match self.pick_far(copy, fanout, group, Among::Others)? {
+            Far::Shard(shard) => Some(shard),
+            Far::Link(_) => None,
+        }
+    }
+}
+
+/// Whether a message has had all hops that count for one server.
+fn is_last_hop_here(hops: u8) -> bool {
+    hops % HOPS_PER_SERVER == HOPS_PER_SERVER - 1
+}
+
+/// The share for the member with that number, over all shards.
+fn share_of(number: u32, group: &GroupFanout) -> usize {
+    let Some(mut left) = number.checked_sub(group.here) else {
+        return number as usize;
+    };
+    let is_passed = |(_, weight): &&(ShardId, u32)| {
+        let is_passed = left >= *weight;
+        left = left.saturating_sub(*weight);
+        is_passed
+    };
+    group.here as usize + group.elsewhere.iter().take_while(is_passed).count()
+}

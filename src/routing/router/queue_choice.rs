@@ -1,0 +1,141 @@
+//! The shard or the link that gets a message for a queue group, if no member of this shard does.
+//! *Hot path.*
+//!
+//! Members in this cluster come first, then leaf nodes, then the nearest gateway.
+//!
+//! Invariant: a shard is picked for the members behind a link only if the rules of the relay let
+//! the message go there. Otherwise it would be handed on, and reach a link in a second line.
+
+use super::delivery::{Copy, Delivering};
+use super::link_delivery::{FOR_TRUNKLINES_ONLY, from_number};
+use super::{OpenLink, Origin, Watch};
+use crate::interest::{Fanout, GroupFanout, LinkPlace, sum_of_weights};
+use crate::links::LinkKind;
+use std::time::Duration;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::rng::Rng;
+
+/// The way to a far member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Far {
+    Link(Slot),
+    Shard(ShardId),
+}
+
+/// The links that a pick of a far member considers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Among {
+    All,
+    Own,
+    Others,
+}
+
+impl Copy<'_> {
+    /// Whether some routes of other shards may have to refuse it.
+    #[inline]
+    pub(super) fn may_be_refused(&self, group: &GroupFanout) -> bool {
+        !group.links_elsewhere.is_empty() && self.routing.publisher.origin() == Origin::Link
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Picks one of the other shards that have members in this cluster, by the number of these.
+    #[inline]
+    pub(super) fn pick_shard(&mut self, copy: &Copy<'_>, group: &GroupFanout) -> Option<ShardId> {
+        match copy.may_be_refused(group) {
+            true => self.pick_taking_shard(copy, group),
+            false => draw(&group.elsewhere, self.rng),
+        }
+    }
+
+    #[inline(never)]
+    fn pick_taking_shard(&mut self, copy: &Copy<'_>, group: &GroupFanout) -> Option<ShardId> {
+        let mut weights = std::mem::take(&mut self.scratch.weights);
+        weights.clone_from(&group.elsewhere);
+        for (place, refusing) in &group.links_elsewhere {
+            if self.taking_link_elsewhere(copy, group, *place).is_none()
+                && let Some((_, weight)) = weights.iter_mut().find(|it| it.0 == place.shard)
+            {
+                *weight = weight.saturating_sub(*refusing);
+            }
+        }
+        let shard = draw(&weights, self.rng);
+        self.scratch.weights = weights;
+        shard
+    }
+
+    /// Picks a leaf node with members of a group, or else the nearest gateway.
+    pub(super) fn pick_far(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+        among: Among,
+    ) -> Option<Far> {
+        let (own, others) = match among {
+            Among::All => (&group.far[..], &group.far_elsewhere[..]),
+            Among::Own => (&group.far[..], &[][..]),
+            Among::Others => (&[][..], &group.far_elsewhere[..]),
+        };
+        if own.is_empty() && others.is_empty() {
+            return None;
+        }
+        let of_own = sum_of_weights(own);
+        let number = (self.rng).below(of_own.saturating_add(sum_of_weights(others)));
+        let own = from_number(own, number)
+            .map(|slot| (Far::Link(slot), self.taking_link(copy, fanout, group, slot)));
+        let others = from_number(others, number.saturating_sub(of_own)).map(|place| {
+            let link = self.taking_link_elsewhere(copy, group, place);
+            (Far::Shard(place.shard), link)
+        });
+        match number < of_own {
+            true => first_or_nearest(own.chain(others)),
+            false => first_or_nearest(others.chain(own)),
+        }
+    }
+
+    /// The link of another shard, if it takes a message for a queue group, as far as that is known
+    /// here.
+    fn taking_link_elsewhere(
+        &self,
+        copy: &Copy<'_>,
+        group: &GroupFanout,
+        place: LinkPlace,
+    ) -> Option<&OpenLink> {
+        self.links.directory.get(place).filter(|link| {
+            (link.is_trunkline || copy.routing.hops < FOR_TRUNKLINES_ONLY)
+                && self.links.may_pass(link, &copy.routing)
+                && link.exports_to_group(copy, &group.name, self.subscribers.accounts())
+        })
+    }
+}
+
+/// The first link that takes a message and is no gateway, or else the nearest gateway.
+fn first_or_nearest<'l>(links: impl Iterator<Item = (Far, Option<&'l OpenLink>)>) -> Option<Far> {
+    let mut nearest: Option<(Duration, Far)> = None;
+    for (far, link) in links.filter_map(|(far, link)| Some((far, link?))) {
+        let gateway = link.edge.as_ref();
+        let Some(gateway) = gateway.filter(|_| link.kind == LinkKind::GatewayOut) else {
+            return Some(far);
+        };
+        let own = (gateway.round_trip, far);
+        nearest = Some(nearest.map_or(own, |other| other.min(own)));
+    }
+    Some(nearest?.1)
+}
+
+/// One of these shards, by their weights.
+pub(super) fn draw(weights: &[(ShardId, u32)], rng: &mut Rng) -> Option<ShardId> {
+    let sum = sum_of_weights(weights);
+    if sum == 0 {
+        return None;
+    }
+    let mut left = rng.below(sum);
+    for (shard, weight) in weights {
+        if left < *weight {
+            return Some(*shard);
+        }
+        left -= weight;
+    }
+    None
+}

@@ -1,0 +1,92 @@
+//! Requests to JetStream that go to a hub through the system account. *Control path.*
+//!
+//! Invariant: a request of an account with a remote names the account that the hub has bound it to.
+//! Under its local name it could reach the streams of another one.
+//!
+//! Invariant: a request that names an account goes to the hub only if an import has written that
+//! name, or if another server of this system has sent it. That one may have made the import.
+
+use super::{Edge, Links, OpenLink};
+use crate::account::Accounts;
+use crate::interest::Audience;
+use crate::links::LinkKind;
+use crate::router::Watch;
+use crate::router::delivery::{Copy, Delivering};
+use std::sync::Arc;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::message::{Message, Run};
+
+impl Links {
+    /// The link of `account` that leads to the same hub as `link`, or to another server of its
+    /// cluster.
+    fn edge_to_hub_of(&self, link: &OpenLink, account: AccountId) -> Option<&Edge> {
+        let (hub, leafs) = (link.edge.as_ref()?, &self.relay.as_ref()?.leafs);
+        let here = leafs.get(&account).into_iter().flat_map(|it| &it.by_origin);
+        here.filter_map(|(_, slot)| self.get(*slot))
+            .chain(self.directory.leafs_from(account, Arc::default()))
+            .filter(|own| own.kind == LinkKind::Hub)
+            .filter_map(|own| own.edge.as_ref())
+            .find(|own| own.origin == hub.origin || own.server_name == hub.server_name)
+    }
+
+    /// The headers of a request for the hub behind `link`. `None` while the hub's name for the
+    /// account is not known.
+    fn headers_for_hub(
+        &self,
+        link: &OpenLink,
+        block: &[u8],
+        accounts: &Accounts,
+    ) -> Option<Vec<u8>> {
+        let Some(client) = ClientInfo::in_headers(block) else {
+            return Some(block.to_vec());
+        };
+        let mut client = client.ok()?;
+        let name = client.last_account();
+        if link.terms.border.as_ref()?.bound_accounts.contains(name) {
+            let account = accounts.named(name.as_bytes())?;
+            let there = &self.edge_to_hub_of(link, account)?.remote_account;
+            if !there.is_empty() {
+                *name = there.to_string();
+            }
+        }
+        let value = serde_json::to_vec(&client).ok()?;
+        Some(headers::with(block, REQUEST_INFO, &value))
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Writes requests to the link of the system account. Returns whether one could go there.
+    #[cold]
+    pub(super) fn ask_hub(&mut self, copy: &Copy<'_>, slot: Slot, names: &[&[u8]]) -> bool {
+        let audience = copy.routing.scope.audience();
+        let may_name_account = audience == Audience::SERVED || audience.is_of_peer();
+        let mut is_sent = false;
+        for one in copy.run.singly() {
+            let (message, accounts) = (&one.first, self.subscribers.accounts());
+            // The hub may find the header in lines that are read in another way here.
+            let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
+            if name.is_some() && !may_name_account {
+                continue;
+            }
+            let link = self.links.get(slot);
+            let block = link.and_then(|link| {
+                self.links
+                    .headers_for_hub(link, message.headers(), accounts)
+            });
+            let Some(block) = block else {
+                continue;
+            };
+            let (subject, reply, mut tail) = (message.subject, message.reply(), Vec::new());
+            let renamed = Message::write(subject, reply, &block, message.payload(), &mut tail);
+            let copy = Copy {
+                run: &Run::of_one(renamed),
+                shared: None,
+                routing: copy.routing,
+            };
+            is_sent |= self.write_to_link(&copy, slot, names.iter().copied(), b"");
+        }
+        is_sent
+    }
+}

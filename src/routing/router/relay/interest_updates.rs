@@ -1,0 +1,383 @@
+//! The lines of interest that follow from the book. *When a subscription begins or ends.*
+//!
+//! Invariant: a line is written only if it changes what the other server knows. While a link gets
+//! its list, a line may come twice.
+
+use super::interest_table::{self, Book, BookCursor, Name, Shift};
+use super::{Links, OpenLink};
+use crate::account::{Accounts, ServiceImports};
+use crate::interest::Entry;
+use crate::links::{LinkKind, Source};
+use crate::router::announcer::Announcer;
+use crate::router::{LinkTerms, Outboxes};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::subject::Mappings;
+use trunkline_protocols::protocol::route::writer;
+
+/// How far the list of a link has come.
+#[derive(Clone, Debug, Default)]
+pub struct RelayCursor {
+    account: AccountId,
+    book: BookCursor,
+}
+
+/// The patterns that an account takes from leaf nodes without a subscription.
+#[derive(Debug, Default)]
+pub(super) struct ImplicitInterest {
+    patterns: BTreeSet<Box<[u8]>>,
+    made_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
+}
+
+pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
+    let (pattern, queue) = interest_table::split(name);
+    Entry {
+        account,
+        pattern,
+        queue,
+    }
+}
+
+impl Announcer<'_> {
+    /// The clients of this server have this weight now.
+    pub(in crate::router) fn relay_of_clients(&mut self, entry: Entry<'_>, weight: u32) {
+        let name = interest_table::name_of(entry.pattern, entry.queue);
+        self.relay_clients(entry.account, &name, weight);
+    }
+
+    pub(super) fn relay_clients(&mut self, account: AccountId, name: &[u8], after: u32) {
+        let book = self
+            .links
+            .relay
+            .as_ref()
+            .and_then(|it| it.books.get(&account));
+        let before = book.map_or(0, |book| book.of_clients(name));
+        self.shift_inner(account, name, Source::Clients, [before, after]);
+    }
+
+    pub(super) fn shift_inner(
+        &mut self,
+        account: AccountId,
+        name: &[u8],
+        source: Source,
+        [before, after]: [u32; 2],
+    ) {
+        let shift = Shift {
+            name,
+            source,
+            origin: None,
+            before,
+            after,
+        };
+        self.shift(account, &shift);
+    }
+
+    /// Tells the leaf nodes of an account of its service imports and mappings, if these are new,
+    /// and of the subject that finds loops. Imports of the JetStream API are in the queue group
+    /// `api_group`, unless that is empty.
+    pub fn renew_implicit_interest(
+        &mut self,
+        account: AccountId,
+        loop_subject: &[u8],
+        api_group: &[u8],
+    ) {
+        let accounts = Arc::clone(self.interest.accounts());
+        let leafs = self
+            .links
+            .relay
+            .as_mut()
+            .and_then(|it| it.leafs.get_mut(&account));
+        let (Some(own), Some(leafs)) = (accounts.get(account), leafs) else {
+            return;
+        };
+        let is_current = |(services, mappings): &(Arc<ServiceImports>, Arc<Mappings>)| {
+            Arc::ptr_eq(services, &own.services) && Arc::ptr_eq(mappings, &own.mappings)
+        };
+        if leafs.implicit.made_from.as_ref().is_some_and(is_current) {
+            return;
+        }
+        let imports = own
+            .services
+            .iter()
+            .map(|import| match import.is_of_jetstream_api() {
+                true => interest_table::name_of(import.here(), api_group),
+                false => import.here().into(),
+            });
+        let mappings = own.model().mappings.iter().map(|it| it.source.as_bytes());
+        let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
+        let after = ImplicitInterest {
+            patterns: patterns.collect(),
+            made_from: Some((Arc::clone(&own.services), Arc::clone(&own.mappings))),
+        };
+        let before = std::mem::take(&mut leafs.implicit);
+        self.shift_implicit_interest(account, &before, &after);
+        if let Some(leafs) = self
+            .links
+            .relay
+            .as_mut()
+            .and_then(|it| it.leafs.get_mut(&account))
+        {
+            leafs.implicit = after;
+        }
+    }
+
+    pub(super) fn shift_implicit_interest(
+        &mut self,
+        account: AccountId,
+        before: &ImplicitInterest,
+        after: &ImplicitInterest,
+    ) {
+        for name in after.patterns.difference(&before.patterns) {
+            self.shift_inner(account, name, Source::Account, [0, 1]);
+        }
+        for name in before.patterns.difference(&after.patterns) {
+            self.shift_inner(account, name, Source::Account, [1, 0]);
+        }
+    }
+
+    /// Notes a shift, and tells the links for which it is news.
+    pub(super) fn shift(&mut self, account: AccountId, shift: &Shift<'_>) {
+        let Some(mut relay) = self.links.relay.take_if(|_| shift.before != shift.after) else {
+            return;
+        };
+        self.links.note_for_moving(account, shift);
+        let entry = entry_of(account, shift.name);
+        let book = relay.books.entry(account).or_default();
+        let is_covered = book.note(shift) && entry.queue.is_empty();
+        let is_own = matches!(shift.source, Source::Clients | Source::Spoke);
+        if is_own && shift.before == 0 && relay.gateway.is_some() {
+            relay.subscribed_at.insert(account, self.now);
+        }
+        let leafs = relay.leafs.get(&account).into_iter().flat_map(|leafs| {
+            let isolated = (!shift.source.is_leaf()).then_some(&leafs.isolated);
+            leafs.open.iter().chain(isolated.into_iter().flatten())
+        });
+        let mut telling = Telling {
+            accounts: self.interest.accounts(),
+            outboxes: &mut self.outboxes,
+            gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
+            steps: price::SUBSCRIPTION,
+        };
+        for slot in leafs.chain(&relay.inbound).take_while(|_| !is_covered) {
+            telling.steps += price::OPERATION;
+            let link = self.links.get_mut(*slot);
+            if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
+                let weight = book.weight(shift.name, link.listener());
+                // A name can move from a part of the book that the list has not reached to one that
+                // it has passed.
+                let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
+                // The list will have it. A link hears of its account before that begins.
+                let is_early = shift.source == Source::Account
+                    && link.edge.as_ref().is_some_and(|edge| !edge.has_list_begun);
+                if is_early {
+                    continue;
+                }
+                if !is_listed || is_news(link.kind, entry, shift, weight) {
+                    telling.tell(link, entry, weight);
+                }
+            }
+        }
+        if let Some(origin) = shift.origin.filter(|_| shift.source == Source::Spoke) {
+            let weight = book.of_spokes(shift.name, origin);
+            if is_news(LinkKind::Route, entry, shift, weight) {
+                for route in self.links.iter() {
+                    telling.tell_route(route, entry, origin, weight);
+                }
+            }
+        }
+        let steps = telling.steps;
+        if book.is_empty() {
+            relay.books.remove(&account);
+        }
+        self.links.relay = Some(relay);
+        self.interest.budget.charge(steps);
+    }
+
+    /// Tells a link the present weight of a name, although that may be no news. For a route, it is
+    /// that of the leaf nodes of `origin`, or else that of the clients. A weight of 0 is told
+    /// only if it `takes_back`.
+    pub(in crate::router) fn tell_weight(
+        &mut self,
+        slot: Slot,
+        (account, name, origin): (AccountId, &[u8], Option<&[u8]>),
+        takes_back: bool,
+    ) {
+        let entry = entry_of(account, name);
+        self.links.note_listed();
+        let of_responses = u32::from(self.interest.is_for_responses(entry));
+        let of_clients = u64::from(self.weight_on_links(entry).max(of_responses));
+        let is_fading = self.links.is_fading(entry);
+        let relay = self.links.relay.take();
+        let book = relay.as_ref().and_then(|relay| relay.books.get(&account));
+        let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
+        let mut telling = Telling {
+            accounts: self.interest.accounts(),
+            outboxes: &mut self.outboxes,
+            gateway: gateway.map_or("", |(name, _)| name),
+            steps: price::LOOK_UP,
+        };
+        if let Some(link) = self.links.get_mut(slot) {
+            let weight = match (link.kind, origin) {
+                // Its subscriber may just be moving. The link is told when that is clear.
+                (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
+                (_, Some(origin)) => Some(book.map_or(0, |book| book.of_spokes(name, origin))),
+                (_, None) => Some(book.map_or(0, |book| book.weight(name, link.listener()))),
+            };
+            match weight.filter(|weight| *weight > 0 || takes_back) {
+                Some(weight) if link.kind == LinkKind::Route => {
+                    telling.tell_route(link, entry, origin.unwrap_or_default(), weight);
+                }
+                Some(weight) => telling.tell(link, entry, weight),
+                None => {}
+            }
+        }
+        let steps = telling.steps;
+        self.links.relay = relay;
+        self.interest.budget.charge(steps);
+    }
+
+    /// Tells a link of the next name in the books. Takes it back if only the permissions `before`
+    /// have imported it. Returns `false` at the end.
+    pub fn tell_relayed_next(
+        &mut self,
+        slot: Slot,
+        cursor: &mut RelayCursor,
+        before: Option<&LinkTerms>,
+    ) -> bool {
+        let Some(relay) = self.links.relay.take() else {
+            return false;
+        };
+        let mut telling = Telling {
+            accounts: self.interest.accounts(),
+            outboxes: &mut self.outboxes,
+            gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
+            steps: price::LOOK_UP,
+        };
+        let has_more = telling.list_next(&relay.books, &mut self.links, slot, cursor, before);
+        let steps = telling.steps;
+        self.links.relay = Some(relay);
+        self.interest.budget.charge(steps);
+        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
+            (edge.has_list_begun, edge.is_listed) = (true, has_more.is_none());
+        }
+        has_more.is_some()
+    }
+}
+
+impl Links {
+    /// The patterns that the account of a leaf node takes from it without a subscription.
+    pub(in crate::router) fn implicit_interest_of(&self, link: &OpenLink) -> BTreeSet<Name> {
+        let both = self.relay.as_ref().zip(link.leaf_of());
+        let leafs = both.and_then(|(relay, (account, _))| relay.leafs.get(&account));
+        leafs.map_or_else(BTreeSet::new, |leafs| leafs.implicit.patterns.clone())
+    }
+
+    /// Notes a shift for the links that are between two shards, and hear of it.
+    #[inline]
+    fn note_for_moving(&mut self, account: AccountId, shift: &Shift<'_>) {
+        for slot in self.moving.slots() {
+            let Some(link) = self.get(slot) else {
+                continue;
+            };
+            let origin = match link.kind {
+                LinkKind::Route if shift.source == Source::Spoke => shift.origin.cloned(),
+                LinkKind::Route => continue,
+                _ if link.leaf_of().is_some_and(|(own, _)| own != account) => continue,
+                _ if link.listener().is_concerned_by(shift) => None,
+                _ => continue,
+            };
+            self.moving.note(slot, (account, shift.name.into(), origin));
+        }
+    }
+}
+
+/// Whether a link that has this weight after a shift must hear of it. Gateways hear no weights.
+fn is_news(kind: LinkKind, entry: Entry<'_>, shift: &Shift<'_>, weight: u64) -> bool {
+    let has_weight = !entry.queue.is_empty() && kind != LinkKind::GatewayIn;
+    has_weight || weight == 0 || shift.before == 0 && weight == u64::from(shift.after)
+}
+
+struct Telling<'a> {
+    accounts: &'a Accounts,
+    outboxes: &'a mut Outboxes,
+    /// The name of this server's gateway.
+    gateway: &'a str,
+    steps: usize,
+}
+
+impl Telling<'_> {
+    fn list_next(
+        &mut self,
+        books: &BTreeMap<AccountId, Book>,
+        links: &mut Links,
+        slot: Slot,
+        cursor: &mut RelayCursor,
+        before: Option<&LinkTerms>,
+    ) -> Option<()> {
+        let link = links
+            .get_mut(slot)
+            .filter(|it| it.kind != LinkKind::GatewayOut)?;
+        let only = link.edge.as_ref().and_then(|edge| edge.account);
+        let first = only.map_or(cursor.account, |only| only.max(cursor.account));
+        let (account, book) = books.range(first..).next()?;
+        if only.is_some_and(|only| only != *account) {
+            return None;
+        }
+        if cursor.account != *account {
+            (cursor.account, cursor.book) = (*account, BookCursor::default());
+        }
+        let Some(name) = book.next(&mut cursor.book, link.listener()) else {
+            (cursor.account, cursor.book) = (AccountId(account.0 + 1), BookCursor::default());
+            return Some(());
+        };
+        let entry = entry_of(*account, name);
+        if link.kind == LinkKind::Route {
+            let imports = |terms: &LinkTerms| terms.imports(entry.account, entry.pattern);
+            let is_withdrawn = before.is_some_and(imports) && !imports(&link.terms);
+            for (origin, weight) in book.spokes(name) {
+                if is_withdrawn {
+                    self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
+                    link.tell(entry, origin, 0, self.accounts, self.outboxes);
+                } else {
+                    self.tell_route(link, entry, origin, weight);
+                }
+            }
+        } else if let weight @ 1.. = book.weight(name, link.listener()) {
+            self.tell(link, entry, weight);
+        }
+        Some(())
+    }
+
+    fn tell(&mut self, link: &mut OpenLink, entry: Entry<'_>, weight: u64) {
+        self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
+        if !link.terms.asks_for(entry.account, entry.pattern) {
+            return;
+        }
+        let mut weight = u32::try_from(weight).unwrap_or(u32::MAX);
+        if link.kind == LinkKind::GatewayIn {
+            weight = weight.min(1);
+            // nats-server ignores the plain subscriptions of an account until it has heard this.
+            if link
+                .edge
+                .as_mut()
+                .is_some_and(|edge| edge.begun.insert(entry.account))
+            {
+                let name = self.accounts.name(entry.account);
+                link.write(self.outboxes, |into| {
+                    writer::write_empty_list(self.gateway, name, into);
+                });
+            }
+        }
+        link.tell(entry, b"", weight, self.accounts, self.outboxes);
+    }
+
+    fn tell_route(&mut self, route: &OpenLink, entry: Entry<'_>, origin: &[u8], weight: u64) {
+        self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
+        if route.terms.imports(entry.account, entry.pattern) {
+            let weight = u32::try_from(weight).unwrap_or(u32::MAX);
+            route.tell(entry, origin, weight, self.accounts, self.outboxes);
+        }
+    }
+}

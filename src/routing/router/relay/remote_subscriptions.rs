@@ -1,0 +1,284 @@
+//! The subscriptions behind a link, in the books of all shards. *When a subscription begins or ends
+//! behind it.*
+//!
+//! Each shard that is prepared for links has books of its own, and is a *reader*. It hears of the
+//! clients of other shards as any shard does. Of their links it hears by the announcements here,
+//! which arrive before any message that is published later.
+//!
+//! Invariant: a reader hears of a change only if it has the weight before it. A new reader gets the
+//! names of a link in their order, and the changes of those that it has got.
+
+use super::interest_table::{self, Name, Shift};
+use super::interest_updates::entry_of;
+use super::{Links, Router};
+use crate::interest::Interest;
+use crate::interest::LinkInterest;
+use crate::interest::RemoteWish;
+use crate::interest::{Entry, Layer, Wants};
+use crate::lanes::Lanes;
+use crate::links::{LinkKind, Source};
+use crate::router::Outboxes;
+use crate::router::TooMuch;
+use crate::router::announcer::Announcer;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::codec::{Put, Take};
+use trunkline_base::ids::{AccountId, ShardSet};
+
+/// The weights that one link has put into the books, so that they can be taken out.
+#[derive(Debug)]
+pub struct Relayed {
+    kind: LinkKind,
+    origin: Arc<[u8]>,
+    /// For what stream imports make of a leaf node's subscriptions. It is another origin, so that
+    /// the same leaf node hears of these in the exporting account.
+    origin_of_shadows: Arc<[u8]>,
+    weights: BTreeMap<Tagged, u32>,
+    /// The readers that have all of them.
+    informed: ShardSet,
+    /// The readers that have those up to this one.
+    catching_up: Option<(ShardSet, Tagged)>,
+}
+
+/// An account, a name and a tag. On a route, the tag is the origin. On the link of a leaf node it
+/// is empty, or the pattern for which a stream import has made this one.
+type Tagged = (AccountId, Name, Box<[u8]>);
+
+/// The sources that are behind links, by their numbers in an announcement.
+const SOURCES: [Source; 5] = [
+    Source::Route,
+    Source::RoutedSpoke,
+    Source::Spoke,
+    Source::Hub,
+    Source::Gateway,
+];
+
+impl Relayed {
+    pub fn new(kind: LinkKind, origin: Arc<[u8]>) -> Relayed {
+        Relayed {
+            kind,
+            origin_of_shadows: [&*origin, b"+"].concat().into(),
+            origin,
+            weights: BTreeMap::new(),
+            informed: ShardSet::EMPTY,
+            catching_up: None,
+        }
+    }
+
+    /// All that it has, each with its tag and its weight.
+    pub fn iter(&self) -> impl Iterator<Item = (Entry<'_>, &[u8], u32)> {
+        let all = self.weights.iter();
+        all.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
+    }
+
+    /// Its entries from `first` on, by account and name.
+    pub fn iter_from(&self, first: Entry<'_>) -> impl Iterator<Item = Entry<'_>> + use<'_> {
+        let name = interest_table::name_of(first.pattern, first.queue);
+        let rest = self.weights.range((first.account, name, Box::default())..);
+        rest.map(|((account, name, _), _)| entry_of(*account, name))
+    }
+
+    fn source_of(&self, tag: &[u8]) -> (Source, Option<Arc<[u8]>>) {
+        match self.kind {
+            LinkKind::Route if tag.is_empty() => (Source::Route, None),
+            LinkKind::Route => (Source::RoutedSpoke, Some(tag.into())),
+            LinkKind::Spoke if tag.is_empty() => (Source::Spoke, Some(Arc::clone(&self.origin))),
+            LinkKind::Spoke => (Source::Spoke, Some(Arc::clone(&self.origin_of_shadows))),
+            LinkKind::Hub => (Source::Hub, Some(Arc::clone(&self.origin))),
+            LinkKind::GatewayIn | LinkKind::GatewayOut => (Source::Gateway, None),
+        }
+    }
+
+    /// The readers that have the weight of a name.
+    fn readers_of(&self, key: &Tagged) -> ShardSet {
+        match &self.catching_up {
+            Some((readers, last)) if key <= last => self.informed.union(*readers),
+            _ => self.informed,
+        }
+    }
+}
+
+impl Links {
+    /// The shards whose books need the subscriptions behind a kind of link.
+    fn readers_for(&self, kind: LinkKind) -> ShardSet {
+        let is_heard = |may_have_leafs| may_have_leafs || kind != LinkKind::GatewayOut;
+        match &self.relay {
+            Some(relay) if is_heard(relay.may_have_leafs) => self.preparation.readers,
+            _ => ShardSet::EMPTY,
+        }
+    }
+
+    /// Whether `inform_readers` has something to do.
+    pub fn owes_readers(&self, relayed: &Relayed) -> bool {
+        let uninformed = self.readers_for(relayed.kind).without(relayed.informed);
+        !uninformed.is_empty() && !relayed.weights.is_empty()
+    }
+}
+
+/// Takes the subscriptions that other servers announce, and tells the other shards of them.
+#[derive(Debug)]
+pub struct RemoteSubscriptions<'a> {
+    interest: &'a mut Interest,
+    links: &'a mut Links,
+    lanes: &'a mut Lanes,
+    outboxes: &'a mut Outboxes,
+    now: Now,
+}
+
+impl Router {
+    #[inline]
+    pub fn remote_subscriptions(&mut self) -> RemoteSubscriptions<'_> {
+        RemoteSubscriptions {
+            interest: &mut self.interest,
+            links: &mut self.links,
+            lanes: &mut self.lanes,
+            outboxes: &mut self.outboxes,
+            now: self.now,
+        }
+    }
+}
+
+impl RemoteSubscriptions<'_> {
+    #[inline]
+    fn announcer(&mut self) -> Announcer<'_> {
+        Announcer {
+            interest: self.interest,
+            links: self.links,
+            outboxes: self.outboxes,
+            now: self.now,
+        }
+    }
+
+    /// Passes on what a link has announced.
+    pub fn relay(&mut self, relayed: &mut Relayed, entry: Entry<'_>, tag: &[u8], weight: u32) {
+        if !self.links.relays() {
+            return;
+        }
+        if relayed.weights.is_empty() {
+            (relayed.informed, relayed.catching_up) = (self.links.readers_for(relayed.kind), None);
+        }
+        let name = interest_table::name_of(entry.pattern, entry.queue);
+        let key = (entry.account, name, tag.into());
+        let before = match weight {
+            0 => relayed.weights.remove(&key),
+            _ => relayed.weights.insert(key.clone(), weight),
+        };
+        let weights = [before.unwrap_or(0), weight];
+        self.share_shift(relayed, &key, weights, relayed.readers_of(&key));
+    }
+
+    /// Takes back what a link has announced, as far as the budget allows. Returns whether that was
+    /// all.
+    pub fn end_some_relayed(&mut self, relayed: &mut Relayed) -> bool {
+        while let Some((key, before)) = relayed.weights.pop_first() {
+            self.interest.budget.charge(price::OPERATION);
+            self.share_shift(relayed, &key, [before, 0], relayed.readers_of(&key));
+            if self.interest.budget.is_spent() {
+                break;
+            }
+        }
+        relayed.weights.is_empty()
+    }
+
+    /// Gives new readers the next name of a link.
+    pub fn inform_readers(&mut self, relayed: &mut Relayed) {
+        self.interest.budget.charge(price::OPERATION);
+        let (readers, last) = relayed.catching_up.take().unzip();
+        let all = self.links.readers_for(relayed.kind);
+        let readers = readers.unwrap_or_else(|| all.without(relayed.informed));
+        let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        match relayed.weights.range((after, Bound::Unbounded)).next() {
+            Some((key, weight)) => {
+                self.share_shift(relayed, key, [0, *weight], readers);
+                relayed.catching_up = Some((readers, key.clone()));
+            }
+            None => relayed.informed = relayed.informed.union(readers),
+        }
+    }
+
+    /// Changes a weight in the books of these shards.
+    fn share_shift(
+        &mut self,
+        relayed: &Relayed,
+        (account, name, tag): &Tagged,
+        [before, after]: [u32; 2],
+        readers: ShardSet,
+    ) {
+        if before == after || readers.is_empty() {
+            return;
+        }
+        let (own, (source, origin)) = (self.lanes.shard(), relayed.source_of(tag));
+        if readers != ShardSet::only(own) {
+            let number = SOURCES.iter().position(|one| *one == source);
+            let number = number.expect("the source is a link") as u64;
+            let mut facts = Vec::new();
+            facts.numbers(&[readers.bits(), number, before.into()]);
+            facts.extend_from_slice(origin.as_deref().unwrap_or_default());
+            let wants = Wants::new(Layer::book(*account), name, &facts, after);
+            self.lanes.announce_change(&wants);
+            self.interest.budget.charge(price::SUBSCRIPTION);
+        }
+        if readers.contains(own) {
+            let shift = Shift {
+                name,
+                source,
+                origin: origin.as_ref(),
+                before,
+                after,
+            };
+            self.announcer().shift(*account, &shift);
+        }
+    }
+
+    /// Follows what another shard has announced in `share_shift`.
+    pub(in crate::router) fn note_shift(&mut self, wants: &Wants<'_>) {
+        let mut facts = wants.queue;
+        let [readers, source, before] = facts.numbers().expect("a shard has packed them");
+        if !ShardSet::from_bits(readers).contains(self.lanes.shard()) {
+            return;
+        }
+        let source = SOURCES[usize::try_from(source).unwrap_or(usize::MAX)];
+        let origin = source.is_leaf().then(|| Arc::from(facts));
+        let shift = Shift {
+            name: wants.pattern,
+            source,
+            origin: origin.as_ref(),
+            before: u32::try_from(before).expect("it was a weight"),
+            after: wants.weight,
+        };
+        self.announcer().shift(wants.layer.account(), &shift);
+    }
+}
+
+impl RemoteSubscriptions<'_> {
+    /// Notes what a link wants, and announces it to the other shards. Returns whether the link had
+    /// wanted it before.
+    ///
+    /// # Errors
+    /// If the pattern or the group is one too many.
+    pub fn set_link_interest(
+        &mut self,
+        wanted: &mut LinkInterest,
+        wish: &RemoteWish<'_>,
+        weight: u32,
+    ) -> Result<bool, TooMuch> {
+        let Self {
+            interest, lanes, ..
+        } = self;
+        wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
+    }
+
+    /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
+    pub fn end_some_link_interest(&mut self, wanted: &mut LinkInterest) -> bool {
+        let Self {
+            interest, lanes, ..
+        } = self;
+        while wanted.end_one(interest, &mut |wants| lanes.announce(wants))
+            && !interest.budget.is_spent()
+        {}
+        wanted.is_empty()
+    }
+}

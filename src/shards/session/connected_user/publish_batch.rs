@@ -1,0 +1,81 @@
+//! Publishes a train: the messages of a window, or a worker's acks. *Hot path* of streams.
+//!
+//! Invariant: a train ends before any message for which `publish` would do more than route it.
+//! The router takes no subject that is reserved for the server, or that introduces its publisher.
+
+use super::stamps::needs_no_stamp;
+use super::{ConnectedUser, is_reserved_reply};
+use crate::session::member::publisher;
+use crate::session::role::Context;
+use trunkline_base::budget::Budget;
+use trunkline_base::subject::is_pedantic_publish;
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::parser::Limits;
+use trunkline_protocols::protocol::publish_batch::{OfClient, TrainReader};
+use trunkline_routing::router::TrainTaken;
+use trunkline_routing::tracing::request::TraceRequest;
+
+impl ConnectedUser {
+    /// Publishes the train that `bytes` begin with, if there is one. `subject` is that of its
+    /// first message. The client is not verbose, and its operations are not logged.
+    #[inline]
+    pub(in crate::session) fn publish_train(
+        &mut self,
+        (bytes, subject): (&[u8], &[u8]),
+        limits: Limits,
+        context: &mut Context<'_>,
+    ) -> TrainTaken {
+        match self.has_grants() {
+            true => self.publish_qualified_train(bytes, limits, context),
+            false => self.route_train((bytes, subject), limits, context),
+        }
+    }
+
+    /// The user's grants, if it has any, allow all of `bytes`.
+    #[inline(never)]
+    pub(super) fn route_train(
+        &mut self,
+        (bytes, subject): (&[u8], &[u8]),
+        limits: Limits,
+        context: &mut Context<'_>,
+    ) -> TrainTaken {
+        let (rules, options) = (self.member.rules, &self.profile.options);
+        let account = context.settings.accounts.get(rules.account);
+        let mappings = account
+            .filter(|_| rules.has_mappings)
+            .map(|it| &it.mappings);
+        let mut granted = self.granted.as_deref_mut().filter(|it| it.grants.is_none());
+        let is_pedantic = options.pedantic;
+        let has_rules =
+            is_pedantic || mappings.is_some() || granted.is_some() || rules.stamps_sender;
+        let mut keeps_rules = |message: &Message<'_>, budget: &mut Budget| {
+            let subject = message.subject;
+            let is_mapped = mappings.is_some_and(|mappings| {
+                budget.charge(mappings.price(subject));
+                mappings.find(subject).is_some()
+            });
+            let is_allowed = granted.as_mut().is_none_or(|granted| {
+                let is_allowed = granted.may_always_publish(subject);
+                budget.charge(granted.take_steps());
+                is_allowed
+            });
+            !is_mapped
+                && is_allowed
+                && (!is_pedantic || is_pedantic_publish(subject))
+                && (!rules.stamps_sender || needs_no_stamp(message))
+        };
+        let asks_for_more = |headers: &[u8]| {
+            TraceRequest::may_be_in(headers, rules.traces_contexts)
+                || rules.has_mqtt && memchr::memmem::find(headers, b"Nmqtt-").is_some()
+        };
+        let admits = |message: &Message<'_>, budget: &mut Budget| {
+            !is_reserved_reply(message.reply())
+                && (message.header_len.is_none() || !asks_for_more(message.headers()))
+                && (!has_rules || keeps_rules(message, budget))
+        };
+        let (router, memo) = (&mut *context.router, &mut self.member.memo);
+        let publisher = publisher(&self.endpoint, rules.account, options.echo, memo, router);
+        let reader = TrainReader::new(bytes, OfClient, limits);
+        router.publish_train(publisher, subject, reader, admits)
+    }
+}

@@ -1,0 +1,60 @@
+//! Publishes a train that has come on a route: the publishes and acks of the other server's
+//! clients. *Hot path* of streams in a cluster.
+//!
+//! Invariant: a train ends before any message for which `messages` would do more than route it.
+
+use super::Route;
+use crate::session::connected_user::is_reserved_reply;
+use crate::session::role::Context;
+use trunkline_base::budget::Budget;
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::parser::Limits;
+use trunkline_protocols::protocol::publish_batch::{OfRoute, TrainReader};
+use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
+use trunkline_routing::links::LinkKind;
+use trunkline_routing::router::TrainTaken;
+use trunkline_routing::tracing::request::TraceRequest;
+
+/// The verb, two blanks and the end of a line.
+const FRAME_BYTES: usize = 8;
+
+impl Route {
+    /// Publishes the train that `bytes` begin with, if there is one. `name` and `subject` are the
+    /// account and the subject in its first line.
+    #[inline(never)]
+    pub(super) fn publish_train(
+        &mut self,
+        (bytes, name, subject): (&[u8], &[u8], &[u8]),
+        payload_max: usize,
+        context: &mut Context<'_>,
+    ) -> TrainTaken {
+        let settings = context.settings;
+        let account = self.account_named(name, context);
+        let is_plain = |id: &_| self.kind == LinkKind::Route && settings.system != Some(*id);
+        let Some(account) = account.filter(is_plain) else {
+            return TrainTaken::default();
+        };
+        let traces_contexts =
+            (settings.accounts.get(account)).is_some_and(|it| it.message_trace.is_some());
+        // Deliveries, measured requests and those of other clusters have reserved replies.
+        let admits = |message: &Message<'_>, _: &mut Budget| {
+            !is_reserved_reply(message.reply())
+                && (message.header_len.is_none()
+                    || !TraceRequest::may_be_in(message.headers(), traces_contexts))
+        };
+        let limits = Limits {
+            control_line: LINE_BYTES_MAX.saturating_sub(name.len() + FRAME_BYTES),
+            payload: payload_max,
+            headers: true,
+        };
+        let reader = TrainReader::new(bytes, OfRoute(name), limits);
+        let router = &mut *context.router;
+        let publisher = self.publisher(account, router);
+        let taken = router.publish_train(publisher, subject, reader, admits);
+        let of_account = router.links.traffic_mut(account, self.kind.family());
+        of_account.received.add(taken.traffic);
+        router.counters.from_links.add(taken.traffic);
+        self.received.add(taken.traffic);
+        taken
+    }
+}

@@ -1,0 +1,100 @@
+//! A link on its way to another shard (`shard::connection_move`, `router::link_move`). *Per move.*
+
+use super::leaf::renew_implicit_interest;
+use super::remote_interest::LeftBehind;
+use super::{Route, RouteRecord, Stage};
+use crate::session::role::{Context, Handled, Role};
+use crate::session::session_move::Immovable;
+use crate::session::settings::Settings;
+use trunkline_base::ids::ShardId;
+use trunkline_base::limits::{MOVED_LINK_SUBSCRIPTIONS_MAX, MOVED_SUBSCRIPTIONS_MAX};
+use trunkline_routing::interest::Memo;
+use trunkline_routing::lanes::Move;
+use trunkline_routing::router::{LinkRest, MovedLink, Router};
+
+/// The part of a link that its old shard keeps until all shards have taken in its move.
+#[derive(Debug)]
+pub(crate) struct DepartedLink(LeftBehind);
+
+impl DepartedLink {
+    /// All messages have come that the old shard gives to the link.
+    pub(crate) fn finish(self, moved: Move, router: &mut Router) -> LinkRest {
+        self.0.end(moved, router)
+    }
+}
+
+impl Route {
+    /// The work of a move, counted in subscriptions of a client.
+    ///
+    /// # Errors
+    /// When the link cannot move to this shard now.
+    pub(crate) fn weigh_move(&self, to: ShardId, router: &Router) -> Result<usize, Immovable> {
+        let count = self.remote_interest.moved_count();
+        if count > MOVED_LINK_SUBSCRIPTIONS_MAX {
+            return Err(Immovable::LinkTooLarge);
+        }
+        let has_work = self.listing.is_some()
+            || !self.touched.is_empty()
+            || self.remote_interest.has_to_apply(router)
+            || self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_shadows);
+        let is_movable = self.stage == Stage::Open
+            && !self.has_early_bytes
+            && self.failure.is_none()
+            && router.is_link_movable(self.endpoint.id.slot);
+        match is_movable && !has_work && !router.links.awaits(to) {
+            true => Ok(count * MOVED_SUBSCRIPTIONS_MAX / MOVED_LINK_SUBSCRIPTIONS_MAX),
+            false => Err(Immovable::Busy),
+        }
+    }
+
+    /// The session leaves its shard. Returns its last record there too.
+    pub(crate) fn depart(&mut self, router: &mut Router) -> (MovedLink, DepartedLink, RouteRecord) {
+        let record = self.record(router);
+        let moved = router
+            .link_mover()
+            .depart_link(self.endpoint.id.slot, self.remote_interest.applied());
+        (self.stage, self.memo, self.series) = (Stage::Arriving, Memo::default(), None);
+        (moved, DepartedLink(self.remote_interest.leave()), record)
+    }
+
+    /// The session has come to the shard of the context.
+    pub(crate) fn arrive_as(&mut self, arrival: (Move, MovedLink), context: &mut Context<'_>) {
+        let (id, settings) = (arrival.0.new_id, context.settings);
+        (self.endpoint.id, self.facts.link.shard) = (id, arrival.0.to);
+        if let Some(leaf) = &mut self.leaf {
+            leaf.client().arrive(id, &[], context);
+        }
+        let account = self.leaf.as_ref().map(|leaf| leaf.account());
+        let wanted = context.router.arrive_link(arrival, |router| {
+            if let Some(account) = account {
+                renew_implicit_interest(account, settings, router);
+            }
+        });
+        self.remote_interest.arrive(id.slot, wanted, context.router);
+    }
+
+    /// It has missed the accounts that its new shard has got since the settings `before`.
+    pub(crate) fn catch_up_on_accounts(&mut self, before: &Settings, context: &mut Context<'_>) {
+        if !self.kind.is_leaf() {
+            let changed = context.settings.accounts.changed_since(&before.accounts);
+            self.note_accounts(changed.iter().copied(), context);
+        }
+    }
+
+    /// All shards have taken in its move. The session may have ended meanwhile.
+    pub(crate) fn end_arrival(&mut self) {
+        self.stage = Stage::Open;
+    }
+
+    /// The move is over.
+    pub(crate) fn settle_in(&mut self, rest: LinkRest, context: &mut Context<'_>) -> Handled {
+        self.end_arrival();
+        self.touched = context
+            .router
+            .links
+            .settle_link(self.endpoint.id.slot, rest);
+        self.work(context);
+        context.requests.changed.push(self.endpoint.id);
+        self.judge_twins(context)
+    }
+}

@@ -1,0 +1,527 @@
+//! Moving a connection to another shard. *Per move, not per message.*
+//!
+//! The driver stops reading, and hands the session, the socket and unread bytes to the new shard as
+//! one value. The session goes on there. But other shards still send messages for it to its old
+//! shard. So the old shard keeps its subscriptions and its outbox for a moment:
+//!
+//! 1. The session leaves when everything that the old shard has packed is on the lanes
+//!    ([`Shard::depart`]).
+//! 2. The new shard subscribes for it ([`Shard::arrive`]), and sends a [`Move`] to all other
+//!    shards.
+//! 3. Each shard that takes in the `Move` passes it on to the old and to the new shard. On its
+//!    lanes, this separates the messages that the connection gets from its old shard from those
+//!    that it gets from the new one.
+//! 4. When the old shard has the `Move` from all others, it has everything that is for it to
+//!    deliver. It ends the subscriptions, and sends the rest of the outbox to the new shard
+//!    ([`Effect::SendRest`]).
+//! 5. When the new shard has the rest, and the `Move` from all others, it puts the rest before what
+//!    it has gathered itself. Now the client is served again ([`Effect::Arrived`]). No shard has
+//!    waited for another one.
+//!
+//! **No message is missed or doubled.** Each shard publishes some messages before it takes in the
+//! `Move`, and the others afterwards. The former are for the old shard: it still has the
+//! subscriptions. The latter are for the new one: its subscriptions are known, because
+//! announcements overtake messages. A shard may send a message to both, because of other
+//! subscriptions. Then the gates of the two outboxes decide (`router::outbox`), and they follow the
+//! same `Move`.
+//!
+//! **The order holds.** The client gets everything of the old shard first. Say that message `q`
+//! follows from message `p`, and `p` is for the new shard. Then the publisher of `p` had taken in
+//! the `Move`, or sent it. So `q` follows from the `Move`, too, and the publisher of `q` took in
+//! the `Move` first (`lanes`). So `q` is also for the new shard. What the client published itself
+//! is on the lanes before it goes on.
+//!
+//! A message for a queue group is handed on if the picked member does not get it on that shard, as
+//! if the member had left.
+//!
+//! A link moves in the same steps. `router::link_move` has what is special about it.
+
+use super::sessions::Sessions;
+use super::{Effect, Shard};
+use crate::session::record::SubscriptionRecord;
+use crate::session::route::DepartedLink;
+use crate::session::session_move::{Immovable, Mover};
+use crate::session::settings::Settings;
+use crate::session::{MovableSession, Session};
+use std::sync::Arc;
+use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
+use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
+use trunkline_base::subject::Pattern;
+use trunkline_routing::interest::{SubscriptionId, Wish};
+use trunkline_routing::lanes::Move;
+use trunkline_routing::router::Asked;
+use trunkline_routing::router::{Delivery, LinkRest, MovedLink, MovedOutbox};
+
+/// Connections that are between this shard and another one.
+#[derive(Debug, Default)]
+pub(super) struct Transit {
+    departed: Vec<Departed>,
+    arrived: Vec<Arrived>,
+    /// They leave when everything that was packed is on the lanes.
+    rests: Vec<(ShardId, Box<Rest>)>,
+}
+
+/// A connection whose session has left this shard. Messages for it still come.
+#[derive(Debug)]
+struct Departed {
+    id: ConnectionId,
+    subscriptions: Vec<SubscriptionId>,
+    link: Option<DepartedLink>,
+    news: News,
+}
+
+/// A connection whose session has come.
+#[derive(Debug)]
+struct Arrived {
+    id: ConnectionId,
+    subscriptions: Vec<SubscriptionId>,
+    /// `None` until it comes from the old shard.
+    rest: Option<Box<Rest>>,
+    /// The session of a link that has ended meanwhile. Its subscriptions end after the move.
+    ended: Option<Session>,
+}
+
+/// What the session learns of deliveries.
+#[derive(Debug, Default)]
+pub(super) struct News {
+    /// Reply subjects.
+    pub(super) requests: Vec<Asked>,
+    /// For the log.
+    pub(super) traced: Vec<Delivery>,
+}
+
+/// A session on its way to another shard.
+#[derive(Debug)]
+pub struct MovedSession {
+    /// The old shard, and the name of its connection there.
+    from: (ShardId, ConnectionId),
+    session: MovableSession,
+    subscriptions: Vec<SubscriptionRecord>,
+    link: Option<MovedLink>,
+    outbox: MovedOutbox,
+    /// The settings that it follows, and their number.
+    settings: Arc<Settings>,
+    settings_number: u32,
+}
+
+/// What has come to the old shard for a connection since its session left.
+#[derive(Debug)]
+pub struct Rest {
+    /// The name of the connection on its new shard.
+    to: ConnectionId,
+    outbox: MovedOutbox,
+    /// The deliveries of each subscription on the old shard.
+    deliveries: Vec<u64>,
+    link: Option<LinkRest>,
+    news: News,
+}
+
+impl Shard {
+    /// The connection that is to move to another shard.
+    ///
+    /// # Errors
+    /// When it cannot move. It may be able to later if it is only busy.
+    pub fn find_movable(
+        &self,
+        mover: impl Into<Mover>,
+        to: ShardId,
+    ) -> Result<ConnectionId, Immovable> {
+        let sessions = &self.sessions;
+        let found = match mover.into() {
+            Mover::Connection(number) => {
+                let edge = || Some(sessions.numbered_edge(number)?.id());
+                let client = sessions.numbered(number).map(|client| client.id());
+                client.or_else(edge)
+            }
+            Mover::Route(number) => sessions.numbered_link(number),
+        };
+        let id = found.ok_or(Immovable::NoSuchClient)?;
+        match self.sessions.check_move(id, to) {
+            Ok(_) | Err(Immovable::Busy) => Ok(id),
+            Err(why) => Err(why),
+        }
+    }
+
+    /// How many subscriptions go along if a connection moves to another shard.
+    ///
+    /// # Errors
+    /// When it cannot move now.
+    pub fn weigh_move(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
+        let subscriptions = self.sessions.check_move(id, to)?;
+        match self.sessions.route(id) {
+            Some(route) => route.weigh_move(to, &self.sessions.router),
+            None => Ok(subscriptions.len()),
+        }
+    }
+
+    /// The client of this shard that was the only recipient of a client's last message. It is a
+    /// hint: the answer may be outdated.
+    pub fn last_recipient(&self, id: ConnectionId) -> Option<ConnectionId> {
+        let slots = &self.sessions.slots;
+        let memo = slots.client(id)?.memo();
+        let slot = self.sessions.router.interest.only_recipient(memo)?;
+        slots.client_in(slot).map(|_| slots.id_of(slot))
+    }
+
+    /// Takes the session of a connection away from this shard, after [`Shard::push_parcels`]. The
+    /// driver has nothing of the connection in flight, and receives nothing from it. It gives the
+    /// session to [`Shard::arrive`] on the other shard.
+    ///
+    /// # Errors
+    /// When the connection cannot move now.
+    pub fn depart(
+        &mut self,
+        id: ConnectionId,
+        to: ShardId,
+    ) -> Result<Box<MovedSession>, Immovable> {
+        self.sessions.depart(id, to)
+    }
+
+    /// Takes in a session of another shard. The driver reads nothing for it before
+    /// [`Effect::Arrived`].
+    ///
+    /// # Errors
+    /// Gives the session back if it has newer settings than this shard. The driver tries again
+    /// after the next reload.
+    pub fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
+        let arrived = self.sessions.arrive(moved);
+        self.sessions.settle();
+        arrived
+    }
+
+    /// The rest of the outbox of such a session has come ([`Effect::SendRest`]).
+    pub fn complete_move(&mut self, rest: Box<Rest>) {
+        let id = rest.to;
+        let mut arrived = self.sessions.waiting.transit.arrived.iter_mut();
+        if let Some(arrived) = arrived.find(|arrived| arrived.id == id) {
+            arrived.rest = Some(rest);
+        }
+        self.sessions.serve_arrived(id);
+        self.sessions.settle();
+    }
+}
+
+/// The old shard.
+impl Sessions {
+    /// The subscriptions of a connection, if it can move to this shard now.
+    fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, Immovable> {
+        let session = self.slots.get(id).ok_or(Immovable::NoSuchClient)?;
+        if to == self.router.lanes.shard() {
+            return Err(Immovable::AlreadyThere);
+        }
+        if !self.router.lanes.peers().any(|peer| peer == to) {
+            return Err(Immovable::NoSuchShard);
+        }
+        if self.status.is_lame_duck {
+            return Err(Immovable::Stopping);
+        }
+        let subscriptions = match session.as_route() {
+            Some(route) => route.weigh_move(to, &self.router).map(|_| Vec::new())?,
+            None => subscriptions_that_move(session)?,
+        };
+        // Two shards cannot count to a limit together.
+        let interest = &self.router.interest;
+        let is_limited = subscriptions.iter().any(|id| interest.is_limited(*id));
+        let is_moving =
+            self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
+        // It may be a slow consumer that is not closed yet.
+        let may_be_slow = self.router.outboxes.has_overflowed();
+        // The driver has yet to switch its compression.
+        let switches = self.requests.compressions.iter().any(|(it, _)| *it == id);
+        match is_limited || is_moving || may_be_slow || switches || self.settings_before.is_some() {
+            true => Err(Immovable::Busy),
+            false => Ok(subscriptions),
+        }
+    }
+
+    fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
+        let subscriptions = self.check_move(id, to)?;
+        if self.route(id).is_some() && !self.router.links.is_prepared(to) {
+            self.router.link_preparer().ask_to_prepare(to);
+            return Err(Immovable::Busy);
+        }
+        let lanes = &self.router.lanes;
+        if lanes.is_congested() || lanes.has_open_parcels() {
+            return Err(Immovable::Busy);
+        }
+        let from = (lanes.shard(), id);
+        let records = self.subscription_records(subscriptions.clone());
+        let session = self.slots.begin_closing(id);
+        let session = session.and_then(Session::into_movable);
+        let mut session = session.ok_or(Immovable::NoSuchClient)?;
+        // The slot stays taken because of the subscriptions.
+        self.slots.socket_closed(id);
+        self.members.leave(id.slot);
+        let (link, departed_link) = match &mut session {
+            MovableSession::Client(_) => {
+                self.history.tally.moved_away += 1;
+                (None, None)
+            }
+            MovableSession::Route(route) => {
+                let (link, departed, record) = route.depart(&mut self.router);
+                self.waiting.links.note_left(record, self.now);
+                (Some(link), Some(departed))
+            }
+        };
+        self.waiting.transit.departed.push(Departed {
+            id,
+            subscriptions,
+            link: departed_link,
+            news: News::default(),
+        });
+        let all = self.all_shards();
+        Ok(Box::new(MovedSession {
+            from,
+            session,
+            subscriptions: records,
+            link,
+            outbox: self.router.outboxes.leave(id, to, all),
+            settings: Arc::clone(&self.settings),
+            settings_number: self.settings_number,
+        }))
+    }
+
+    fn all_shards(&self) -> ShardSet {
+        let lanes = &self.router.lanes;
+        let mut all = ShardSet::EMPTY;
+        lanes
+            .peers()
+            .chain([lanes.shard()])
+            .for_each(|shard| all.insert(shard));
+        all
+    }
+
+    /// What the session in this slot would have to learn, if it has left.
+    pub(super) fn news_for(&mut self, slot: Slot) -> Option<&mut News> {
+        let mut departed = self.waiting.transit.departed.iter_mut();
+        let departed = departed.find(|departed| departed.id.slot == slot)?;
+        Some(&mut departed.news)
+    }
+
+    /// All messages have come that this shard delivers to a connection.
+    fn finish_move(&mut self, moved: Move) {
+        // They belong to this connection, and its slot may have another one soon.
+        self.report_deliveries();
+        let id = moved.old_id;
+        let departed = &mut self.waiting.transit.departed;
+        let Some(place) = departed.iter().position(|departed| departed.id == id) else {
+            return;
+        };
+        let Departed {
+            subscriptions,
+            link,
+            news,
+            ..
+        } = departed.swap_remove(place);
+        let interest = &self.router.interest;
+        let deliveries = subscriptions.iter().map(|id| interest.delivered(*id));
+        let deliveries = deliveries.collect();
+        for subscription in subscriptions {
+            self.services.unsubscribe(&mut self.router, subscription);
+        }
+        self.router.interest.hide(id.slot, None);
+        self.router.interest.limit_sight(id.slot, None);
+        self.router.watch_replies(id.slot, false);
+        let link = link.map(|link| link.finish(moved, &mut self.router));
+        let rest = Rest {
+            to: moved.new_id,
+            outbox: self.router.outboxes.take_rest(id.slot),
+            deliveries,
+            link,
+            news,
+        };
+        self.slots.subscriptions_ended(id);
+        self.waiting.transit.rests.push((moved.to, Box::new(rest)));
+    }
+
+    /// Everything that was packed is on the lanes.
+    pub(super) fn send_rests(&mut self) {
+        for (to, rest) in self.waiting.transit.rests.drain(..) {
+            self.effects.push(Effect::SendRest(to, rest));
+        }
+    }
+}
+
+/// All shards.
+impl Sessions {
+    /// The next messages of a shard are for the new shard of a connection.
+    #[cold]
+    pub(super) fn note_move(&mut self, peer: ShardId, moved: Move) {
+        let (this_shard, all) = (self.router.lanes.shard(), self.all_shards());
+        let (outboxes, lanes) = (&mut self.router.outboxes, &mut self.router.lanes);
+        let is_news = moved.to == peer;
+        if is_news {
+            for shard in [moved.from, moved.to] {
+                if shard != this_shard {
+                    lanes.tell_move(shard, moved);
+                }
+            }
+        }
+        if moved.to == this_shard {
+            outboxes.let_in(moved.new_id, peer, all);
+            self.serve_arrived(moved.new_id);
+        }
+        if moved.from == this_shard {
+            let outboxes = &mut self.router.outboxes;
+            let mut has_all = outboxes.keep_out(moved.old_id, peer);
+            if is_news {
+                has_all = outboxes.keep_out(moved.old_id, this_shard);
+            }
+            if has_all {
+                self.finish_move(moved);
+            }
+        }
+    }
+}
+
+/// The new shard.
+impl Sessions {
+    fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
+        let lead = moved.settings_number.wrapping_sub(self.settings_number);
+        if lead != 0 && lead < u32::MAX / 2 {
+            return Err(moved);
+        }
+        let MovedSession {
+            from,
+            session,
+            subscriptions,
+            link,
+            outbox,
+            settings,
+            ..
+        } = *moved;
+        let mut session = Session::from(session);
+        let this_shard = self.router.lanes.shard();
+        let id = self.slots.next_id();
+        self.router.outboxes.enter(id, outbox, this_shard);
+        let subscriptions: Vec<_> = subscriptions
+            .iter()
+            .map(|record| {
+                self.router.subscribe_moved(&Wish {
+                    account: record.account,
+                    slot: id.slot,
+                    pattern: Pattern::new(&record.subject).expect("the old shard had it"),
+                    queue: &record.queue,
+                    sid: &record.sid,
+                })
+            })
+            .collect();
+        let moved = Move {
+            from: from.0,
+            old_id: from.1,
+            to: this_shard,
+            new_id: id,
+        };
+        if let Some((route, link)) = session.as_route_mut().zip(link) {
+            route.arrive_as((moved, link), &mut self.context());
+        } else {
+            session.arrive(id, &subscriptions, &mut self.context());
+            self.history.tally.moved_here += 1;
+            let lanes = &mut self.router.lanes;
+            for peer in lanes.peers() {
+                lanes.tell_move(peer, moved);
+            }
+        }
+        self.members.join(id.slot, session.account());
+        self.slots.insert(session, self.settings_number);
+        self.waiting.transit.arrived.push(Arrived {
+            id,
+            subscriptions,
+            rest: None,
+            ended: None,
+        });
+        if lead != 0 {
+            // The reload has passed this slot already.
+            self.step(id, |session, context| {
+                if let Some(route) = session.as_route_mut() {
+                    route.catch_up_on_accounts(&settings, context);
+                }
+                session.reload(&settings, context)?;
+                session.keep_to_limits(context).map(|_| ())
+            });
+        }
+        self.set_timer(id);
+        Ok(id)
+    }
+
+    /// Serves a connection that has come, if nothing of its move is missing.
+    fn serve_arrived(&mut self, id: ConnectionId) {
+        if self.router.outboxes.has_gate(id.slot) {
+            // What has caused its unread bytes may still be on a lane.
+            return;
+        }
+        if self.settings_before.is_some() {
+            // A link that the reload closes must still be found among those that have arrived.
+            self.take_settings(id);
+        }
+        let is_complete = |arrived: &mut Arrived| arrived.id == id && arrived.rest.is_some();
+        let complete = self
+            .waiting
+            .transit
+            .arrived
+            .extract_if(.., is_complete)
+            .next();
+        let Some(Arrived {
+            subscriptions,
+            rest: Some(rest),
+            ended,
+            ..
+        }) = complete
+        else {
+            return;
+        };
+        if let Some(mut session) = ended {
+            if let Some(route) = session.as_route_mut() {
+                route.end_arrival();
+            }
+            self.waiting.end_later(session);
+        }
+        if !self.slots.has_socket(id) {
+            return;
+        }
+        for (subscription, deliveries) in subscriptions.into_iter().zip(rest.deliveries) {
+            self.router.count_earlier(subscription, id.slot, deliveries);
+        }
+        self.router.add_rest(id.slot, rest.outbox);
+        let (news, link) = (rest.news, rest.link);
+        self.step(id, |session, context| {
+            for asked in &news.requests {
+                session.note_request(asked, context);
+            }
+            for delivery in &news.traced {
+                session.trace_delivery(delivery, context);
+            }
+            let link = session.as_route_mut().zip(link);
+            link.map_or(Ok(()), |(route, rest)| route.settle_in(rest, context))
+        });
+        self.effects.push(Effect::Arrived(id));
+    }
+}
+
+/// The subscriptions of a client, if they and its session can move.
+fn subscriptions_that_move(session: &Session) -> Result<Vec<SubscriptionId>, Immovable> {
+    session.may_move()?;
+    if session.subscription_count() > MOVED_SUBSCRIPTIONS_MAX {
+        return Err(Immovable::TooManySubscriptions);
+    }
+    let client = session.describe().ok_or(Immovable::NoSuchClient)?;
+    let mut subscriptions: Vec<_> = client.subscriptions().collect();
+    subscriptions.sort_unstable();
+    Ok(subscriptions)
+}
+
+impl Transit {
+    /// Keeps the session of a link that has ended before its move is over. Gives back any other.
+    pub(super) fn keep_ended(&mut self, session: Session) -> Option<Session> {
+        let is_it = |one: &&mut Arrived| session.as_route().is_some() && one.id == session.id();
+        match self.arrived.iter_mut().find(is_it) {
+            Some(arrived) => arrived.ended = Some(session),
+            None => return Some(session),
+        }
+        None
+    }
+
+    fn has_arrived(&self, id: ConnectionId) -> bool {
+        self.arrived.iter().any(|arrived| arrived.id == id)
+    }
+}

@@ -1,0 +1,500 @@
+//! One stream whose commit batches may be deferred, and its orders that wait for them. *Hot path.*
+//!
+//! A stream is *settled* when its segment has all its bytes, and *forgotten* when a replay would
+//! not write to its files.
+//!
+//! Invariants
+//! - Bytes of a segment that a replay would write do not change, so a replay is harmless.
+//! - A deferred commit batch is done when the WAL or the segment has it, whichever comes first.
+//! - Nothing is deferred while an order waits, so none waits for long.
+
+use crate::file_ring::RETRY_AFTER;
+use crate::format::Batch;
+use crate::output::{Chore, Output};
+use crate::output_queue::{Outputs, Purpose};
+use crate::segment_tail::{End, Tail, write_in};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket, Work};
+
+/// A stream is settled when so many bytes wait, and defers no more than the next.
+const SETTLE_BYTES: usize = 256 << 10;
+const WAITING_BYTES_MAX: usize = 1 << 20;
+/// So many messages of one stream can be in the WAL only. Each has a record of at least 35 bytes,
+/// which leaves room for the commit batch that crosses the limit.
+pub const DEFERRED_MESSAGES_MAX: u64 = WAITING_BYTES_MAX as u64 / 32;
+const SETTLE_AFTER: Duration = Duration::from_secs(5);
+
+/// The state of the WAL, as far as streams depend on it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct View {
+    pub(crate) now: Now,
+    /// The number of the next batch, of the newest durable one, and of the oldest that it needs.
+    pub(crate) next: u64,
+    pub(crate) durable: u64,
+    pub(crate) oldest: u64,
+    /// The batches before this one are being retired.
+    pub(crate) retiring: u64,
+    pub(crate) erasures_begun: u64,
+    pub(crate) erasures_done: u64,
+    pub(crate) fault: Option<FileError>,
+    /// Why the erasure under way does not get on.
+    pub(crate) erasure_fault: Option<FileError>,
+    pub(crate) can_defer: bool,
+    pub(crate) is_stopping: bool,
+}
+
+/// The condition for an order. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    Nothing,
+    Settled,
+    Forgotten,
+    Erased,
+}
+
+#[derive(Debug)]
+pub(crate) struct Deferred<O> {
+    directory: Arc<StreamDirectory>,
+    pub(crate) tail: Tail,
+    /// The waiting bytes need no earlier batch.
+    floor: u64,
+    /// They are being written to the WAL again, from this batch on.
+    next_floor: Option<u64>,
+    /// The deferred commit batch that is not done.
+    open: Option<Open<O>>,
+    /// The count of bytes on their way to the segment, and the first batch with later ones.
+    settling: Option<(usize, u64)>,
+    /// Why the last late write has failed.
+    error: Option<FileError>,
+    /// When it is settled at the latest, or that is tried again.
+    pub(crate) settle_at: Now,
+    /// The first and the last file that a replay would write to, and the batch of the last record.
+    recorded: Option<(FileNumber, FileNumber, u64)>,
+    /// A replay would write bytes that are not the log's.
+    has_void_records: bool,
+    forget: Forget,
+    /// The erasure after which the WAL's files have none of its bytes.
+    pub(crate) clean_after: u64,
+    /// The file that a compaction fills. Any other write into a segment erases a message.
+    copy: Option<FileNumber>,
+    held: Vec<(O, Vec<FileOp>)>,
+    pub(crate) leaving: Option<O>,
+    is_being_removed: bool,
+    pub(crate) is_removed: bool,
+    /// It is among the streams with something for a batch.
+    pub(crate) is_queued: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Open<O> {
+    owner: O,
+    tickets: [Ticket; 2],
+    bytes: usize,
+    /// The batch with its last bytes.
+    batch: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Forget {
+    No,
+    Due,
+    In(u64),
+}
+
+/// An order whose result matters to the stream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Watched {
+    /// A commit batch that goes to its segment. It may have the waiting bytes in front.
+    Commit {
+        end: Option<End>,
+        settles: bool,
+    },
+    Removal,
+}
+
+/// The things that a step leaves to its caller.
+#[derive(Debug)]
+pub(crate) struct Effects<'a, O> {
+    pub(crate) outputs: &'a mut Outputs<O>,
+    pub(crate) watched: &'a mut BTreeMap<(O, Ticket), (u64, Watched)>,
+    pub(crate) erase_at: &'a mut Now,
+}
+
+impl<O: Copy + Ord> Deferred<O> {
+    pub(crate) fn new(directory: Arc<StreamDirectory>) -> Deferred<O> {
+        Deferred {
+            directory,
+            tail: Tail::default(),
+            floor: 0,
+            next_floor: None,
+            open: None,
+            settling: None,
+            error: None,
+            settle_at: Now::NEVER,
+            recorded: None,
+            has_void_records: false,
+            forget: Forget::No,
+            clean_after: 0,
+            copy: None,
+            held: Vec::new(),
+            leaving: None,
+            is_being_removed: false,
+            is_removed: false,
+            is_queued: false,
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        self.tail.waiting() == 0
+    }
+
+    pub(crate) fn is_forgotten(&self) -> bool {
+        self.is_settled() && self.recorded.is_none() && self.forget == Forget::No
+    }
+
+    /// Whether an order, a move or a removal waits for the WAL.
+    pub(crate) fn is_waiting(&self) -> bool {
+        !self.held.is_empty() || self.leaving.is_some() || self.is_removed
+    }
+
+    pub(crate) fn has_held_orders(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    pub(crate) fn has_records(&self) -> bool {
+        self.tail.logged < self.tail.waiting() || self.forget == Forget::Due
+    }
+
+    pub(crate) fn needs_before(&self, batch: u64) -> bool {
+        !self.is_settled() && self.floor < batch
+    }
+
+    /// Writes the waiting bytes to the WAL again.
+    pub(crate) fn write_again(&mut self, view: &View) {
+        if self.next_floor.is_none_or(|floor| floor < view.retiring) {
+            (self.tail.logged, self.next_floor) = (0, Some(view.next));
+        }
+    }
+
+    /// Takes a small commit batch without further orders, if it can.
+    pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &View) -> bool {
+        let (Some((file, offset, pieces)), [write, sync]) = (write_in(chain), chain) else {
+            return false;
+        };
+        let is_free = !self.is_waiting() && self.open.is_none() && self.forget == Forget::No;
+        let has_room = self.tail.waiting() < WAITING_BYTES_MAX && self.error.is_none();
+        let before = self.tail.waiting();
+        if !(is_free && has_room && self.tail.is_open && self.tail.ends_at(file, offset)) {
+            return false;
+        }
+        self.tail.add(pieces);
+        if before == 0 {
+            (self.floor, self.next_floor) = (view.next, None);
+        }
+        self.open = Some(Open {
+            owner,
+            tickets: [write.ticket, sync.ticket],
+            bytes: self.tail.waiting() - before,
+            batch: None,
+        });
+        true
+    }
+
+    /// Takes any other linked orders. The next step gives them out, if they need not wait.
+    pub(crate) fn hold(&mut self, owner: O, chain: Vec<FileOp>) {
+        for order in &chain {
+            if matches!(order.work, Work::Make) && !order.is_append && order.file.is_segment() {
+                self.copy = Some(order.file);
+            }
+        }
+        self.held.push((owner, chain));
+    }
+
+    fn need_of(&self, order: &FileOp) -> Need {
+        let is_last = order.file == self.tail.file;
+        let is_recorded = |(first, last, _)| (first..=last).contains(&order.file);
+        let is_touched = is_last || self.recorded.is_some_and(is_recorded);
+        match order.work {
+            _ if order.is_append && self.has_void_records => Need::Forgotten,
+            _ if order.is_append => Need::Settled,
+            Work::Read { offset, bytes } if is_last => {
+                match offset.saturating_add(bytes) > self.tail.offset {
+                    true => Need::Settled,
+                    false => Need::Nothing,
+                }
+            }
+            Work::List => Need::Settled,
+            Work::Write { .. } if order.file == FileNumber::END_MARK => Need::Settled,
+            Work::Write { .. } if order.file.is_segment() && self.copy != Some(order.file) => {
+                Need::Erased
+            }
+            // A start trusts a checkpoint only if no segment was written after it.
+            Work::Make if !order.file.is_segment() => Need::Forgotten,
+            Work::RemoveStream => Need::Forgotten,
+            Work::Make
+            | Work::Truncate { .. }
+            | Work::Remove
+            | Work::Replace { .. }
+            | Work::Quarantine
+            | Work::Pack
+                if is_touched =>
+            {
+                Need::Forgotten
+            }
+            _ => Need::Nothing,
+        }
+    }
+
+    /// Does the next thing towards a condition. Returns whether it holds, or why it cannot.
+    fn reach(
+        &mut self,
+        need: Need,
+        view: &View,
+        effects: &mut Effects<'_, O>,
+    ) -> Result<bool, FileError> {
+        if need >= Need::Settled && !self.is_settled() {
+            return match self.error.filter(|_| self.settling.is_none()) {
+                Some(error) => Err(error),
+                None => {
+                    self.settle(view, effects.outputs);
+                    Ok(false)
+                }
+            };
+        }
+        if need >= Need::Forgotten && !self.is_forgotten() {
+            if self.forget == Forget::No {
+                self.forget = Forget::Due;
+            }
+            return view.fault.map_or(Ok(false), Err);
+        }
+        if need == Need::Erased && view.erasures_done < self.clean_after {
+            if view.erasures_begun < self.clean_after {
+                *effects.erase_at = Now::ZERO;
+            }
+            return view.fault.or(view.erasure_fault).map_or(Ok(false), Err);
+        }
+        Ok(true)
+    }
+
+    /// Orders the late write.
+    fn settle(&mut self, view: &View, outputs: &mut Outputs<O>) {
+        if self.settling.is_some() || self.is_being_removed {
+            return;
+        }
+        (self.settling, self.settle_at) = (Some((self.tail.waiting(), view.next)), Now::NEVER);
+        let chore = Chore::Append {
+            directory: Arc::clone(&self.directory),
+            file: self.tail.file,
+            offset: self.tail.offset,
+            pieces: vec![self.tail.copy()],
+        };
+        outputs.chore(Purpose::Append(self.directory.number), chore);
+    }
+
+    /// The bytes on their way have reached the segment, or not.
+    pub(crate) fn settled(&mut self, result: Result<(), FileError>) {
+        let (bytes, floor) = self.settling.take().expect("a write was out");
+        self.error = result.err();
+        match result {
+            Ok(()) => {
+                self.tail.settle(bytes);
+                self.floor = self.floor.max(floor);
+                self.raise_floor();
+            }
+            Err(_) => self.tail.is_open = false,
+        }
+    }
+
+    /// Puts the waiting bytes in front of a commit batch that continues them, which saves a flush.
+    fn join(&mut self, chain: &mut [FileOp], view: &View) -> bool {
+        let continues = |(file, offset, _)| self.tail.ends_at(file, offset);
+        let is_free = self.settling.is_none() && self.open.is_none() && self.error.is_none();
+        if self.is_settled() || !is_free || !write_in(chain).is_some_and(continues) {
+            return false;
+        }
+        for order in chain {
+            if let Work::Write { offset, pieces } = &mut order.work {
+                *offset = self.tail.offset;
+                pieces.insert(0, self.tail.copy());
+            }
+        }
+        self.settling = Some((self.tail.waiting(), view.next));
+        true
+    }
+
+    fn pass(&mut self, owner: O, chain: Vec<FileOp>, settles: bool, effects: &mut Effects<'_, O>) {
+        let last = chain.last().expect("a chain has orders");
+        let watched = match last.work {
+            Work::RemoveStream => Some(Watched::Removal),
+            _ => last.is_append.then(|| Watched::Commit {
+                end: End::of(&chain),
+                settles,
+            }),
+        };
+        self.is_being_removed |= matches!(watched, Some(Watched::Removal));
+        self.is_removed &= !last.is_append;
+        let watched = watched.map(|it| ((owner, last.ticket), (self.directory.number, it)));
+        effects.watched.extend(watched);
+        for order in chain {
+            let is_harmless = matches!(
+                order.work,
+                Work::Read { .. } | Work::ReadIndex { .. } | Work::WriteIndex { .. }
+            );
+            let ends = order.is_append || self.is_being_removed;
+            self.tail.is_open &= !(ends || order.file == self.tail.file && !is_harmless);
+            if matches!(order.work, Work::Replace { by } if Some(by) == self.copy) {
+                self.copy = None;
+            }
+            effects.outputs.push(Output::File(owner, order));
+        }
+    }
+
+    /// Takes the result of a watched order.
+    pub(crate) fn saw(&mut self, watched: Watched, result: Result<&[u8], FileError>) {
+        match watched {
+            Watched::Commit { end, settles } => {
+                if settles {
+                    self.settled(result.map(|_| ()));
+                    // The waiting bytes get a write of their own before they count as failed.
+                    self.error = None;
+                }
+                let identity = result.ok().and_then(|bytes| bytes.try_into().ok());
+                if let Some((end, identity)) = end.zip(identity).filter(|_| self.is_settled()) {
+                    let identity = u32::from_le_bytes(identity);
+                    self.tail.open(&self.directory, end, identity);
+                }
+            }
+            Watched::Removal => {
+                (self.is_being_removed, self.is_removed) = (false, result.is_ok());
+                if self.is_removed {
+                    self.tail.cut(0);
+                    (self.error, self.has_void_records) = (None, self.recorded.is_some());
+                }
+            }
+        }
+    }
+
+    /// Does all that has become possible.
+    pub(crate) fn step(&mut self, view: &View, effects: &mut Effects<'_, O>) {
+        let is_forgotten = matches!(self.forget, Forget::In(batch) if batch <= view.durable);
+        if is_forgotten || self.recorded.is_some_and(|(.., batch)| batch < view.oldest) {
+            (self.recorded, self.has_void_records) = (None, false);
+            self.forget = Forget::No;
+        }
+        self.close_commit_batch(view, effects.outputs);
+        let is_pressed = self.tail.waiting() >= SETTLE_BYTES
+            || self.needs_before(view.retiring)
+            || view.is_stopping
+            || view.fault.is_some();
+        let is_due = self.settle_at <= view.now || is_pressed && self.error.is_none();
+        if is_due && !self.is_settled() {
+            self.settle(view, effects.outputs);
+        }
+        for (owner, chain) in std::mem::take(&mut self.held) {
+            self.try_orders(owner, chain, view, effects);
+        }
+        if self.leaving.is_some() || self.is_removed {
+            // After a failure it goes on waiting, as the late write and the batch are tried again.
+            let _ = self.reach(Need::Forgotten, view, effects);
+        }
+        self.set_timer(view.now);
+    }
+
+    fn close_commit_batch(&mut self, view: &View, outputs: &mut Outputs<O>) {
+        let Some(open) = self.open else { return };
+        let is_durable = open.batch.is_some_and(|batch| batch <= view.durable);
+        let result = match view.fault.and(self.error) {
+            _ if is_durable || self.is_settled() => Ok(()),
+            Some(error) if self.settling.is_none() => {
+                self.tail.cut(self.tail.waiting() - open.bytes);
+                self.has_void_records = self.recorded.is_some();
+                self.error = self.error.filter(|_| !self.is_settled());
+                self.raise_floor();
+                Err(error)
+            }
+            _ => return,
+        };
+        for ticket in open.tickets {
+            outputs.push(Output::FileDone(open.owner, ticket, result));
+        }
+        self.open = None;
+    }
+
+    fn try_orders(
+        &mut self,
+        owner: O,
+        mut chain: Vec<FileOp>,
+        view: &View,
+        effects: &mut Effects<'_, O>,
+    ) {
+        let needs = chain.iter().map(|order| self.need_of(order));
+        let need = needs.max().unwrap_or(Need::Nothing);
+        if need == Need::Settled && self.join(&mut chain, view) {
+            return self.pass(owner, chain, true, effects);
+        }
+        let is_removal = chain.iter().any(|it| matches!(it.work, Work::RemoveStream));
+        match self.reach(need, view, effects) {
+            Ok(false) => self.held.push((owner, chain)),
+            // A stream can be deleted whatever has failed.
+            Err(error) if !is_removal => {
+                for order in chain {
+                    let failed = Output::FileDone(owner, order.ticket, Err(error));
+                    effects.outputs.push(failed);
+                }
+            }
+            _ => self.pass(owner, chain, false, effects),
+        }
+    }
+
+    /// Adds what it has for the WAL, as far as that fits.
+    pub(crate) fn write(&mut self, batch: &mut Batch, view: &View) {
+        let (stream, file) = (self.directory.number, self.tail.file);
+        if self.forget == Forget::Due && batch.takes(0) {
+            batch.forget(stream);
+            self.forget = Forget::In(batch.number);
+        }
+        if self.tail.logged == self.tail.waiting() || !self.tail.write(stream, batch) {
+            return;
+        }
+        let (first, last, _) = self.recorded.unwrap_or((file, file, 0));
+        self.recorded = Some((first.min(file), last.max(file), batch.number));
+        self.clean_after = view.erasures_begun + 1;
+        self.raise_floor();
+        if let Some(open) = &mut self.open
+            && self.tail.logged == self.tail.waiting()
+        {
+            open.batch.get_or_insert(batch.number);
+        }
+    }
+
+    fn raise_floor(&mut self) {
+        if self.tail.logged == self.tail.waiting() {
+            self.floor = self.floor.max(self.next_floor.take().unwrap_or(0));
+        }
+    }
+
+    /// Sets the time of the next late write, if one is needed and none is out.
+    fn set_timer(&mut self, now: Now) {
+        if self.is_settled() || self.settling.is_some() || self.is_being_removed {
+            self.settle_at = Now::NEVER;
+        } else if self.settle_at == Now::NEVER {
+            self.settle_at = now.after(self.error.map_or(SETTLE_AFTER, |_| RETRY_AFTER));
+        }
+    }
+
+    pub(crate) fn check_invariants(&self, view: &View) {
+        assert!(self.tail.logged <= self.tail.waiting());
+        assert!(
+            !self.needs_before(view.oldest),
+            "no acknowledged byte is only in a retired batch"
+        );
+        let has_late_write = self.settling.is_some() || self.settle_at != Now::NEVER;
+        assert!(
+            self.is_settled() || has_late_write || self.is_being_removed,
+            "waiting bytes reach their segment"
+        );
+    }
+}

@@ -1,0 +1,187 @@
+//! One member in the WAL's memory, and its records. *Hot path.*
+//!
+//! Updates change the memory at once. A batch takes the entries that the files lack, and then the
+//! state, which makes them count. So updates that wait together become one, and one that is spread
+//! over several batches is whole or absent.
+
+use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
+use crate::raft_update::{Entry, Member, State};
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+#[derive(Debug, Default)]
+pub(crate) struct Kept {
+    state: State,
+    entries: VecDeque<Held>,
+    /// The bytes of their data.
+    pub(crate) bytes: u64,
+    /// So many entries at the front are in the files.
+    written: usize,
+    /// Orders its records among those of all WALs. A record that is written again keeps it.
+    pub(crate) stamp: u64,
+    /// Only an `End` record is left of it.
+    pub(crate) is_ended: bool,
+    /// Neither its newest state in the files nor its entries need an earlier batch.
+    pub(crate) floor: u64,
+    /// The entries in batches before this one are to be written again. It is 0 if none are.
+    again_before: u64,
+}
+
+#[derive(Debug)]
+struct Held {
+    entry: Entry,
+    batch: u64,
+}
+
+impl Kept {
+    pub(crate) fn with_floor(floor: u64) -> Kept {
+        Kept {
+            floor,
+            ..Kept::default()
+        }
+    }
+
+    /// At least the bytes that it takes to write it again.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        let beside = self.entries.len() * ENTRY_BYTES_MAX + self.state.head.len();
+        self.bytes + (beside + RECORD_BYTES_MAX) as u64
+    }
+
+    /// The index and the term of the entry before this place.
+    fn before(&self, place: usize) -> (u64, u64) {
+        let (index, term) = self.state.base;
+        let entry = place.checked_sub(1).map(|place| &self.entries[place].entry);
+        (index + place as u64, entry.map_or(term, |entry| entry.term))
+    }
+
+    /// `None` ends it.
+    pub(crate) fn replace(&mut self, member: Option<Member>) {
+        self.is_ended = member.is_none();
+        let Member { state, entries } = member.unwrap_or_default();
+        (self.entries, self.bytes, self.written) = (VecDeque::new(), 0, 0);
+        self.state = state;
+        self.extend(entries);
+    }
+
+    fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        self.entries.extend(entries.into_iter().map(|entry| {
+            self.bytes += entry.data.len() as u64;
+            Held { entry, batch: 0 }
+        }));
+    }
+
+    pub(crate) fn append(&mut self, state: State, after: u64, entries: Vec<Entry>) {
+        let (base, last) = (self.state.base.0, self.before(self.entries.len()).0);
+        assert!(!self.is_ended && state.member == self.state.member);
+        assert!((base..=last).contains(&after), "entries leave no gap");
+        for _ in after..last {
+            let gone = self.entries.pop_back().expect("it is behind the base");
+            self.bytes -= gone.entry.data.len() as u64;
+        }
+        self.written = self.written.min(self.entries.len());
+        self.extend(entries);
+        let own = &mut self.state;
+        (own.term, own.vote, own.commit) = (state.term, state.vote, state.commit);
+        self.move_base(state.base.0, state.head);
+    }
+
+    /// Drops the entries up to `index`. An earlier base than its own changes nothing.
+    pub(crate) fn move_base(&mut self, index: u64, head: Bytes) {
+        let count = index.checked_sub(self.state.base.0);
+        let Some(count) = count.and_then(|count| usize::try_from(count).ok()) else {
+            return;
+        };
+        assert!(
+            count <= self.entries.len(),
+            "the base is not behind the end"
+        );
+        (self.state.base, self.state.head) = (self.before(count), head);
+        for gone in self.entries.drain(..count) {
+            self.bytes -= gone.entry.data.len() as u64;
+        }
+        self.written = self.written.saturating_sub(count);
+        if self.entries.is_empty() {
+            self.entries = VecDeque::new();
+        }
+    }
+
+    pub(crate) fn has_entries_before(&self, batch: u64) -> bool {
+        let mut written = self.entries.range(..self.written);
+        written.any(|held| held.batch < batch)
+    }
+
+    /// Lets the next [`Kept::write`] make it independent of the batches before this one.
+    pub(crate) fn leave_before(&mut self, batch: u64) {
+        self.again_before = batch;
+    }
+
+    /// Adds what the files lack, and returns whether all has fitted. `rewritten` counts the bytes
+    /// of entries that they had.
+    pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch, rewritten: &mut u64) -> bool {
+        let mut place = if self.again_before > 0 {
+            0
+        } else {
+            self.written
+        };
+        while place < self.written {
+            let run = self.entries.range(place..self.written);
+            let count = run.take_while(|it| it.batch < self.again_before).count();
+            let (taken, bytes) = self.write_entries(stream, place, count, batch);
+            *rewritten += bytes;
+            if taken < count {
+                return false;
+            }
+            place += count + 1;
+        }
+        let count = self.entries.len() - self.written;
+        self.written += self.write_entries(stream, self.written, count, batch).0;
+        if self.written < self.entries.len() || !batch.takes(self.state.head.len()) {
+            return false;
+        }
+        match self.is_ended {
+            true => batch.end(stream, self.stamp),
+            false => batch.state(stream, self.stamp, &self.state, self.before(self.written)),
+        }
+        // The floor is exact only when that matters, as it takes a look at all entries.
+        if std::mem::take(&mut self.again_before) > 0 || self.floor == 0 {
+            let batches = self.entries.iter().map(|held| held.batch);
+            self.floor = batches.fold(batch.number, u64::min);
+        }
+        true
+    }
+
+    /// Adds as many as fit of `count` entries. Returns how many those are, and their bytes.
+    fn write_entries(
+        &mut self,
+        stream: u64,
+        from: usize,
+        count: usize,
+        batch: &mut Batch,
+    ) -> (usize, u64) {
+        let (mut taken, mut bytes) = (0, 0);
+        for held in self.entries.range_mut(from..from + count) {
+            let own = ENTRY_BYTES_MAX + held.entry.data.len();
+            if RECORD_BYTES_MAX + bytes + own > batch.room() {
+                batch.unfit = batch.unfit.max(RECORD_BYTES_MAX + own);
+                break;
+            }
+            (taken, bytes, held.batch) = (taken + 1, bytes + own, batch.number);
+        }
+        if taken > 0 {
+            let entries = self.entries.range(from..from + taken);
+            let entries = entries.map(|held| (held.entry.term, &held.entry.data[..]));
+            batch.entries((stream, self.state.member), self.before(from), entries);
+        }
+        (taken, (bytes - taken * ENTRY_BYTES_MAX) as u64)
+    }
+
+    pub(crate) fn check_invariants(&self, oldest: u64) {
+        let sizes = self.entries.iter().map(|held| held.entry.data.len() as u64);
+        assert_eq!(self.bytes, sizes.sum::<u64>());
+        assert!(!self.is_ended || self.entries.is_empty());
+        assert!(
+            !self.has_entries_before(oldest),
+            "no entry is only in a retired batch"
+        );
+    }
+}

@@ -1,0 +1,44 @@
+//! The outputs that wait for the shard, and the chores that are out.
+
+use crate::file_name::FileName;
+use crate::output::{Chore, ChoreId, Output};
+use std::collections::BTreeMap;
+
+/// Why a chore is out.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    Make(FileName),
+    Zero(FileName),
+    Remove(FileName),
+    RemoveEarlier,
+    /// The late write of this stream.
+    Append(u64),
+}
+
+#[derive(Debug)]
+pub(crate) struct Outputs<O> {
+    pub(crate) due: Vec<Output<O>>,
+    pub(crate) chores: BTreeMap<ChoreId, Purpose>,
+    last_chore: u64,
+}
+
+impl<O> Outputs<O> {
+    pub(crate) fn new() -> Outputs<O> {
+        Outputs {
+            due: Vec::new(),
+            chores: BTreeMap::new(),
+            last_chore: 0,
+        }
+    }
+
+    pub(crate) fn push(&mut self, output: Output<O>) {
+        self.due.push(output);
+    }
+
+    pub(crate) fn chore(&mut self, purpose: Purpose, chore: Chore) {
+        self.last_chore += 1;
+        let id = ChoreId(self.last_chore);
+        self.chores.insert(id, purpose);
+        self.push(Output::Chore(id, chore));
+    }
+}

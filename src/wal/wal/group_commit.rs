@@ -1,0 +1,324 @@
+//! The end of a turn: erasures, retirement, the next batch, and its result. *Hot path.*
+
+use super::{Earlier, Flight, Retirement, Wal};
+use crate::file_ring::{Demand, RETRY_AFTER};
+use crate::format::{Batch, Head, Key};
+use crate::output::{BLOCK, Chore, Output, Write};
+use crate::output_queue::Purpose;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::FileError;
+
+/// A longer batch would delay the votes and small updates behind it.
+const BATCH_BYTES_MAX: u64 = 2 << 20;
+/// Owners have this long to store their entries, before the WAL writes them again.
+const PATIENCE: Duration = Duration::from_secs(2);
+const REST_AFTER: Duration = Duration::from_secs(1);
+
+impl<O: Copy + Ord> Wal<O> {
+    pub(super) fn timer(&self) -> Now {
+        let retry = self.flight.as_ref().and_then(|it| it.retry.as_ref());
+        let removal = match self.earlier {
+            Earlier::RemoveAt(at) => at,
+            _ => Now::NEVER,
+        };
+        let times = [
+            retry.map_or(Now::NEVER, |(_, at)| *at),
+            removal,
+            self.erase_at(),
+            self.rest_at,
+            self.retirement.urgent_at,
+            self.ring.next_time(),
+            self.behind.next_time(),
+        ];
+        times.into_iter().fold(Now::NEVER, Now::min)
+    }
+
+    /// When the next erasure begins.
+    fn erase_at(&self) -> Now {
+        let (members, behind) = (&self.members, &self.behind);
+        let deleted = members.erase_deleted_at.min(behind.erase_deleted_at);
+        let deleted = deleted.max(self.ring.erasure_pause_end);
+        match members.erase_at.min(behind.erase_at).min(deleted) {
+            _ if self.ring.is_erasing() => Now::NEVER,
+            at if at != Now::NEVER && self.is_stopping => Now::ZERO,
+            at => at,
+        }
+    }
+
+    fn has_records(&self) -> bool {
+        self.members.has_work() || self.behind.has_work()
+    }
+
+    fn demand(&self) -> Demand {
+        let must_supersede = matches!(self.earlier, Earlier::Counting(_));
+        let is_busy = self.behind.is_busy(self.now) && !self.is_stopping;
+        let has_nothing = self.members.count() == 0 && self.behind.is_idle();
+        Demand {
+            live: self.members.live_bytes + self.behind.bytes,
+            wants_files: self.has_records() || must_supersede || is_busy,
+            is_blocked: self.is_blocked,
+            is_stopping: self.is_stopping,
+            is_closing: self.is_stopping && has_nothing && self.earlier == Earlier::Gone,
+            is_writing: self.flight.is_some(),
+        }
+    }
+
+    /// Does all that is possible now.
+    pub(super) fn advance(&mut self) {
+        self.behind.tick(&self.view(), &mut self.outputs);
+        if matches!(self.earlier, Earlier::RemoveAt(at) if at <= self.now) {
+            let (run, outputs) = (self.settings.run, &mut self.outputs);
+            outputs.chore(Purpose::RemoveEarlier, Chore::RemoveEarlier { run });
+            self.earlier = Earlier::BeingRemoved;
+        }
+        if let Some(flight) = &mut self.flight
+            && let Some((write, _)) = flight.retry.take_if(|(_, at)| *at <= self.now)
+        {
+            self.outputs.push(Output::Write(write));
+        }
+        // A pass that writes nothing may have found out that it needs a file, or may have emptied
+        // a queue. The next one acts on that.
+        let mut passes = 3;
+        while passes > 0 {
+            self.tend_files();
+            if self.flight.is_some() {
+                break;
+            }
+            let before = (self.is_blocked, self.ring.unfit, self.has_records());
+            self.write_batch();
+            let is_same = before == (self.is_blocked, self.ring.unfit, self.has_records());
+            passes = if is_same || self.flight.is_some() {
+                0
+            } else {
+                passes - 1
+            };
+        }
+        self.note_fault();
+    }
+
+    fn tend_files(&mut self) {
+        loop {
+            if self.erase_at() <= self.now {
+                (self.members.erase_at, self.behind.erase_at) = (Now::NEVER, Now::NEVER);
+                self.members.erase_deleted_at = Now::NEVER;
+                self.behind.erase_deleted_at = Now::NEVER;
+                self.ring.begin_erasure(self.now);
+            }
+            let (demand, was_erasing) = (self.demand(), self.ring.is_erasing());
+            let has_use = demand.wants_files || self.ring.first() > 0;
+            let has_end = demand.is_closing && self.ring.room().is_some();
+            if self.flight.is_none() && has_use && !has_end {
+                self.ring.turn(self.next_number(), demand.live, self.now);
+            }
+            self.ring.tend(demand, self.now, &mut self.outputs);
+            self.retire(demand);
+            if !was_erasing || self.ring.is_erasing() {
+                return;
+            }
+            self.erasure_fault = None;
+            self.behind.step_waiting(&self.view(), &mut self.outputs);
+        }
+    }
+
+    fn retire(&mut self, demand: Demand) {
+        let (before, is_urgent) = self.ring.to_retire(demand).unwrap_or((0, false));
+        let is_new = before > self.retirement.before;
+        let is_patient = self.retirement.urgent_at != Now::NEVER;
+        let is_urgent = is_urgent || self.is_stopping || self.retirement.urgent_at <= self.now;
+        if !(is_new || is_patient && is_urgent) {
+            return;
+        }
+        let before = before.max(self.retirement.before);
+        self.retirement.before = before;
+        let (members, mut hurried) =
+            self.members
+                .leave_before(before, is_urgent, &mut self.outputs);
+        let key = |is_member| move |stream| Key { stream, is_member };
+        let mut blocking: Vec<Key> = members.into_iter().map(key(true)).collect();
+        let view = self.view();
+        self.behind
+            .change_active(&view, &mut self.outputs, |stream, own| {
+                if own.needs_before(before) {
+                    blocking.push(key(false)(stream));
+                    hurried += 1;
+                    if is_urgent {
+                        own.write_again(&view);
+                    }
+                }
+            });
+        if is_new {
+            self.ring.hurried = hurried;
+        }
+        let waits = !is_urgent && !blocking.is_empty();
+        self.retirement = Retirement {
+            before,
+            blocking,
+            urgent_at: if waits {
+                self.now.after(PATIENCE)
+            } else {
+                Now::NEVER
+            },
+        };
+    }
+
+    /// The oldest batch that is needed beside those that are written or being filled.
+    fn oldest_needed(&mut self) -> u64 {
+        let Retirement {
+            before, blocking, ..
+        } = &mut self.retirement;
+        while let Some(key) = blocking.last() {
+            let is_needed = match key.is_member {
+                true => self.members.needs_before(key.stream, *before),
+                false => self.behind.needs_before(key.stream, *before),
+            };
+            if is_needed {
+                return self.durable.oldest.max(self.ring.first());
+            }
+            blocking.pop();
+        }
+        self.retirement.urgent_at = Now::NEVER;
+        self.retirement.before.max(self.ring.first())
+    }
+
+    /// Whether durable batches have all the members of earlier runs.
+    fn supersedes(&mut self) -> bool {
+        let Earlier::Counting(unwritten) = &mut self.earlier else {
+            return self.durable.supersedes;
+        };
+        let is_written = |stream: &mut u64| !self.members.needs_before(*stream, 1);
+        while unwritten.pop_if(is_written).is_some() {}
+        unwritten.is_empty()
+    }
+
+    fn write_batch(&mut self) {
+        let supersedes = self.supersedes();
+        let is_resting = self.rest_at <= self.now || self.is_stopping;
+        if self.rest_at <= self.now {
+            self.rest_at = Now::NEVER;
+        }
+        let (number, room) = (self.next_number(), self.ring.room());
+        let batch = self.has_records().then(|| self.fill(number, room));
+        self.ring.unfit = batch.as_ref().map_or(0, |batch| batch.unfit as u64);
+        let has_records = batch.as_ref().is_some_and(|batch| !batch.keys.is_empty());
+        let oldest = self.oldest_needed();
+        let spares = match self.demand().is_closing {
+            true => 0,
+            false => self.ring.spares_with(oldest),
+        };
+        let must_supersede = supersedes != self.durable.supersedes;
+        // The next batch names the keys of the last one, which tells its damage from a torn end.
+        let is_wanted = must_supersede || is_resting && !self.keys.is_empty();
+        let is_due = match room {
+            None => false,
+            Some(_) if has_records || self.ring.gains_by(spares, oldest) => true,
+            Some(0) if !self.is_stopping => false,
+            Some(_) => is_wanted || self.ring.wants_to_part(),
+        };
+        self.is_blocked = !is_due && (self.has_records() || must_supersede);
+        if !is_due {
+            if let Some(batch) = batch {
+                self.buffer = batch.into_buffer();
+            }
+            if self.rest_at == Now::NEVER {
+                self.buffer = Vec::new();
+                self.members.free_buffers();
+            }
+            return;
+        }
+        let mut batch = batch.unwrap_or_else(|| self.begin_batch(number, 0));
+        self.keys = std::mem::take(&mut batch.keys);
+        assert!(
+            (self.durable.oldest..=number).contains(&oldest),
+            "a batch needs no retired one"
+        );
+        let head = Head {
+            number,
+            oldest,
+            spares,
+            stamp: self.members.clock,
+            supersedes,
+        };
+        let cipher = self.settings.cipher.as_deref();
+        let (buffer, start) = batch.finish(self.settings.id, head, cipher);
+        let (file, offset) = self.ring.place((buffer.len() - start) as u64, spares);
+        self.outputs.push(Output::Write(Write {
+            file,
+            offset,
+            buffer,
+            start,
+        }));
+        self.rest_at = Now::NEVER;
+        self.flight = Some(Flight {
+            head,
+            error: None,
+            retry: None,
+        });
+    }
+
+    fn begin_batch(&mut self, number: u64, room: u64) -> Batch {
+        let room = usize::try_from(room).expect("a batch fits into memory");
+        Batch::new(number, room, &self.keys, std::mem::take(&mut self.buffer))
+    }
+
+    fn fill(&mut self, number: u64, room: Option<u64>) -> Batch {
+        let for_unfit = (self.ring.unfit + BLOCK as u64).next_multiple_of(BLOCK as u64);
+        let room = room.unwrap_or(0).min(BATCH_BYTES_MAX.max(for_unfit));
+        let mut batch = self.begin_batch(number, room);
+        self.members.fill(&mut batch, true);
+        // Neither kind keeps the other one out of full batches.
+        if number.is_multiple_of(2) {
+            self.members.fill(&mut batch, false);
+        }
+        self.behind.fill(&mut batch, &self.view());
+        if !number.is_multiple_of(2) {
+            self.members.fill(&mut batch, false);
+        }
+        batch
+    }
+
+    pub(super) fn batch_is_durable(&mut self, write: Write) {
+        self.durable = self.flight.take().expect("a batch is out").head;
+        self.figures.batches += 1;
+        self.figures.written_bytes += write.bytes().len() as u64;
+        (self.buffer, self.fault) = (write.buffer, None);
+        self.rest_at = self.now.after(REST_AFTER);
+        self.ring.written(self.durable.oldest);
+        self.members.written(&mut self.outputs);
+        if self.durable.supersedes && matches!(self.earlier, Earlier::Counting(_)) {
+            self.earlier = Earlier::RemoveAt(Now::ZERO);
+            self.members.drop_ends();
+        }
+        let view = self.view();
+        self.behind.written(&self.keys, &view, &mut self.outputs);
+        self.behind.step_waiting(&view, &mut self.outputs);
+    }
+
+    /// The batch is written again unchanged: at once after the first failure, and in another file
+    /// if there is one.
+    pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
+        let flight = self.flight.as_mut().expect("a batch is out");
+        let (number, bytes) = (flight.head.number, write.bytes().len() as u64);
+        if let Some(place) = self.ring.replace(number, bytes, self.now) {
+            (write.file, write.offset) = place;
+        }
+        match flight.error.replace(error) {
+            None => self.outputs.push(Output::Write(write)),
+            Some(_) => flight.retry = Some((write, self.now.after(RETRY_AFTER))),
+        }
+    }
+
+    fn note_fault(&mut self) {
+        let fault = match &self.flight {
+            Some(flight) if flight.retry.is_some() => flight.error,
+            Some(_) => self.fault,
+            None => self.ring.lack().filter(|_| self.is_blocked),
+        };
+        let is_new = std::mem::replace(&mut self.fault, fault).is_none();
+        if let Some(error) = fault.filter(|_| is_new) {
+            self.members.tell_fault(error, &mut self.outputs);
+            self.behind
+                .change_active(&self.view(), &mut self.outputs, |_, _| {});
+        }
+    }
+}

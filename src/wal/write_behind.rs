@@ -1,0 +1,298 @@
+//! The write-behind: all file orders of a shard pass here. *Hot path.*
+//!
+//! While the shard is busy with small commit batches, one that continues the last successful one of
+//! its stream is *deferred*: it is done when the WAL has it, and reaches its segment later.
+
+use crate::deferred_stream::{Deferred, Effects, View, Watched};
+use crate::format::{Batch, Key};
+use crate::member_table::ERASE_STREAM_AFTER;
+use crate::output::Output;
+use crate::output_queue::Outputs;
+use crate::segment_tail::{is_small, write_in};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::{FileError, FileOp, FileResult, Ticket};
+
+const BUSY_WITHIN: Duration = Duration::from_secs(10);
+/// No commit batch is deferred while so many bytes of all streams wait.
+const BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Behind<O> {
+    /// The streams that have had a small commit batch while the shard was busy.
+    streams: BTreeMap<u64, Deferred<O>>,
+    /// Linked orders whose last one has not come.
+    chain: Vec<FileOp>,
+    watched: BTreeMap<(O, Ticket), (u64, Watched)>,
+    /// The streams with something for a batch, those that wait for one or for an erasure, and those
+    /// with a late write to come.
+    queue: VecDeque<u64>,
+    waiting: BTreeSet<u64>,
+    timers: BTreeSet<(Now, u64)>,
+    busy_count: Option<u32>,
+    /// Small commit batches, and since when they are counted.
+    counted: (u32, Now),
+    busy_until: Now,
+    /// When an erasure is due, and when one for deleted streams is, which may be put off.
+    pub(crate) erase_at: Now,
+    pub(crate) erase_deleted_at: Now,
+    pub(crate) bytes: u64,
+    pub(crate) commit_batches: u64,
+}
+
+impl<O: Copy + Ord> Behind<O> {
+    pub(crate) fn new(busy_count: Option<u32>) -> Behind<O> {
+        Behind {
+            streams: BTreeMap::new(),
+            chain: Vec::new(),
+            watched: BTreeMap::new(),
+            queue: VecDeque::new(),
+            waiting: BTreeSet::new(),
+            timers: BTreeSet::new(),
+            busy_count,
+            counted: (0, Now::ZERO),
+            busy_until: Now::ZERO,
+            erase_at: Now::NEVER,
+            erase_deleted_at: Now::NEVER,
+            bytes: 0,
+            commit_batches: 0,
+        }
+    }
+
+    pub(crate) fn is_busy(&self, now: Now) -> bool {
+        now < self.busy_until
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Whether no segment and no order needs the WAL.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.bytes == 0 && self.waiting.is_empty() && self.queue.is_empty()
+    }
+
+    pub(crate) fn next_time(&self) -> Now {
+        self.timers.first().map_or(Now::NEVER, |(at, _)| *at)
+    }
+
+    fn count_small(&mut self, now: Now) {
+        if now.since(self.counted.1) >= BUSY_WITHIN {
+            self.counted = (0, now);
+        }
+        self.counted.0 += 1;
+        if self.busy_count.is_some_and(|busy| self.counted.0 >= busy) {
+            (self.counted, self.busy_until) = ((0, now), now.after(BUSY_WITHIN));
+        }
+    }
+
+    /// Returns whether the order concerns the WAL.
+    pub(crate) fn submit(
+        &mut self,
+        (owner, order): (O, FileOp),
+        may_defer: bool,
+        view: &View,
+        outputs: &mut Outputs<O>,
+    ) -> bool {
+        let (stream, is_linked) = (order.directory.number, order.is_linked);
+        self.chain.push(order);
+        if is_linked {
+            return false;
+        }
+        let mut chain = std::mem::take(&mut self.chain);
+        let is_small = may_defer && write_in(&chain).is_some_and(|(.., it)| is_small(it));
+        if is_small {
+            self.count_small(view.now);
+        }
+        let is_wanted = is_small && self.is_busy(view.now) && !view.is_stopping;
+        if is_wanted {
+            let new = || Deferred::new(Arc::clone(&chain[0].directory));
+            self.streams.entry(stream).or_insert_with(new);
+        }
+        let may_defer = is_wanted && view.can_defer && self.bytes < BYTES_MAX;
+        let mut is_deferred = false;
+        let is_known = self.change(stream, view, outputs, |own| {
+            own.leaving = own.leaving.filter(|_| !chain[0].is_append);
+            is_deferred = may_defer && own.defer(owner, &chain, view);
+            match is_deferred {
+                true => chain.clear(),
+                false => own.hold(owner, std::mem::take(&mut chain)),
+            }
+        });
+        self.commit_batches += u64::from(is_deferred);
+        let passed = chain.drain(..).map(|order| Output::File(owner, order));
+        outputs.due.extend(passed);
+        self.chain = chain;
+        is_known
+    }
+
+    /// Changes a stream, lets it do what it can, and notes what it waits for. Returns whether the
+    /// stream is known.
+    fn change(
+        &mut self,
+        stream: u64,
+        view: &View,
+        outputs: &mut Outputs<O>,
+        change: impl FnOnce(&mut Deferred<O>),
+    ) -> bool {
+        let Some(own) = self.streams.get_mut(&stream) else {
+            return false;
+        };
+        let (bytes, timer, was_waiting) = (own.tail.waiting(), own.settle_at, own.is_waiting());
+        change(own);
+        let mut effects = Effects {
+            outputs,
+            watched: &mut self.watched,
+            erase_at: &mut self.erase_at,
+        };
+        own.step(view, &mut effects);
+        self.bytes = self.bytes + own.tail.waiting() as u64 - bytes as u64;
+        if own.settle_at != timer {
+            self.timers.remove(&(timer, stream));
+            if own.settle_at != Now::NEVER {
+                self.timers.insert((own.settle_at, stream));
+            }
+        }
+        if own.has_records() && !std::mem::replace(&mut own.is_queued, true) {
+            self.queue.push_back(stream);
+        }
+        if own.is_waiting() && own.is_forgotten() && !own.has_held_orders() {
+            if view.erasures_begun < own.clean_after {
+                // A stream that moves may erase a message on its next shard.
+                let at = match own.leaving {
+                    Some(_) => &mut self.erase_at,
+                    None => &mut self.erase_deleted_at,
+                };
+                *at = view.now.after(ERASE_STREAM_AFTER).min(*at);
+            }
+            let left = own.leaving.map(|owner| Output::Left(owner, stream));
+            outputs.due.extend(left);
+            self.streams.remove(&stream);
+            self.waiting.remove(&stream);
+        } else if own.is_waiting() {
+            self.waiting.insert(stream);
+        } else if was_waiting {
+            self.waiting.remove(&stream);
+        }
+        true
+    }
+
+    /// Returns whether the result concerns the WAL.
+    pub(crate) fn file_done(
+        &mut self,
+        order: (O, Ticket),
+        result: &FileResult,
+        view: &View,
+        outputs: &mut Outputs<O>,
+    ) -> bool {
+        let result = result.as_deref().map_err(|error| *error);
+        self.watched
+            .remove(&order)
+            .is_some_and(|(stream, watched)| {
+                self.change(stream, view, outputs, |own| own.saw(watched, result))
+            })
+    }
+
+    pub(crate) fn appended(
+        &mut self,
+        stream: u64,
+        result: Result<(), FileError>,
+        view: &View,
+        outputs: &mut Outputs<O>,
+    ) {
+        self.change(stream, view, outputs, |own| own.settled(result));
+    }
+
+    pub(crate) fn leave(
+        &mut self,
+        (owner, stream): (O, u64),
+        view: &View,
+        outputs: &mut Outputs<O>,
+    ) -> bool {
+        let before = outputs.due.len();
+        self.change(stream, view, outputs, |own| own.leaving = Some(owner));
+        let has_left = !self.streams.contains_key(&stream);
+        if has_left {
+            // The caller learns it from the result.
+            let is_left = |output: &mut Output<O>| matches!(output, Output::Left(..));
+            outputs.due.extract_if(before.., is_left).for_each(drop);
+        }
+        has_left
+    }
+
+    pub(crate) fn fill(&mut self, batch: &mut Batch, view: &View) {
+        for _ in 0..self.queue.len() {
+            if batch.is_full() {
+                return;
+            }
+            let stream = self.queue.pop_front().expect("it was counted");
+            if let Some(own) = self.streams.get_mut(&stream) {
+                own.write(batch, view);
+                own.is_queued = own.has_records();
+                self.queue.extend(own.is_queued.then_some(stream));
+            }
+        }
+    }
+
+    /// A batch with these keys is durable.
+    pub(crate) fn written(&mut self, keys: &[Key], view: &View, outputs: &mut Outputs<O>) {
+        for key in keys.iter().filter(|key| !key.is_member) {
+            self.change(key.stream, view, outputs, |_| {});
+        }
+    }
+
+    /// Lets the streams look again whose orders wait for the WAL.
+    pub(crate) fn step_waiting(&mut self, view: &View, outputs: &mut Outputs<O>) {
+        for stream in self.waiting.clone() {
+            self.change(stream, view, outputs, |_| {});
+        }
+    }
+
+    /// Changes the streams with waiting bytes or orders.
+    pub(crate) fn change_active(
+        &mut self,
+        view: &View,
+        outputs: &mut Outputs<O>,
+        mut change: impl FnMut(u64, &mut Deferred<O>),
+    ) {
+        let all = self.streams.iter();
+        let active = all.filter(|(_, own)| own.tail.waiting() > 0 || own.is_waiting());
+        for stream in active.map(|(stream, _)| *stream).collect::<Vec<u64>>() {
+            self.change(stream, view, outputs, |own| change(stream, own));
+        }
+    }
+
+    /// Orders the late writes that are due.
+    pub(crate) fn tick(&mut self, view: &View, outputs: &mut Outputs<O>) {
+        while self.next_time() <= view.now
+            && let Some((_, stream)) = self.timers.pop_first()
+        {
+            self.change(stream, view, outputs, |_| {});
+        }
+    }
+
+    /// Whether the stream needs a batch before this one.
+    pub(crate) fn needs_before(&self, stream: u64, batch: u64) -> bool {
+        let own = self.streams.get(&stream);
+        own.is_some_and(|own| own.needs_before(batch))
+    }
+
+    pub(crate) fn check_invariants(&self, view: &View) {
+        for (stream, own) in &self.streams {
+            own.check_invariants(view);
+            assert!(
+                !own.has_records() || own.is_queued && self.queue.contains(stream),
+                "records wait for a batch"
+            );
+            assert_eq!(own.is_waiting(), self.waiting.contains(stream));
+            assert!(
+                own.settle_at == Now::NEVER || self.timers.contains(&(own.settle_at, *stream)),
+                "a late write has its timer"
+            );
+        }
+        let waiting = self.streams.values().map(|own| own.tail.waiting() as u64);
+        assert_eq!(self.bytes, waiting.sum::<u64>());
+    }
+}
