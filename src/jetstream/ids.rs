@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn a_raft_log_is_known_by_its_directory() {
         for stream in [StreamId::CATALOG, StreamId(7)] {
-            let directory = old_logs::directory_for("S", stream.0);
+            let directory = legacy_logs::directory_for("S", stream.0);
             assert_eq!(LogId::of_directory(&directory), LogId::Raft(stream));
             assert_eq!(LogId::Raft(stream).directory_number(), directory.number);
         }

@@ -3,6 +3,7 @@
 use super::client::{ATTEMPT, EMPTY, list, payload};
 use super::consistent_reads::reload;
 use crate::support::cluster::Cluster;
+use crate::support::cluster::eventually;
 use crate::trunkline;
 use serde_json::json;
 use std::time::Duration;

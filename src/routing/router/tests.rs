@@ -3,6 +3,7 @@
 
 use super::queue_choice::draw;
 use super::*;
+use crate::interest::{Memo, Scope};
 use crate::lanes;
 use crate::links::{LinkKind, RouteSlot, Share};
 use trunkline_base::ids::{ClientNumber, ConnectionId};
@@ -317,7 +318,7 @@ fn check_run_for_group(limit: Option<u64>) {
     let mut all = routers(2, 1 << 30);
     let limited = join(&mut all[0], "a", "q");
     if let Some(max) = limit {
-        all[0].limit_deliveries(limited, max);
+        all[0].interest.limit_deliveries(limited, max);
     }
     join_as(SELF, &mut all[0], "a", "q");
     for slot in [SELF, OTHER] {
@@ -329,7 +330,7 @@ fn check_run_for_group(limit: Option<u64>) {
     );
     let published = publish(&mut all[0], &run, &mut Memo::default());
     assert_eq!(published, Published::Delivered);
-    let delivered = all[0].interest().delivered(limited);
+    let delivered = all[0].interest.delivered(limited);
     assert_eq!(delivered, limit.unwrap_or(delivered));
     all[0].lanes.push(|| Now::ZERO);
     all[1].lanes.begin_drain(|| Now::NEVER);
@@ -469,6 +470,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 queue,
             };
             all[1]
+                .remote_subscriptions()
                 .set_link_interest(&mut link, &wish, weight)
                 .expect("not too much");
             let slot = if queue.is_empty() {

@@ -103,7 +103,11 @@ impl Server {
                     queue,
                 };
                 let weight = rng.below(2);
-                let set = self.shards[0].set_link_interest(&mut self.of_route, &wish, weight);
+                let set = self.shards[0].remote_subscriptions().set_link_interest(
+                    &mut self.of_route,
+                    &wish,
+                    weight,
+                );
                 set.unwrap();
             }
             _ => {
@@ -116,7 +120,7 @@ impl Server {
                 };
                 let id = self.shards[shard].subscribe(&wish).unwrap();
                 if rng.below(8) == 0 {
-                    self.shards[shard].limit_deliveries(id, 5);
+                    self.shards[shard].interest.limit_deliveries(id, 5);
                 }
                 self.subscriptions.push((shard, id));
             }

@@ -228,13 +228,18 @@ fn a_train_has_the_effects_of_its_messages() {
     for seed in 0..200 {
         let [(expected, _), (effects, count)] = [false, true].map(|takes_trains| {
             let (mut server, mut rng) = (Server::new(takes_trains), Rng::from_seed(seed));
-            server.routers.iter_mut().for_each(Router::do_without_names);
+            server
+                .routers
+                .iter_mut()
+                .for_each(|it| it.link_preparer().do_without_names());
             for key in 0..4 {
                 let (shard, slot) = (rng.below(2), [SINK, SINK, CLIENT][rng.below(3) as usize]);
                 let pattern = PATTERNS[rng.below(12) as usize];
                 let id = server.subscribe((shard as usize, slot), pattern, key);
                 if rng.below(8) == 0 {
-                    server.routers[shard as usize].limit_deliveries(id, 5);
+                    server.routers[shard as usize]
+                        .interest
+                        .limit_deliveries(id, 5);
                 }
                 let steps = [1, 50, 1 << 20][rng.below(3) as usize];
                 // At times the publisher's shard does not know of the new subscription yet.
