@@ -7,7 +7,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use trunkline::base::ids::{AccountId, Slot};
 use trunkline::base::keyed;
-use trunkline::interest::{Interest, Memo, Recipients, Scope, Wish};
+use trunkline::interest::{Interest, Memo, NewSubscription, Recipients, Scope};
 use trunkline::subject::Pattern;
 
 const SEED: u64 = 7;
@@ -32,8 +32,8 @@ fn wanting(patterns: impl Iterator<Item = String>) -> Interest {
     interest
 }
 
-fn wish(pattern: Pattern<'_>) -> Wish<'_> {
-    Wish {
+fn wish(pattern: Pattern<'_>) -> NewSubscription<'_> {
+    NewSubscription {
         account: AccountId::GLOBAL,
         slot: Slot(0),
         pattern,

@@ -10,7 +10,7 @@ use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline::base::limits::LANE_PARCELS;
 use trunkline::interest::Scope;
 use trunkline::lanes::{self, Item, Lanes, Routing, Sender};
-use trunkline::protocol::message::Run;
+use trunkline::protocol::message::UniformBatch;
 use trunkline::protocol::parser::{self, Limits, LineMemo};
 
 const LIMITS: Limits = Limits {
@@ -61,15 +61,20 @@ impl Crossing {
         for _ in 0..OPERATIONS / PUSH_EVERY {
             for _ in 0..PUSH_EVERY {
                 let message = black_box(message);
-                self.left
-                    .send(to, &Run::of_one(message), None, routing, std::iter::empty());
+                self.left.send(
+                    to,
+                    &UniformBatch::of_one(message),
+                    None,
+                    routing,
+                    std::iter::empty(),
+                );
             }
             self.left.push(|| Now::ZERO);
             self.right.begin_drain(|| Now::NEVER);
             while let Some((from, parcel)) = self.right.next_arrival() {
                 for item in parcel.items() {
                     if let Item::Messages(carried) = black_box(item) {
-                        black_box(carried.run);
+                        black_box(carried.uniform);
                         received += 1;
                     }
                 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use trunkline::base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline::base::keyed;
 use trunkline::base::secrets::Secrets;
-use trunkline::interest::{Memo, Scope, Wish};
+use trunkline::interest::{Memo, NewSubscription, Scope};
 use trunkline::lanes;
-use trunkline::protocol::message::Run;
+use trunkline::protocol::message::UniformBatch;
 use trunkline::protocol::parser::{self, Limits, LineMemo};
 use trunkline::router::{OutboxLimits, Published, Publisher, Router, Sender};
 use trunkline::subject::Pattern;
@@ -53,7 +53,7 @@ impl Publishing {
         for slot in (1..=subscribers).map(Slot) {
             router.outboxes.open(slot);
             let pattern = Pattern::new(traffic::SUBJECT.as_bytes()).expect("a pattern");
-            let subscribed = router.subscribe(&Wish {
+            let subscribed = router.subscribe(&NewSubscription {
                 account: AccountId::GLOBAL,
                 slot,
                 pattern,
@@ -88,7 +88,9 @@ impl Publishing {
                     memo: &mut memo,
                 };
                 let message = black_box(message);
-                let published = self.router.publish(publisher, &Run::of_one(message), None);
+                let published =
+                    self.router
+                        .publish(publisher, &UniformBatch::of_one(message), None);
                 assert!(published == Published::Delivered);
             }
             self.send();

@@ -7,7 +7,7 @@
 //!
 //! Invariant: no member waits for one election beyond what `timeouts` allows.
 
-use super::timeouts::Waited;
+use super::timeouts::WaitTime;
 use super::{Group, Member, Peers, majority};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -18,7 +18,7 @@ use trunkline_base::clock::Now;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Election {
     term: u64,
-    waited: Waited,
+    waited: WaitTime,
     /// It could still be won when the timers last ran.
     is_open: bool,
 }
@@ -32,10 +32,10 @@ impl Group {
     /// The library has had a request for a vote, or has made one.
     pub(super) fn note_vote(&mut self, candidate: u64) {
         let raft = &self.node.raft;
-        if raft.vote == candidate && self.timing.election.term != raft.term {
-            self.timing.election = Election {
+        if raft.vote == candidate && self.timers.election.term != raft.term {
+            self.timers.election = Election {
                 term: raft.term,
-                waited: Waited::default(),
+                waited: WaitTime::default(),
                 is_open: true,
             };
         }
@@ -43,7 +43,7 @@ impl Group {
 
     /// A leader is known, so its election is over.
     pub(super) fn close_election(&mut self) {
-        self.timing.election = Election::default();
+        self.timers.election = Election::default();
     }
 
     /// Finds out whether the election in which the member has voted can still be won.
@@ -53,7 +53,7 @@ impl Group {
         if is_candidate {
             self.note_vote(own);
         }
-        let (raft, election) = (&self.node.raft, self.timing.election);
+        let (raft, election) = (&self.node.raft, self.timers.election);
         let can_be_won = || match is_candidate {
             true => {
                 let voters = || self.members().voters();
@@ -66,7 +66,7 @@ impl Group {
             && election.term == raft.term
             && !election.waited.is_over(known_peers)
             && can_be_won();
-        self.timing.election.is_open = is_open;
+        self.timers.election.is_open = is_open;
         is_open
     }
 
@@ -79,7 +79,7 @@ impl Group {
                 .members()
                 .voters()
                 .any(|it| known_peers.is_up(it.peer) && known_peers.is_slow(it.peer, now));
-        self.timing.election.waited.add(waited, is_slow);
+        self.timers.election.waited.add(waited, is_slow);
         if self.node.raft.state != StateRole::Candidate || is_writing || waited.is_zero() {
             return;
         }
@@ -104,7 +104,7 @@ impl Group {
 
     /// Looks at a request for a pre-vote. Returns whether the library gets it.
     pub(super) fn admit_pre_vote(&mut self, request: &Message, now: Now) -> bool {
-        let (raft, election) = (&self.node.raft, self.timing.election);
+        let (raft, election) = (&self.node.raft, self.timers.election);
         if request.term <= raft.term {
             return true;
         }
@@ -117,7 +117,7 @@ impl Group {
         {
             let term = raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
-            self.timing.stand_back(term, now);
+            self.timers.stand_back(term, now);
         }
         true
     }

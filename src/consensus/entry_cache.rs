@@ -33,7 +33,7 @@ pub(super) struct Digest {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(super) struct EntryCache {
     pub(super) hard: HardState,
     /// The index and the term of the entry before the first one, and the members then.
     pub(super) base: (u64, u64),
@@ -105,7 +105,7 @@ pub(super) fn read_entries_with(
     Some(entries)
 }
 
-impl Window {
+impl EntryCache {
     pub(super) fn last(&self) -> (u64, u64) {
         self.entries
             .back()
@@ -281,7 +281,7 @@ impl Window {
     }
 }
 
-impl Storage for Window {
+impl Storage for EntryCache {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(self.hard.clone(), self.members.conf_state()))
     }
@@ -321,7 +321,7 @@ impl Storage for Window {
         Ok(self.last().0)
     }
 
-    /// The owner sends a copy, and the member then makes its own snapshot of it.
+    /// The owner sends the snapshot itself, and the member then tells its own library of it.
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
         self.behind.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

@@ -11,7 +11,7 @@
 //! The library never looks at committed entries again, so three checks stand beside it:
 //! - A member compares its entries with all that its leader names or sends.
 //! - Appends and heartbeats have a running [`Digest`], as both sides may have had the same term.
-//! - A copy is checked against the member's log, in `replica/fork_check`.
+//! - A snapshot is checked against the member's log, in `replica/fork_check`.
 //!
 //! Either side may lead. So a member first only *rejects* a leader with another history: it ignores
 //! its frames, and gives it no vote. If a majority does so, it elects one of its own. The member
@@ -26,7 +26,7 @@
 //! | `index` | the library's | 1 if the leader has committed an entry of its term |
 
 use super::entry_cache::Digest;
-use super::{Body, CopyStep, Frame, Group};
+use super::{Body, Frame, Group, SnapshotStep};
 use raft::Storage;
 use raft::eraftpb::MessageType::{
     MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote,
@@ -68,9 +68,9 @@ impl Group {
 
     /// The member's digest at the entry that a message names, if it has that entry.
     fn digest_for(&self, message: &Message) -> Option<Digest> {
-        let (window, index) = (self.node.store(), named_index(message)?);
-        let has_it = message.log_term > 0 && window.term(index).ok()? == message.log_term;
-        window.digest_at(index).filter(|_| has_it)
+        let (cache, index) = (self.node.store(), named_index(message)?);
+        let has_it = message.log_term > 0 && cache.term(index).ok()? == message.log_term;
+        cache.digest_at(index).filter(|_| has_it)
     }
 
     /// Whether a frame comes from the other side of a fork. It must be dropped then.
@@ -81,8 +81,8 @@ impl Group {
             .find(|it| it.leader.0 == frame.from)
             .copied();
         let message = match &frame.body {
-            Body::Raft(message) | Body::Rest(message) if message.term >= self.term() => message,
-            Body::Copy(_, CopyStep::Offer { term }) => {
+            Body::Raft(message) | Body::Quiesce(message) if message.term >= self.term() => message,
+            Body::Snapshot(_, SnapshotStep::Offer { term }) => {
                 return rejected.is_some_and(|it| it.leader.1 == *term);
             }
             _ => return false,
@@ -159,12 +159,12 @@ impl Group {
         let (since, sum) = (message.commit_term, message.reject_hint);
         match self.digest_for(message).filter(|_| since > 0) {
             Some(own) if own.since == since => return own.sum != sum,
-            // After a copy or an upgrade, the member goes on from its leader's digest.
+            // After a snapshot or an upgrade, the member goes on from its leader's digest.
             Some(_) => {
-                let (identity, window) = (self.identity(), self.node.mut_store());
-                window.set_digest(index, Digest { since, sum });
+                let (identity, cache) = (self.identity(), self.node.mut_store());
+                cache.set_digest(index, Digest { since, sum });
                 if let Some(log) = &mut self.raft_log {
-                    log.renew_head(identity, window);
+                    log.renew_head(identity, cache);
                 }
             }
             None => {}

@@ -27,13 +27,13 @@ pub struct Frame {
 pub enum Body {
     Raft(Message),
     /// A heartbeat after which no further ones come.
-    Rest(Message),
+    Quiesce(Message),
     /// The sender knows no leader, and may be no member.
     Join,
     /// The sender has just begun to lead, and lacks members.
     Invite,
-    /// A step of the copy with this number.
-    Copy(u64, CopyStep),
+    /// A step of the snapshot with this number.
+    Snapshot(u64, SnapshotStep),
     /// The sender is in this term, and asks its leader for the read index.
     ReadQuestion {
         round: u64,
@@ -47,17 +47,17 @@ pub enum Body {
 }
 
 #[derive(Clone, Debug)]
-pub enum CopyStep {
-    /// The leader of this term has a copy for the member.
+pub enum SnapshotStep {
+    /// The leader of this term has a snapshot for the member.
     Offer { term: u64 },
     /// The member wants the messages from this one on. It has the entries up to `applied`.
     Accept {
         next: u64,
         applied: u64,
-        /// Releases before 0.5 end a copy at a check, and do not send this.
+        /// Releases before 0.5 end a snapshot at a check, and do not send this.
         takes_checks: bool,
     },
-    /// A piece of a slice. Pieces are numbered from 1, and 0 calls the copy off.
+    /// A piece of a slice. Pieces are numbered from 1, and 0 calls the snapshot off.
     Piece {
         number: u64,
         is_last: bool,
@@ -79,7 +79,7 @@ const MESSAGES: [MessageType; 9] = [
     MessageType::MsgRequestVoteResponse,
     MessageType::MsgTimeoutNow,
 ];
-const REST: u8 = 16;
+const QUIESCE: u8 = 16;
 const JOIN: u8 = 17;
 const INVITE: u8 = 18;
 const OFFER: u8 = 19;
@@ -114,20 +114,20 @@ impl Frame {
             Body::Raft(it) => {
                 u8::try_from(MESSAGES.iter().position(|kind| *kind == it.msg_type)?).ok()?
             }
-            Body::Rest(_) => REST,
+            Body::Quiesce(_) => QUIESCE,
             Body::Join => JOIN,
             Body::Invite => INVITE,
-            Body::Copy(_, CopyStep::Offer { .. }) => OFFER,
-            Body::Copy(_, CopyStep::Accept { .. }) => ACCEPT,
-            Body::Copy(_, CopyStep::Piece { .. }) => PIECE,
-            Body::Copy(_, CopyStep::Taken(_)) => TAKEN,
+            Body::Snapshot(_, SnapshotStep::Offer { .. }) => OFFER,
+            Body::Snapshot(_, SnapshotStep::Accept { .. }) => ACCEPT,
+            Body::Snapshot(_, SnapshotStep::Piece { .. }) => PIECE,
+            Body::Snapshot(_, SnapshotStep::Taken(_)) => TAKEN,
             Body::ReadQuestion { .. } => READ_QUESTION,
             Body::ReadAnswer { .. } => READ_ANSWER,
         };
         out.extend([VERSION, kind]);
         out.numbers(&[self.group, self.peer.0, self.from, self.to]);
         match self.body {
-            Body::Raft(ref it) | Body::Rest(ref it) => {
+            Body::Raft(ref it) | Body::Quiesce(ref it) => {
                 out.numbers(&[it.term, it.log_term, it.index, it.commit, it.commit_term]);
                 out.numbers(&[it.reject.into(), it.reject_hint]);
                 out.string(&it.context);
@@ -137,30 +137,34 @@ impl Frame {
                 }
             }
             Body::Join | Body::Invite => {}
-            Body::Copy(copy, CopyStep::Offer { term }) => out.numbers(&[copy, term]),
-            Body::Copy(
-                copy,
-                CopyStep::Accept {
+            Body::Snapshot(snapshot, SnapshotStep::Offer { term }) => {
+                out.numbers(&[snapshot, term])
+            }
+            Body::Snapshot(
+                snapshot,
+                SnapshotStep::Accept {
                     next,
                     applied,
                     takes_checks,
                 },
             ) => {
-                out.numbers(&[copy, next, applied]);
+                out.numbers(&[snapshot, next, applied]);
                 out.extend(takes_checks.then_some(1));
             }
-            Body::Copy(
-                copy,
-                CopyStep::Piece {
+            Body::Snapshot(
+                snapshot,
+                SnapshotStep::Piece {
                     number,
                     is_last,
                     ref bytes,
                 },
             ) => {
-                out.numbers(&[copy, number, is_last.into()]);
+                out.numbers(&[snapshot, number, is_last.into()]);
                 put(out, bytes);
             }
-            Body::Copy(copy, CopyStep::Taken(pieces)) => out.numbers(&[copy, pieces]),
+            Body::Snapshot(snapshot, SnapshotStep::Taken(pieces)) => {
+                out.numbers(&[snapshot, pieces])
+            }
             Body::ReadQuestion { round, term } => out.numbers(&[round, term]),
             Body::ReadAnswer { answer, term } => out.numbers(&[answer.round, answer.index, term]),
         }
@@ -171,7 +175,7 @@ impl Frame {
     pub fn size_max(&self) -> usize {
         let payload = match &self.body {
             Body::Raft(it) => it.entries.iter().map(|entry| entry.data.len() + 20).sum(),
-            Body::Copy(_, CopyStep::Piece { bytes, .. }) => bytes.len(),
+            Body::Snapshot(_, SnapshotStep::Piece { bytes, .. }) => bytes.len(),
             _ => 0,
         };
         HEAD_BYTES_MAX + payload
@@ -192,20 +196,20 @@ impl Frame {
         let kind = rest.byte()?;
         let [group, peer, from, to] = rest.numbers()?;
         let body = match kind {
-            REST => Body::Rest(message(MessageType::MsgHeartbeat, [from, to], rest, keep)?),
+            QUIESCE => Body::Quiesce(message(MessageType::MsgHeartbeat, [from, to], rest, keep)?),
             JOIN => Body::Join,
             INVITE => Body::Invite,
             OFFER => {
-                let [copy, term] = rest.numbers()?;
+                let [snapshot, term] = rest.numbers()?;
                 (1..NUMBER_MAX).contains(&term).then_some(())?;
-                Body::Copy(copy, CopyStep::Offer { term })
+                Body::Snapshot(snapshot, SnapshotStep::Offer { term })
             }
             ACCEPT => {
-                let [copy, next, applied] = rest.numbers()?;
+                let [snapshot, next, applied] = rest.numbers()?;
                 let takes_checks = rest.number() == Some(1);
-                Body::Copy(
-                    copy,
-                    CopyStep::Accept {
+                Body::Snapshot(
+                    snapshot,
+                    SnapshotStep::Accept {
                         next,
                         applied,
                         takes_checks,
@@ -213,10 +217,10 @@ impl Frame {
                 )
             }
             PIECE => {
-                let [copy, number, is_last] = rest.numbers()?;
-                Body::Copy(
-                    copy,
-                    CopyStep::Piece {
+                let [snapshot, number, is_last] = rest.numbers()?;
+                Body::Snapshot(
+                    snapshot,
+                    SnapshotStep::Piece {
                         number,
                         is_last: is_last != 0,
                         bytes: keep(rest),
@@ -224,8 +228,8 @@ impl Frame {
                 )
             }
             TAKEN => {
-                let [copy, pieces] = rest.numbers()?;
-                Body::Copy(copy, CopyStep::Taken(pieces))
+                let [snapshot, pieces] = rest.numbers()?;
+                Body::Snapshot(snapshot, SnapshotStep::Taken(pieces))
             }
             READ_QUESTION => {
                 let [round, term] = rest.numbers()?;

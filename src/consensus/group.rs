@@ -8,12 +8,12 @@
 
 use super::commit_notice::CommitNotice;
 use super::debug_log::DebugLog;
-use super::entry_cache::{PART, Window, members_in};
+use super::entry_cache::{EntryCache, PART, members_in};
 use super::forks::Rejected;
-use super::memory_budget::Share;
+use super::memory_budget::BudgetShare;
 use super::proposal::entries_of;
 use super::read_index::Rounds;
-use super::timers::Timing;
+use super::timers::Timers;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
@@ -37,7 +37,7 @@ pub struct Identity {
 pub struct Group {
     identity: Identity,
     pub(super) me: Peer,
-    pub(super) node: RawNode<Window>,
+    pub(super) node: RawNode<EntryCache>,
     /// As of the last committed entry that is written here.
     members: Members,
     /// `None` for a stream in memory.
@@ -55,8 +55,8 @@ pub struct Group {
     pub(super) rounds: Option<Box<Rounds>>,
     /// Members that ask to join, for the leader.
     pub(super) joining: Vec<(Peer, u64)>,
-    pub(super) timing: Timing,
-    pub(super) share: Share,
+    pub(super) timers: Timers,
+    pub(super) share: BudgetShare,
     /// It has lost entries that it had acknowledged, or has got some that make no sense.
     is_broken: bool,
     /// It is broken because it has committed entries that its leader does not have.
@@ -115,35 +115,35 @@ impl Group {
         mut raft_log: Option<RaftLog>,
         seed: u64,
     ) -> Group {
-        let (mut window, first) = (Window::default(), u64::from(!members.0.is_empty()));
-        window.reset((first, first), members);
-        (window.hard.term, window.hard.commit) = (first, first);
+        let (mut cache, first) = (EntryCache::default(), u64::from(!members.0.is_empty()));
+        cache.reset((first, first), members);
+        (cache.hard.term, cache.hard.commit) = (first, first);
         if let Some(raft_log) = &mut raft_log {
-            raft_log.rewrite(identity, &window);
+            raft_log.rewrite(identity, &cache);
         }
-        Group::restored(Saved { identity, window }, me, raft_log, seed)
+        Group::restored(Saved { identity, cache }, me, raft_log, seed)
     }
 
     /// A member as its Raft log has it.
     pub fn restored(saved: Saved, me: Peer, raft_log: Option<RaftLog>, seed: u64) -> Group {
-        let Saved { identity, window } = saved;
+        let Saved { identity, cache } = saved;
         let config = Config {
             id: identity.member,
             election_tick: ELECTION_TICKS,
             heartbeat_tick: 2,
-            applied: window.base.0,
+            applied: cache.base.0,
             max_size_per_msg: PART_BYTES as u64,
             max_inflight_msgs: IN_FLIGHT_MAX,
             check_quorum: true,
             pre_vote: true,
             ..Config::default()
         };
-        let members = window.members.clone();
+        let members = cache.members.clone();
         let debug_log = Arc::<DebugLog>::default();
         Group {
             identity,
             me,
-            node: RawNode::new(&config, window, &debug_log.logger())
+            node: RawNode::new(&config, cache, &debug_log.logger())
                 .expect("its members were checked"),
             members,
             raft_log,
@@ -154,8 +154,8 @@ impl Group {
             reads: (0, 0),
             rounds: None,
             joining: Vec::new(),
-            timing: Timing::new(seed),
-            share: Share::default(),
+            timers: Timers::new(seed),
+            share: BudgetShare::default(),
             is_broken: false,
             has_forked: false,
             rejected: Vec::new(),
@@ -219,16 +219,16 @@ impl Group {
     }
 
     /// The index before the entries in memory, and their bytes.
-    pub fn window(&self) -> (u64, usize) {
+    pub fn cache(&self) -> (u64, usize) {
         (self.node.store().base.0, self.node.store().bytes())
     }
 
     /// The term and the members at an index. `None` if that is not in memory.
     pub fn at(&self, index: u64) -> Option<(u64, Members)> {
-        let window = self.node.store();
-        (window.base.0..=window.last().0)
+        let cache = self.node.store();
+        (cache.base.0..=cache.last().0)
             .contains(&index)
-            .then(|| window.at(index))
+            .then(|| cache.at(index))
     }
 
     /// Whether it has nearly all that its leader has committed.
@@ -291,7 +291,7 @@ impl Group {
         self.unwritten.front().map(|oldest| oldest.since)
     }
 
-    /// The members that need a copy, as far as that is news.
+    /// The members that need a snapshot, as far as that is news.
     pub fn take_behind(&mut self) -> impl Iterator<Item = u64> + use<> {
         self.node.store().behind.take().into_iter()
     }
@@ -329,14 +329,14 @@ impl Group {
         for mut message in messages {
             self.add_digest(&mut message);
             let to = message.to;
-            match self.timing.is_resting && message.msg_type == MessageType::MsgHeartbeat {
-                true => self.send(to, Body::Rest(message)),
+            match self.timers.is_quiescent && message.msg_type == MessageType::MsgHeartbeat {
+                true => self.send(to, Body::Quiesce(message)),
                 false => self.send(to, Body::Raft(message)),
             }
         }
     }
 
-    /// Takes a frame. Returns it if it is a step of a copy, which is for the owner.
+    /// Takes a frame. Returns it if it is a step of a snapshot, which is for the owner.
     pub fn take(&mut self, frame: Frame, now: Now) -> Option<Frame> {
         let own = self.identity;
         let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join | Body::Invite);
@@ -356,17 +356,17 @@ impl Group {
                 }
                 self.step(message, now);
             }
-            Body::Rest(message) => {
+            Body::Quiesce(message) => {
                 self.leaders_commit = self.leaders_commit.max(Some(message.commit));
                 self.step(message, now);
-                self.rest_with_leader(frame.from, now);
+                self.quiesce_with_leader(frame.from, now);
             }
             Body::Join => self.hear_join(frame.peer, frame.from, now),
             Body::Invite if self.leader().is_none() => self.send_to(frame.peer, 0, Body::Join),
             Body::Invite => {}
             Body::ReadQuestion { round, term } => self.take_question(frame.from, term, round),
             Body::ReadAnswer { answer, term } => self.take_answer(frame.from, answer, term),
-            Body::Copy(..) => return Some(frame),
+            Body::Snapshot(..) => return Some(frame),
         }
         None
     }
@@ -425,7 +425,7 @@ impl Group {
             let _ = self.node.step(message);
         }
         if is_vote {
-            self.timing.put_off_campaign(now);
+            self.timers.put_off_campaign(now);
             self.note_vote(from);
         }
     }
@@ -489,7 +489,7 @@ impl Group {
         self.node.transfer_leader(to);
     }
 
-    /// The log has got a copy from the leader of `term`, with all entries up to `at`.
+    /// The log has got a snapshot from the leader of `term`, with all entries up to `at`.
     pub fn restore(
         &mut self,
         (leader, term): (u64, u64),
@@ -543,20 +543,20 @@ impl Group {
 
     fn take_ready(&mut self, now: Now) {
         let mut ready = self.node.ready();
-        let window = self.node.mut_store();
+        let cache = self.node.mut_store();
         let is_restored = !ready.snapshot().is_empty();
         if is_restored {
             let metadata = ready.snapshot().get_metadata();
             self.members = std::mem::take(&mut self.restored);
-            window.reset((metadata.index, metadata.term), self.members.clone());
+            cache.reset((metadata.index, metadata.term), self.members.clone());
         }
         let entries = ready.take_entries();
         let from = entries
             .first()
-            .map_or_else(|| window.last().0, |first| first.index - 1);
-        window.append(entries);
+            .map_or_else(|| cache.last().0, |first| first.index - 1);
+        cache.append(entries);
         if let Some(hard) = ready.hs() {
-            window.hard = hard.clone();
+            cache.hard = hard.clone();
         }
         // After a crash, only the noted commit tells a member that it votes, and who else does.
         let has_members = ready
@@ -565,7 +565,7 @@ impl Group {
             .any(|it| members_in(it).is_some());
         let must_sync = ready.must_sync() || has_members;
         match &mut self.raft_log {
-            Some(log) if is_restored => log.rewrite(self.identity, window),
+            Some(log) if is_restored => log.rewrite(self.identity, cache),
             Some(log) if must_sync => log.append(from),
             _ => {}
         }
@@ -627,26 +627,26 @@ impl Group {
     /// The files of the stream have the entries up to `stored`, the last erasure among them in
     /// `erased_at`. `is_lacked`: a member that is up needs some of them.
     pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
-        let (applied, is_resting) = (self.node.raft.raft_log.applied, self.timing.is_resting);
-        let (window, done) = (self.node.mut_store(), stored.min(applied));
+        let (applied, is_quiescent) = (self.node.raft.raft_log.applied, self.timers.is_quiescent);
+        let (cache, done) = (self.node.mut_store(), stored.min(applied));
         if let Some(log) = &mut self.raft_log {
-            log.release(self.identity, window, done, erased_at);
+            log.release(self.identity, cache, done, erased_at);
         }
         let mut spare = self.share.awaited_after.map_or(done, |it| it.min(done));
         // A follower may have acknowledged only some parts of a proposal.
         while spare < done
-            && window
+            && cache
                 .get(spare)
                 .is_some_and(|it| it.data.first() == Some(&PART))
         {
             spare -= 1;
         }
-        window.trim(spare, self.share.window_max(is_lacked, is_resting));
+        cache.trim(spare, self.share.cache_max(is_lacked, is_quiescent));
         if spare < done {
-            window.trim(done, self.share.awaited_max());
+            cache.trim(done, self.share.awaited_max());
         }
-        if is_resting {
-            window.shrink();
+        if is_quiescent {
+            cache.shrink();
             let raft = &mut self.node.raft;
             raft.maybe_free_inflight_buffers();
             raft.raft_log.unstable.entries.shrink_to_fit();
@@ -658,8 +658,8 @@ impl Group {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        let (window, log) = (self.node.store(), &self.node.raft.raft_log);
-        window.check_invariants();
+        let (cache, log) = (self.node.store(), &self.node.raft.raft_log);
+        cache.check_invariants();
         assert!(log.applied <= log.committed && log.committed <= log.last_index());
         assert!(!self.is_leader() || self.is_voter(), "a leader is a voter");
         assert!(
@@ -668,7 +668,7 @@ impl Group {
                 .is_sorted_by_key(|it| (it.number, it.position))
         );
         if let Some(raft_log) = &self.raft_log {
-            raft_log.check_invariants(window);
+            raft_log.check_invariants(cache);
             let awaited = self.unwritten.back().map_or(0, |last| last.position);
             assert!(
                 awaited <= raft_log.end(),

@@ -10,7 +10,7 @@
 //!
 //! The entries of a change take the place of those with the same or later indexes.
 
-use super::entry_cache::{NUMBER_MAX, Window, read_entries, write_entries};
+use super::entry_cache::{EntryCache, NUMBER_MAX, read_entries, write_entries};
 use super::{Identity, Members, Saved};
 use std::sync::Arc;
 use trunkline_base::codec::{Put, Take};
@@ -38,23 +38,23 @@ pub fn read(opened: &Opened) -> Option<Member> {
 
 fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
     let [cluster, group, member, index, term] = rest.numbers()?;
-    let mut window = Window::default();
-    window.reset((index, term), Members::read(&mut rest)?);
+    let mut cache = EntryCache::default();
+    cache.reset((index, term), Members::read(&mut rest)?);
     for mut rest in std::iter::once(rest).chain(changes.iter().map(Vec::as_slice)) {
         let [term, vote, commit, before] = rest.numbers()?;
-        if !(index..=window.last().0).contains(&before) || before.max(term) > NUMBER_MAX {
+        if !(index..=cache.last().0).contains(&before) || before.max(term) > NUMBER_MAX {
             return None;
         }
-        window.append(read_entries(rest, (before, 0))?);
-        (window.hard.term, window.hard.vote) = (term, vote);
-        window.hard.commit = commit.clamp(index, window.last().0);
+        cache.append(read_entries(rest, (before, 0))?);
+        (cache.hard.term, cache.hard.vote) = (term, vote);
+        cache.hard.commit = commit.clamp(index, cache.last().0);
     }
     let identity = Identity {
         cluster,
         group,
         member,
     };
-    (member != 0).then(|| Saved { identity, window }.to_member())
+    (member != 0).then(|| Saved { identity, cache }.to_member())
 }
 
 /// Puts a member into a new log, whose directory is from [`directory_for`]. The caller flushes the
@@ -65,8 +65,8 @@ pub fn write(member: &Member, log: &mut Log) -> bool {
 }
 
 fn value_of(member: &Member) -> Option<Vec<u8>> {
-    let Saved { identity, window } = Saved::of(member)?;
-    let ((index, term), hard, mut value) = (window.base, &window.hard, Vec::new());
+    let Saved { identity, cache } = Saved::of(member)?;
+    let ((index, term), hard, mut value) = (cache.base, &cache.hard, Vec::new());
     value.numbers(&[
         identity.cluster,
         identity.group,
@@ -74,9 +74,9 @@ fn value_of(member: &Member) -> Option<Vec<u8>> {
         index,
         term,
     ]);
-    window.members.write(&mut value);
+    cache.members.write(&mut value);
     value.numbers(&[hard.term, hard.vote, hard.commit, index]);
-    write_entries(window.after(index), &mut value);
+    write_entries(cache.after(index), &mut value);
     Some(value)
 }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
 //! | `group` | one member of a group: frames in and out, proposals, writes |
-//! | `timers` | when a member ticks, campaigns and rests |
+//! | `timers` | when a member ticks, campaigns and quiesces |
 //! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
 //! | `link_backlog` | whether a leader's entries still move on narrow links |
 //! | `elections` | keeps members from spoiling each other's elections |
@@ -54,16 +54,20 @@ pub mod replica;
 mod timeouts;
 mod timers;
 
-pub use frames::{Body, CopyStep, Frame, VERSION};
+pub use frames::{Body, Frame, SnapshotStep, VERSION};
 pub use group::{Group, Identity, Next, Progress};
-pub use liveness::{Signs, SignsOfLife};
+pub use liveness::{Liveness, PeerLiveness};
 pub use members::{Member, Members};
-pub use membership_change::{Reshaped, voters_needed};
+pub use membership_change::{MembershipChange, voters_needed};
 pub use memory_budget::Budget;
 pub use peers::{Peer, Peers, Presence};
 pub use proposal::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use read_index::ReadIndex;
+
+// Another path to the module, for code outside this repository.
+#[doc(hidden)]
+pub use legacy_logs as old_logs;
 
 /// The smallest number of `count` members that is more than half.
 pub fn majority(count: usize) -> usize {

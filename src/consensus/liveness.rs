@@ -1,4 +1,4 @@
-//! The signs of life of other servers. *Hot path: `Signs::note_bytes`.*
+//! The signs of life of other servers. *Hot path: `PeerLiveness::note_bytes`.*
 //!
 //! The links to a server may live on any shard, so they note what they see in numbers that all
 //! threads share. The failure detector reads these, and adds what the beats say. Groups read that
@@ -19,15 +19,15 @@ use trunkline_base::clock::Now;
 
 /// The signs of all servers that a link or the detector knows.
 #[derive(Debug, Default)]
-pub struct SignsOfLife(Mutex<BTreeMap<Peer, Arc<Seen>>>);
+pub struct Liveness(Mutex<BTreeMap<Peer, Arc<LastSeen>>>);
 
 /// The signs of one server. The default takes no notes, and stands for a server that is never slow.
 #[derive(Clone, Debug, Default)]
-pub struct Signs(Option<Arc<Seen>>);
+pub struct PeerLiveness(Option<Arc<LastSeen>>);
 
 /// Times are in nanoseconds.
 #[derive(Debug, Default)]
-struct Seen {
+struct LastSeen {
     bytes_at: AtomicU64,
     beat_at: AtomicU64,
     /// The last time at which it has acknowledged bytes of a backlog on a replica link.
@@ -43,19 +43,19 @@ struct Seen {
 /// Bytes are noted no more often, so that shards seldom write to the memory that they share.
 const NOTE_EVERY: Duration = Duration::from_millis(20);
 
-impl SignsOfLife {
+impl Liveness {
     /// The signs of the server with this name. A link asks once, and keeps them.
-    pub fn of(&self, server_name: &str) -> Signs {
+    pub fn of(&self, server_name: &str) -> PeerLiveness {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = Peer::named(server_name);
         if !all.contains_key(&peer) {
             all.retain(|_, seen| Arc::strong_count(seen) > 1);
         }
-        Signs(Some(Arc::clone(all.entry(peer).or_default())))
+        PeerLiveness(Some(Arc::clone(all.entry(peer).or_default())))
     }
 }
 
-impl Signs {
+impl PeerLiveness {
     /// A server whose last beat is older has missed two.
     pub const LATE_AFTER: Duration = Duration::from_millis(750);
 
@@ -115,7 +115,7 @@ impl Signs {
 
     /// When its process was last heard.
     pub fn heard_at(&self) -> Now {
-        let last = |seen: &Arc<Seen>| time(&seen.bytes_at).max(time(&seen.beat_at));
+        let last = |seen: &Arc<LastSeen>| time(&seen.bytes_at).max(time(&seen.beat_at));
         self.0.as_ref().map_or(Now::ZERO, last)
     }
 
@@ -129,32 +129,34 @@ impl Signs {
 
     /// Whether its beats are late: it is paused or starved, or they wait on a full link.
     pub fn is_late(&self, now: Now) -> bool {
-        let is_late = |seen: &Arc<Seen>| time(&seen.beat_at).after(Signs::LATE_AFTER) <= now;
+        let is_late =
+            |seen: &Arc<LastSeen>| time(&seen.beat_at).after(PeerLiveness::LATE_AFTER) <= now;
         self.0.as_ref().is_some_and(is_late)
     }
 
     /// Whether its beats are late or its disk stands still. Either holds up its answers.
     pub fn is_slow(&self, now: Now) -> bool {
-        let is_stalled = |seen: &Arc<Seen>| seen.is_disk_stalled.load(Relaxed);
+        let is_stalled = |seen: &Arc<LastSeen>| seen.is_disk_stalled.load(Relaxed);
         self.is_late(now) || self.0.as_ref().is_some_and(is_stalled)
     }
 
     /// Whether its process or its disk stands still. One that is only busy still sends bytes.
     pub fn is_halted(&self, now: Now) -> bool {
         self.0.as_ref().is_some_and(|seen| {
-            seen.is_disk_stalled.load(Relaxed) || self.heard_at().after(Signs::LATE_AFTER) <= now
+            seen.is_disk_stalled.load(Relaxed)
+                || self.heard_at().after(PeerLiveness::LATE_AFTER) <= now
         })
     }
 }
 
 /// Two are equal if they are those of one server, whatever has been noted.
-impl PartialEq for Signs {
-    fn eq(&self, other: &Signs) -> bool {
+impl PartialEq for PeerLiveness {
+    fn eq(&self, other: &PeerLiveness) -> bool {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
     }
 }
 
-impl Eq for Signs {}
+impl Eq for PeerLiveness {}
 
 #[inline]
 fn time(nanos: &AtomicU64) -> Now {
@@ -171,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_machine_is_unreachable_only_if_no_link_hears_it() {
-        let all = SignsOfLife::default();
+        let all = Liveness::default();
         let (one, other) = (all.of("a"), all.of("a"));
         let millis = |since| one.unreachable_for(at(since)).as_millis();
         one.note_bytes(at(1000));
@@ -187,7 +189,7 @@ mod tests {
 
     #[test]
     fn signs_that_nobody_holds_are_forgotten() {
-        let all = SignsOfLife::default();
+        let all = Liveness::default();
         let kept = all.of("kept");
         for number in 0..100 {
             all.of(&number.to_string()).note_bytes(at(1000));

@@ -16,7 +16,7 @@ use trunkline_base::clock::Now;
 
 /// How far a leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reshaped {
+pub enum MembershipChange {
     /// Each wanted server has a voter, and there is no other member.
     Done,
     /// Only the leader itself is left to go.
@@ -36,21 +36,26 @@ pub fn voters_needed(wanted: usize) -> usize {
 
 impl Group {
     /// Takes the next step, if one is possible.
-    pub fn reshape(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Reshaped {
+    pub fn change_membership(
+        &mut self,
+        wanted: &[Peer],
+        known_peers: &Peers,
+        now: Now,
+    ) -> MembershipChange {
         if !self.can_propose() || self.node.raft.has_pending_conf() {
-            return Reshaped::UnderWay;
+            return MembershipChange::UnderWay;
         }
         let is_whole = self.members().0.len() == wanted.len() && self.has_voters_on(wanted);
         if is_whole && self.joining.is_empty() {
-            return Reshaped::Done;
+            return MembershipChange::Done;
         }
         if let Some(members) = self.next_members(wanted, known_peers, now) {
             self.propose_members(&members, now);
-            return Reshaped::UnderWay;
+            return MembershipChange::UnderWay;
         }
         match self.has_voters_on(wanted) && !wanted.contains(&self.me) {
-            true => Reshaped::MustHandOver,
-            false => Reshaped::UnderWay,
+            true => MembershipChange::MustHandOver,
+            false => MembershipChange::UnderWay,
         }
     }
 
@@ -196,7 +201,7 @@ impl Group {
             let silence = self.progress(voter.id, now).silence;
             silence.is_some_and(|silence| {
                 silence < SILENCE_MAX
-                    || self.is_resting()
+                    || self.is_quiescent()
                     || self.progress(voter.id, now).matched == self.last().0
             })
         };

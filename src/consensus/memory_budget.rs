@@ -6,14 +6,14 @@
 //! | use | what happens |
 //! |---|---|
 //! | 1/2 | Stored entries go, unless a member lacks them. |
-//! | 3/4 | Those go too, unless they are awaited. That member gets a copy. |
+//! | 3/4 | Those go too, unless they are awaited. That member gets a snapshot. |
 //! | 1/2 without stored entries | Streams write their files at once. |
 //! | 1/2 without stored entries that are not awaited | Publishers are held. |
 //! | all, without stored entries | Followers take no more entries. |
 //! | all, by awaited entries alone | These go too. |
 //!
-//! Stored entries are *awaited* while a follower that lacks them goes on taking entries. A copy for
-//! it would cost more memory and work than they do.
+//! Stored entries are *awaited* while a follower that lacks them goes on taking entries. A snapshot
+//! for it would cost more memory and work than they do.
 //!
 //! On a disk with little room, entries that wait for segments are bounded by that room too. Streams
 //! write their files at once, and a follower stores its entries before it takes more.
@@ -50,21 +50,21 @@ pub struct Budget {
 enum Use {
     /// Entries of a leader, and those that a follower has written and does not know as committed.
     Shared,
-    /// A follower's entries and slices of a copy that wait for its own disk.
+    /// A follower's entries and slices of a snapshot that wait for its own disk.
     Unstored,
     /// Stored entries, which stay for other members.
     Kept,
     /// Stored entries that a follower is about to take.
     Awaited,
-    /// Slices of copies that a leader has read, until their members have applied them.
-    Copies,
+    /// Slices of snapshots that a leader has read, until their members have applied them.
+    Snapshots,
 }
 
-const USES: usize = Use::Copies as usize + 1;
+const USES: usize = Use::Snapshots as usize + 1;
 
 /// The part of one member. Without a budget it counts by itself, as the catalog's member does.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct BudgetShare {
     budget: Option<Arc<Budget>>,
     /// By [`Use`]: its bytes, and those that the budget knows.
     held: [u64; USES],
@@ -137,7 +137,10 @@ impl Budget {
     /// The bytes that cannot be dropped.
     #[inline]
     fn needed(&self) -> u64 {
-        self.disk.waiting() + self.of(Use::Shared) + self.of(Use::Unstored) + self.of(Use::Copies)
+        self.disk.waiting()
+            + self.of(Use::Shared)
+            + self.of(Use::Unstored)
+            + self.of(Use::Snapshots)
     }
 
     #[inline]
@@ -146,9 +149,9 @@ impl Budget {
     }
 }
 
-impl Default for Share {
-    fn default() -> Share {
-        Share {
+impl Default for BudgetShare {
+    fn default() -> BudgetShare {
+        BudgetShare {
             budget: None,
             held: [0; USES],
             told: [0; USES],
@@ -162,7 +165,7 @@ impl Default for Share {
     }
 }
 
-impl Share {
+impl BudgetShare {
     fn set(&mut self, which: Use, bytes: u64) {
         let (place, told) = (which as usize, bytes.next_multiple_of(STEP));
         self.held[place] = bytes;
@@ -223,21 +226,22 @@ impl Share {
         self.held[Use::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
     }
 
-    /// The bytes that the window may have with its stored entries.
-    pub(super) fn window_max(&self, is_lacked: bool, is_resting: bool) -> usize {
+    /// The bytes that the entry cache may have with its stored entries.
+    pub(super) fn cache_max(&self, is_lacked: bool, is_quiescent: bool) -> usize {
         let limit = self.limit();
-        let (wanted, mark) = match (is_lacked, is_resting) {
+        let (wanted, mark) = match (is_lacked, is_quiescent) {
             (true, _) => ((limit / 4).min(LACKED_BYTES_MAX), limit / 4 * 3),
             (false, false) => (SPARE_BYTES_MAX, limit / 2),
             (false, true) => return 0,
         };
-        let own = self.told.iter().sum::<u64>() - self.told[Use::Copies as usize];
+        let own = self.told.iter().sum::<u64>() - self.told[Use::Snapshots as usize];
         let all = self.needed() + self.of_all(Use::Kept) + self.of_all(Use::Awaited);
         let others = all.saturating_sub(own);
         usize::try_from(wanted.min(mark.saturating_sub(others))).unwrap_or(usize::MAX)
     }
 
-    /// The bytes that the window may have with its awaited entries. Not all publishers can be held.
+    /// The bytes that the entry cache may have with its awaited entries. Not all publishers can be
+    /// held.
     pub(super) fn awaited_max(&self) -> usize {
         let limit = self.limit();
         match self.of_all(Use::Awaited) <= limit {
@@ -251,10 +255,10 @@ impl Share {
         waiting < CROWDED_FLUSH_BYTES || waiting <= self.limit() / 8 && !self.is_used_up()
     }
 
-    /// Whether a leader reads a further slice for a copy that holds so many bytes.
-    pub(super) fn may_copy(&self, held: u64) -> bool {
+    /// Whether a leader reads a further slice for a snapshot that holds so many bytes.
+    pub(super) fn may_send_snapshot(&self, held: u64) -> bool {
         let part = if held == 0 { 4 } else { 8 };
-        self.of_all(Use::Copies) <= self.limit() / part
+        self.of_all(Use::Snapshots) <= self.limit() / part
     }
 
     /// Whether entries are kept for the member on this server.
@@ -263,19 +267,19 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for BudgetShare {
     fn drop(&mut self) {
         self.held = [0; USES];
         self.settle();
     }
 }
 
-/// The memory of a replica beside the window of its group.
+/// The memory of a replica beside the entry cache of its group.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Beside {
+pub(super) struct BytesOutsideCache {
     /// The changes of a leader that no entry has yet.
     pub(super) open: u64,
-    /// Slices of copies that it sends, and of one that it gets.
+    /// Slices of snapshots that it sends, and of one that it gets.
     pub(super) sent: u64,
     pub(super) received: u64,
 }
@@ -297,8 +301,8 @@ impl Group {
         self.share.room = room.map_or(u64::MAX, |room| room.saturating_sub(unapplied()));
     }
 
-    /// Says which servers have no room. Their members get a copy when they have some again: entries
-    /// would bring them all that was removed meanwhile.
+    /// Says which servers have no room. Their members get a snapshot when they have some again:
+    /// entries would bring them all that was removed meanwhile.
     pub fn set_full_peers(&mut self, peers: impl Iterator<Item = Peer>) {
         self.share.full_peers.clear();
         self.share.full_peers.extend(peers);
@@ -320,7 +324,7 @@ impl Group {
         !self.share.lost.is_empty() && there.all(|it| self.share.lost.contains(&it.id))
     }
 
-    /// Whether it takes no messages and no copy, because its store is at its limit.
+    /// Whether it takes no messages and no snapshot, because its store is at its limit.
     pub fn is_full(&self) -> bool {
         self.share.room < ROOM_MIN
     }
@@ -329,8 +333,8 @@ impl Group {
     pub fn wants_flush(&self, waiting: u64) -> bool {
         let (share, limit) = (&self.share, self.share.limit());
         let entries = share.held[Use::Shared as usize] + share.held[Use::Unstored as usize];
-        // A member that rests does not look again when the budget fills.
-        let crowded = limit / if self.is_resting() { 8 } else { 2 };
+        // A member that quiesces does not look again when the budget fills.
+        let crowded = limit / if self.is_quiescent() { 8 } else { 2 };
         let mark = match share.needed() {
             needed if needed > limit => 1,
             needed if needed > crowded || share.is_disk_tight() => CROWDED_FLUSH_BYTES,
@@ -366,12 +370,12 @@ impl Group {
         (self.share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
     }
 
-    pub(super) fn takes_copy(&self) -> bool {
+    pub(super) fn takes_snapshot(&self) -> bool {
         !self.is_full() && !self.share.is_used_up()
     }
 
     fn takes_entries(&self, bytes: u64) -> bool {
-        let (share, window) = (&self.share, self.node.store());
+        let (share, cache) = (&self.share, self.node.store());
         let unstored = share.held[Use::Unstored as usize] + bytes;
         let has_memory = || match share.has_fault {
             // Its bytes may stay for long, and must leave room for the other streams.
@@ -380,7 +384,7 @@ impl Group {
         };
         let is_amid_proposal = || {
             let unstable = self.node.raft.raft_log.unstable_entries().last();
-            let last = unstable.or_else(|| window.get(window.last().0));
+            let last = unstable.or_else(|| cache.get(cache.last().0));
             last.is_some_and(|entry| entry.data.first() == Some(&PART))
         };
         !self.is_full() && (unstored <= QUIET_BYTES || has_memory()) || is_amid_proposal()
@@ -405,15 +409,15 @@ impl Group {
     }
 
     /// Counts what the member holds. Its files have the entries up to `stored`.
-    pub(super) fn count(&mut self, stored: u64, beside: Beside, has_fault: bool) {
-        let (window, log) = (self.node.store(), &self.node.raft.raft_log);
-        let after = |index: u64| window.bytes_after(index.max(stored)) as u64;
-        let (all, needed) = (window.bytes() as u64, after(stored));
+    pub(super) fn count(&mut self, stored: u64, beside: BytesOutsideCache, has_fault: bool) {
+        let (cache, log) = (self.node.store(), &self.node.raft.raft_log);
+        let after = |index: u64| cache.bytes_after(index.max(stored)) as u64;
+        let (all, needed) = (cache.bytes() as u64, after(stored));
         let shared = match self.is_leader() {
             true => needed,
             false => after(log.committed).saturating_sub(after(log.persisted)),
         };
-        let lacked = (self.share.awaited_after).map_or(0, |it| window.bytes_after(it) as u64);
+        let lacked = (self.share.awaited_after).map_or(0, |it| cache.bytes_after(it) as u64);
         let awaited = lacked.saturating_sub(needed);
         let share = &mut self.share;
         share.has_fault = has_fault;
@@ -421,8 +425,8 @@ impl Group {
         share.set(Use::Unstored, needed - shared + beside.received);
         share.set(Use::Kept, all - needed - awaited);
         share.set(Use::Awaited, awaited);
-        share.set(Use::Copies, beside.sent);
-        if self.timing.is_resting {
+        share.set(Use::Snapshots, beside.sent);
+        if self.timers.is_quiescent {
             share.settle();
         }
         if self.share.has_refused && self.takes_entries(QUIET_BYTES + 1) {
@@ -453,11 +457,11 @@ mod tests {
 
     const LIMIT: u64 = 16 << 20;
 
-    fn shares<const N: usize>() -> (Arc<Budget>, [Share; N]) {
+    fn shares<const N: usize>() -> (Arc<Budget>, [BudgetShare; N]) {
         let budget = Arc::new(Budget::new(Arc::default()));
         budget.set_limit(LIMIT);
         let shares = std::array::from_fn(|_| {
-            let mut share = Share::default();
+            let mut share = BudgetShare::default();
             share.budget = Some(Arc::clone(&budget));
             share
         });
@@ -516,13 +520,13 @@ mod tests {
     #[test]
     fn stored_entries_go_first_and_hold_no_publisher() {
         let (budget, [mut lagged, mut other]) = shares();
-        assert_eq!(lagged.window_max(true, false) as u64, LIMIT / 4);
+        assert_eq!(lagged.cache_max(true, false) as u64, LIMIT / 4);
         lagged.set(Use::Kept, LIMIT / 4);
         other.set(Use::Shared, LIMIT / 2);
         assert!(!budget.is_crowded());
-        assert_eq!(lagged.window_max(false, false), 0);
-        assert_eq!(lagged.window_max(true, false) as u64, LIMIT / 4);
+        assert_eq!(lagged.cache_max(false, false), 0);
+        assert_eq!(lagged.cache_max(true, false) as u64, LIMIT / 4);
         other.set(Use::Shared, LIMIT / 4 * 3);
-        assert_eq!(lagged.window_max(true, false), 0);
+        assert_eq!(lagged.cache_max(true, false), 0);
     }
 }

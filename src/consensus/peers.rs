@@ -1,6 +1,6 @@
 //! The servers of a cluster, as one of them hears them. *Read-only:* each change makes a new value.
 
-use super::Signs;
+use super::PeerLiveness;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -42,7 +42,7 @@ pub struct Presence {
     pub is_leaving: bool,
     /// Its last beat was that of a release without order by key and consistent reads.
     pub is_earlier_release: bool,
-    pub signs: Signs,
+    pub signs: PeerLiveness,
 }
 
 /// A follower must be able to miss some heartbeats, however soon servers count as down.
@@ -80,19 +80,19 @@ impl Peers {
         self.peer_timeout.max(PATIENCE_MIN)
     }
 
-    /// [`Signs::is_late`] of another server.
+    /// [`PeerLiveness::is_late`] of another server.
     pub fn is_late(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer).filter(|_| peer != self.me);
         server.is_some_and(|server| server.signs.is_late(now))
     }
 
-    /// [`Signs::is_slow`] of another server.
+    /// [`PeerLiveness::is_slow`] of another server.
     pub fn is_slow(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer).filter(|_| peer != self.me);
         server.is_some_and(|server| server.signs.is_slow(now))
     }
 
-    /// Whether another server is up, stays, and is not [halted](Signs::is_halted).
+    /// Whether another server is up, stays, and is not [halted](PeerLiveness::is_halted).
     pub fn is_working(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer);
         server.is_some_and(|it| it.is_up && !it.is_leaving && !it.signs.is_halted(now))

@@ -67,7 +67,7 @@ pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
 mod tests {
     use super::*;
     use crate::Next;
-    use crate::entry_cache::Window;
+    use crate::entry_cache::EntryCache;
 
     #[test]
     fn only_a_part_that_is_too_long_is_copied() {
@@ -80,10 +80,10 @@ mod tests {
             assert!(entry.data.len() <= 1 + EntryParts::PART_BYTES);
             (entry.index, entry.term) = (index, 1);
         }
-        let mut window = Window::default();
-        window.append(entries);
-        assert!(matches!(window.next_after(0, 4), Next::None));
-        let Next::Entry(5, mut proposal) = window.next_after(0, 5) else {
+        let mut cache = EntryCache::default();
+        cache.append(entries);
+        assert!(matches!(cache.next_after(0, 4), Next::None));
+        let Next::Entry(5, mut proposal) = cache.next_after(0, 5) else {
             panic!("the proposal has five entries");
         };
         assert_eq!(proposal.part.as_ptr(), first);

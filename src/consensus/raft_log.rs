@@ -2,18 +2,18 @@
 //! that the files of its stream may lack. *Hot path.*
 //!
 //! A [`RaftLog`] has no bytes of entries. It notes what the WAL lacks, and makes one update of that
-//! from the member's window at the end of a turn.
+//! from the member's entry cache at the end of a turn.
 //!
 //! ```text
 //! head: cluster, group, the members and the digest at the base
 //! ```
 //!
 //! Invariants
-//! - The window has all entries behind the base.
+//! - The entry cache has all entries behind the base.
 //! - The first update for the WAL of another shard has everything. So a log that is idle can go to
 //!   any shard.
 
-use super::entry_cache::{Digest, LAST_PART, NUMBER_MAX, PART, Window, members_in};
+use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, members_in};
 use super::{Identity, Members, Next};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -58,7 +58,7 @@ enum Unwritten {
 #[derive(Debug)]
 pub struct Saved {
     pub identity: Identity,
-    pub(super) window: Window,
+    pub(super) cache: EntryCache,
 }
 
 impl Saved {
@@ -66,11 +66,11 @@ impl Saved {
     pub fn of(member: &wal::Member) -> Option<Saved> {
         let (state, mut rest) = (&member.state, &member.state.head[..]);
         let [cluster, group] = rest.numbers()?;
-        let (base, mut window) = (state.base, Window::default());
-        window.reset(base, Members::read(&mut rest)?);
+        let (base, mut cache) = (state.base, EntryCache::default());
+        cache.reset(base, Members::read(&mut rest)?);
         // Without one, as from releases before 0.5, the digest begins at the base.
         if let Some([since @ ..NUMBER_MAX, sum]) = rest.numbers() {
-            window.set_digest(base.0, Digest { since, sum });
+            cache.set_digest(base.0, Digest { since, sum });
         }
         if state.member == 0 || base.0.max(state.term) > NUMBER_MAX {
             return None;
@@ -90,42 +90,42 @@ impl Saved {
             }
             entries.push(entry);
         }
-        window.append(entries);
-        (window.hard.term, window.hard.vote) = (state.term, state.vote);
-        window.hard.commit = state.commit.clamp(base.0, window.last().0);
+        cache.append(entries);
+        (cache.hard.term, cache.hard.vote) = (state.term, state.vote);
+        cache.hard.commit = state.commit.clamp(base.0, cache.last().0);
         let identity = Identity {
             cluster,
             group,
             member: state.member,
         };
-        Some(Saved { identity, window })
+        Some(Saved { identity, cache })
     }
 
     /// The reverse of [`Saved::of`].
     pub(super) fn to_member(&self) -> wal::Member {
         let mut log = RaftLog::new(0);
-        log.rewrite(self.identity, &self.window);
-        log.member(self.identity, &self.window)
+        log.rewrite(self.identity, &self.cache);
+        log.member(self.identity, &self.cache)
     }
 
     /// The index before its first entry.
     pub fn base(&self) -> u64 {
-        self.window.base.0
+        self.cache.base.0
     }
 
     /// The index and the term of its last entry.
     pub fn last(&self) -> (u64, u64) {
-        self.window.last()
+        self.cache.last()
     }
 
     /// The proposal behind an index that is not before the base, committed or not.
     pub fn next_after(&self, index: u64) -> Next {
-        self.window.next_after(index, self.last().0)
+        self.cache.next_after(index, self.last().0)
     }
 
     /// The members after its last entry.
     pub fn members(&self) -> Members {
-        self.window.at(self.last().0).1
+        self.cache.at(self.last().0).1
     }
 }
 
@@ -163,11 +163,11 @@ impl RaftLog {
         (log, Saved::of(member))
     }
 
-    /// Replaces all that it says by the window.
-    pub(super) fn rewrite(&mut self, identity: Identity, window: &Window) {
+    /// Replaces all that it says by the entry cache.
+    pub(super) fn rewrite(&mut self, identity: Identity, cache: &EntryCache) {
         assert!(!self.is_deleted, "a deleted log takes no member");
-        self.set_base(identity, window, window.base.0);
-        self.erased_at = self.erased_at.min(window.base.0);
+        self.set_base(identity, cache, cache.base.0);
+        self.erased_at = self.erased_at.min(cache.base.0);
         self.unwritten = Unwritten::Everything;
     }
 
@@ -186,28 +186,28 @@ impl RaftLog {
     pub(super) fn release(
         &mut self,
         identity: Identity,
-        window: &Window,
+        cache: &EntryCache,
         stored: u64,
         erased_at: u64,
     ) {
         if stored > self.base.0 {
-            self.set_base(identity, window, stored);
+            self.set_base(identity, cache, stored);
         }
         if self.erased_at < erased_at && erased_at <= self.base.0 {
             (self.erased_at, self.has_new_erasure) = (erased_at, true);
         }
     }
 
-    /// The window has another digest.
-    pub(super) fn renew_head(&mut self, identity: Identity, window: &Window) {
-        self.set_base(identity, window, self.base.0);
+    /// The entry cache has another digest.
+    pub(super) fn renew_head(&mut self, identity: Identity, cache: &EntryCache) {
+        self.set_base(identity, cache, self.base.0);
     }
 
-    fn set_base(&mut self, identity: Identity, window: &Window, index: u64) {
-        let ((term, members), mut head) = (window.at(index), Vec::new());
+    fn set_base(&mut self, identity: Identity, cache: &EntryCache, index: u64) {
+        let ((term, members), mut head) = (cache.at(index), Vec::new());
         head.numbers(&[identity.cluster, identity.group]);
         members.write(&mut head);
-        let digest = window.digest_at(index).expect("the base is in the window");
+        let digest = cache.digest_at(index).expect("the base is in the window");
         if (digest.since, digest.sum) != (index, 0) {
             head.numbers(&[digest.since, digest.sum]);
         }
@@ -273,7 +273,7 @@ impl RaftLog {
     pub(super) fn take_updates(
         &mut self,
         identity: Identity,
-        window: &Window,
+        cache: &EntryCache,
         shard: ShardId,
         mut give: impl FnMut(Update),
     ) {
@@ -287,12 +287,12 @@ impl RaftLog {
         let change = match self.unwritten {
             Unwritten::Nothing => None,
             Unwritten::After(after) => Some(Change::Append {
-                state: self.state(identity, window),
+                state: self.state(identity, cache),
                 after,
-                entries: entries_after(window, after),
+                entries: entries_after(cache, after),
             }),
             Unwritten::Everything => Some(Change::Whole {
-                member: self.member(identity, window),
+                member: self.member(identity, cache),
                 earlier: self.receipt,
             }),
             Unwritten::End => unreachable!("a deleted log has no group"),
@@ -324,39 +324,39 @@ impl RaftLog {
         }
     }
 
-    fn state(&self, identity: Identity, window: &Window) -> State {
+    fn state(&self, identity: Identity, cache: &EntryCache) -> State {
         State {
             member: identity.member,
-            term: window.hard.term,
-            vote: window.hard.vote,
-            commit: window.hard.commit,
+            term: cache.hard.term,
+            vote: cache.hard.vote,
+            commit: cache.hard.commit,
             base: self.base,
             head: self.head.clone(),
         }
     }
 
-    fn member(&self, identity: Identity, window: &Window) -> wal::Member {
+    fn member(&self, identity: Identity, cache: &EntryCache) -> wal::Member {
         wal::Member {
-            state: self.state(identity, window),
-            entries: entries_after(window, self.base.0),
+            state: self.state(identity, cache),
+            entries: entries_after(cache, self.base.0),
         }
     }
 
-    pub(super) fn check_invariants(&self, window: &Window) {
+    pub(super) fn check_invariants(&self, cache: &EntryCache) {
         assert!(self.durable <= self.given);
         assert!(
-            self.is_deleted || window.base.0 <= self.base.0,
+            self.is_deleted || cache.base.0 <= self.base.0,
             "memory has all that the WAL may need"
         );
         assert!(self.erased_at <= self.base.0);
     }
 }
 
-/// They share their bytes with the window.
-fn entries_after(window: &Window, index: u64) -> Vec<wal::Entry> {
+/// They share their bytes with the entry cache.
+fn entries_after(cache: &EntryCache, index: u64) -> Vec<wal::Entry> {
     let shared = |entry: &Entry| wal::Entry {
         term: entry.term,
         data: entry.data.clone(),
     };
-    window.after(index).map(shared).collect()
+    cache.after(index).map(shared).collect()
 }

@@ -178,7 +178,7 @@ impl Group {
 
     fn rounds(&mut self) -> &mut Rounds {
         self.rounds.get_or_insert_with(|| {
-            let round = self.timing.rng.next_u64() >> 2;
+            let round = self.timers.rng.next_u64() >> 2;
             Box::new(Rounds {
                 begun: round,
                 answered: ReadIndex { round, index: 0 },

@@ -1,22 +1,30 @@
-//! When a member ticks, campaigns and rests. *Control path.*
+//! When a member ticks, campaigns and quiesces. *Control path.*
 //!
-//! A group in which all members that are up have all entries *rests*: it has no timer. The list of
-//! peers tells its members when the server of their leader is gone, and they campaign one after the
-//! other. `timeouts` deals with members that are silent although their servers are up.
+//! A group in which all members that are up have all entries *quiesces*: it has no timer. The list
+//! of peers tells its members when the server of their leader is gone, and they campaign one after
+//! the other. `timeouts` deals with members that are silent although their servers are up.
+//!
+//! ```text
+//!                 finds a leader            all have all entries
+//! seeking a leader ────────────► ticking ──────────────────────► quiescent
+//!        ▲                        │   ▲                           │    │
+//!        ├── the leader is silent ┘   └── a frame or a proposal ──┘    │
+//!        └──────────────── the leader's server is down ────────────────┘
+//! ```
 //!
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
 
 use super::elections::Election;
-use super::timeouts::{DiskRace, Waited};
+use super::timeouts::{DiskLag, WaitTime};
 use super::{Body, Group, Peer, Peers};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
-pub(super) struct Timing {
+pub(super) struct Timers {
     pub(super) rng: Rng,
-    pub(super) is_resting: bool,
+    pub(super) is_quiescent: bool,
     woken_at: Now,
     tick_at: Now,
     /// Ticks of a leader since something has happened.
@@ -25,8 +33,8 @@ pub(super) struct Timing {
     attempt: Option<(Now, u32)>,
     pub(super) ever_had_leader: bool,
     /// A follower waits for its leader, and a leader for a majority.
-    pub(super) waited: Waited,
-    pub(super) disk_race: DiskRace,
+    pub(super) waited: WaitTime,
+    pub(super) disk_lag: DiskLag,
     pub(super) election: Election,
     /// The last term in which it has stood back for another member, or 0.
     stood_back_in: u64,
@@ -42,18 +50,18 @@ const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a member that has voted lets the candidate try.
 const VOTE_WAIT: Duration = Duration::from_millis(400);
 
-impl Timing {
-    pub(super) fn new(seed: u64) -> Timing {
-        Timing {
+impl Timers {
+    pub(super) fn new(seed: u64) -> Timers {
+        Timers {
             rng: Rng::from_seed(seed),
-            is_resting: false,
+            is_quiescent: false,
             woken_at: Now::ZERO,
             tick_at: Now::ZERO,
             quiet_ticks: 0,
             attempt: None,
             ever_had_leader: false,
-            waited: Waited::default(),
-            disk_race: DiskRace::default(),
+            waited: WaitTime::default(),
+            disk_lag: DiskLag::default(),
             election: Election::default(),
             stood_back_in: 0,
         }
@@ -79,38 +87,38 @@ impl Timing {
 }
 
 impl Group {
-    pub fn is_resting(&self) -> bool {
-        self.timing.is_resting
+    pub fn is_quiescent(&self) -> bool {
+        self.timers.is_quiescent
     }
 
     pub fn ever_had_leader(&self) -> bool {
-        self.timing.ever_had_leader
+        self.timers.ever_had_leader
     }
 
-    /// The time since it has last rested.
+    /// The time since it has last quiesced.
     pub fn awake_for(&self, now: Now) -> Duration {
-        now.since(self.timing.woken_at)
+        now.since(self.timers.woken_at)
     }
 
     /// Something has happened, so the timers run.
     pub fn wake(&mut self, now: Now) {
-        self.timing.quiet_ticks = 0;
-        if std::mem::take(&mut self.timing.is_resting) {
-            self.timing.woken_at = now;
-            self.timing.tick_at = now.after(TICK);
+        self.timers.quiet_ticks = 0;
+        if std::mem::take(&mut self.timers.is_quiescent) {
+            self.timers.woken_at = now;
+            self.timers.tick_at = now.after(TICK);
         }
     }
 
     /// A server has come or gone, or the wanted ones are others.
     pub fn look_around(&mut self, now: Now) {
         self.wake(now);
-        (self.timing.attempt, self.timing.stood_back_in) = (None, 0);
+        (self.timers.attempt, self.timers.stood_back_in) = (None, 0);
         self.node.ping();
     }
 
-    pub(super) fn rest_with_leader(&mut self, leader: u64, now: Now) {
+    pub(super) fn quiesce_with_leader(&mut self, leader: u64, now: Now) {
         match self.node.raft.leader_id == leader && !self.is_leader() {
-            true => self.timing.is_resting = true,
+            true => self.timers.is_quiescent = true,
             false => self.wake(now),
         }
     }
@@ -149,7 +157,7 @@ impl Group {
     }
 
     /// Does what is due. `others`: the servers that may have members. `is_fit`: this member could
-    /// serve as a leader. `is_busy`: the owner has work for which the group must not rest.
+    /// serve as a leader. `is_busy`: the owner has work for which the group must not quiesce.
     pub fn run_timers(
         &mut self,
         known_peers: &Peers,
@@ -169,32 +177,32 @@ impl Group {
         }
         if self.leader().is_none() {
             self.wake(now);
-            self.timing.waited = Waited::default();
+            self.timers.waited = WaitTime::default();
             return self.seek_leader(known_peers, others, is_fit, now);
         }
-        (self.timing.attempt, self.timing.ever_had_leader) = (None, true);
+        (self.timers.attempt, self.timers.ever_had_leader) = (None, true);
         self.close_election();
-        if self.timing.is_resting || self.timing.tick_at > now {
+        if self.timers.is_quiescent || self.timers.tick_at > now {
             return;
         }
-        self.timing.tick_at = now.after(TICK);
+        self.timers.tick_at = now.after(TICK);
         if !self.is_leader() {
-            self.timing.disk_race = DiskRace::default();
+            self.timers.disk_lag = DiskLag::default();
             if self.tick_follower(known_peers, now) {
                 self.forget_leader(self.node.raft.leader_id, "it has been silent for too long");
                 self.seek_leader(known_peers, others, is_fit, now);
             }
-        } else if self.timing.quiet_ticks >= QUIET_TICKS && self.can_rest(known_peers) {
-            self.timing.is_resting = true;
+        } else if self.timers.quiet_ticks >= QUIET_TICKS && self.can_quiesce(known_peers) {
+            self.timers.is_quiescent = true;
             self.node.ping();
         } else {
-            self.timing.quiet_ticks += 1;
+            self.timers.quiet_ticks += 1;
             self.tick_leader(known_peers, now);
         }
     }
 
     fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
-        self.timing.disk_race = DiskRace::default();
+        self.timers.disk_lag = DiskLag::default();
         let awaits_election = self.review_election(known_peers);
         let own = self.place_of(self.identity().member);
         let up = self
@@ -205,20 +213,20 @@ impl Group {
         let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
         let (at, count) = *self
-            .timing
+            .timers
             .attempt
             .get_or_insert_with(|| (now.after(wait), 0));
         if at > now {
             return;
         }
-        // A leader that it rejects must not rest, or the member would not learn that it goes on.
+        // A leader that it rejects must not quiesce, or the member would not learn that it goes on.
         let wait = attempt_wait(if self.rejects_leader() {
             count.min(2)
         } else {
             count
         });
-        let wait = wait + wait / 200 * self.timing.rng.below(100);
-        self.timing.attempt = Some((now.after(wait), count.saturating_add(1)));
+        let wait = wait + wait / 200 * self.timers.rng.below(100);
+        self.timers.attempt = Some((now.after(wait), count.saturating_add(1)));
         // One that is not fit lets the others try first. But it may be the only one that can win.
         let is_ready = self.has_written_all() && self.unwritten_since().is_none();
         if awaits_election {
@@ -238,7 +246,7 @@ impl Group {
         }
     }
 
-    fn can_rest(&self, known_peers: &Peers) -> bool {
+    fn can_quiesce(&self, known_peers: &Peers) -> bool {
         let (last, raft) = (self.last().0, &self.node.raft);
         let mut up = self
             .members()
@@ -255,11 +263,11 @@ impl Group {
 
     /// When [`Group::run_timers`] has something to do.
     pub fn next_time(&self) -> Now {
-        match (self.leader(), self.timing.attempt) {
+        match (self.leader(), self.timers.attempt) {
             (None, Some((at, _))) => at,
             (None, None) => Now::ZERO,
-            (Some(_), _) if self.timing.is_resting => Now::NEVER,
-            (Some(_), _) => self.timing.tick_at,
+            (Some(_), _) if self.timers.is_quiescent => Now::NEVER,
+            (Some(_), _) => self.timers.tick_at,
         }
     }
 }

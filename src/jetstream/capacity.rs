@@ -15,7 +15,7 @@ use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use trunkline_consensus::{Budget, SignsOfLife};
+use trunkline_consensus::{Budget, Liveness};
 use trunkline_log::{DiskSpace, Log};
 
 /// What the server may store in memory and in files.
@@ -39,7 +39,7 @@ pub struct Capacity {
     pub fast_batches: OpenBatches,
     pub tuning: OnceLock<Tuning>,
     /// The links of all shards note here what they hear of the other servers of a cluster.
-    pub signs: SignsOfLife,
+    pub signs: Liveness,
     pub domain: DomainFacts,
 }
 
@@ -213,7 +213,7 @@ impl Capacity {
             atomic_batches: OpenBatches::default(),
             fast_batches: OpenBatches::default(),
             tuning: OnceLock::new(),
-            signs: SignsOfLife::default(),
+            signs: Liveness::default(),
             domain: DomainFacts::default(),
         }
     }

@@ -116,7 +116,7 @@ impl Core {
     pub(crate) fn trim(&mut self, key: Key) {
         let max = self.sessions[key].terms.queue_bytes_max;
         while self.sessions[key]
-            .kept
+            .durable
             .as_ref()
             .is_some_and(|it| it.queue_bytes > max && it.queue.len() > 1)
             && let Some(sequence) = self.messages.dequeue(&mut self.sessions, key)
@@ -140,10 +140,10 @@ impl Core {
         session
             .in_flight()
             .for_each(|sent| self.messages.release_delivered(sent));
-        if let Some(kept) = session.kept {
-            self.messages.queued -= kept.queue.len() as u64;
-            self.messages.release_later(kept.queue);
-            self.messages.release_later(kept.returned);
+        if let Some(durable) = session.durable {
+            self.messages.queued -= durable.queue.len() as u64;
+            self.messages.release_later(durable.queue);
+            self.messages.release_later(durable.returned);
         }
     }
 
@@ -164,7 +164,7 @@ impl Core {
         self.sessions.check_invariants();
         self.agents.check_invariants(&self.sessions);
         self.messages.check_invariants(&self.sessions);
-        assert!(self.partition.standing.count <= self.partition.standing.target);
+        assert!(self.partition.state.count <= self.partition.state.target);
         assert!(self.retained.late.is_none(), "it is set for one request");
         let has_connections = self.sessions.iter().any(|(_, it)| it.address.is_some());
         assert!(self.partition.is_serving() || !has_connections);

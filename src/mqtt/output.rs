@@ -73,16 +73,16 @@ impl Output {
     pub(crate) fn send_parts(
         &mut self,
         (from, subject): (u64, &str),
-        word: &[u8],
+        message: &[u8],
         part_bytes: usize,
         io: &Io<'_>,
     ) {
         let mut offset = 0;
-        for bytes in word.chunks(part_bytes.saturating_sub(PART_HEAD_BYTES).max(1)) {
+        for bytes in message.chunks(part_bytes.saturating_sub(PART_HEAD_BYTES).max(1)) {
             let part = Part {
                 from,
                 offset: offset as u64,
-                is_last: offset + bytes.len() == word.len(),
+                is_last: offset + bytes.len() == message.len(),
                 bytes,
             };
             offset += bytes.len();

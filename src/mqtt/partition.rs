@@ -1,6 +1,6 @@
 //! The part of an account's topics that one session store has, and whether it serves them.
 //!
-//! | its index, and its [`Standing`] | the store |
+//! | its index, and its [`PartitionState`] | the store |
 //! |---|---|
 //! | below `count`, which is the `target` | serves |
 //! | below `count`, which is below the `target` | pauses, and transfers to the new stores |
@@ -12,7 +12,7 @@
 use crate::io::SECOND;
 use crate::wire::addressees::{Addressees, GROUPS};
 use crate::wire::layout::store_among;
-use crate::wire::records::{Layout, Record, Standing};
+use crate::wire::records::{Layout, PartitionState, Record};
 use crate::wire::stream::{RETAINED, state_of};
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::service::ServiceLog;
@@ -20,65 +20,65 @@ use trunkline_log::{Log, SavedState};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope;
 
-/// Begins the state with the [`Standing`]. No note of a session has this kind.
-const STANDING_KIND: u8 = 0xff;
+/// Begins the state with the [`PartitionState`]. No note of a session has this kind.
+const PARTITION_KIND: u8 = 0xff;
 
 #[derive(Debug)]
 pub(crate) struct Partition {
     pub(crate) index: u8,
-    pub(crate) standing: Standing,
+    pub(crate) state: PartitionState,
     /// The id of the account's session stores. It is the same after a restart and on each replica,
     /// and never 0.
     pub(crate) id: u64,
 }
 
-impl Standing {
-    pub(crate) fn of_state(saved: &SavedState) -> Option<Standing> {
-        let standing = Standing::read(&mut saved.value.strip_prefix(&[STANDING_KIND])?)?;
-        let is_valid = standing.count <= standing.target && standing.target <= SESSION_STORES_MAX;
-        is_valid.then_some(standing)
+impl PartitionState {
+    pub(crate) fn of_state(saved: &SavedState) -> Option<PartitionState> {
+        let state = PartitionState::read(&mut saved.value.strip_prefix(&[PARTITION_KIND])?)?;
+        let is_valid = state.count <= state.target && state.target <= SESSION_STORES_MAX;
+        is_valid.then_some(state)
     }
 
-    pub(crate) fn of_log(log: &Log) -> Option<Standing> {
+    pub(crate) fn of_log(log: &Log) -> Option<PartitionState> {
         log.states()
             .get(&state_of(0)[..])
-            .and_then(Standing::of_state)
+            .and_then(PartitionState::of_state)
     }
 }
 
 impl Partition {
     /// `created` is the time of the stream.
     pub(crate) fn new(index: u8, log: &Log, created: u64) -> Partition {
-        let alone = Standing {
+        let alone = PartitionState {
             family: created,
             count: 1,
             target: 1,
-            ..Standing::default()
+            ..PartitionState::default()
         };
-        let standing = Standing::of_log(log).or_else(|| (index == 0).then_some(alone));
-        let standing = standing.unwrap_or_default();
+        let state = PartitionState::of_log(log).or_else(|| (index == 0).then_some(alone));
+        let state = state.unwrap_or_default();
         Partition {
             index,
-            standing,
-            id: standing.family % SECOND + 1,
+            state,
+            id: state.family % SECOND + 1,
         }
     }
 
     #[inline]
     pub(crate) fn layout(&self) -> Layout {
-        match self.standing {
-            Standing { count: ..=1, .. } => Layout::ONE,
-            Standing { family, count, .. } => Layout { family, count },
+        match self.state {
+            PartitionState { count: ..=1, .. } => Layout::ONE,
+            PartitionState { family, count, .. } => Layout { family, count },
         }
     }
 
     #[inline]
     pub(crate) fn is_serving(&self) -> bool {
-        self.standing.count == self.standing.target && self.index < self.standing.count
+        self.state.count == self.state.target && self.index < self.state.count
     }
 
     pub(crate) fn is_receiving(&self) -> bool {
-        (self.standing.count..self.standing.target).contains(&self.index)
+        (self.state.count..self.state.target).contains(&self.index)
     }
 
     #[inline]
@@ -87,13 +87,13 @@ impl Partition {
     }
 
     /// The store that has a topic when the present spreading is over.
-    pub(crate) fn heir_of(&self, subject: &[u8]) -> u8 {
-        store_among(self.standing.target, subject)
+    pub(crate) fn next_owner_of(&self, subject: &[u8]) -> u8 {
+        store_among(self.state.target, subject)
     }
 
     pub(crate) fn save(&self, log: &mut ServiceLog<'_>) {
-        let mut value = vec![STANDING_KIND];
-        self.standing.write(&mut value);
+        let mut value = vec![PARTITION_KIND];
+        self.state.write(&mut value);
         log.put_state(&state_of(0), &value);
     }
 
@@ -113,7 +113,7 @@ impl Partition {
 
     /// All stores of an account have the id of the first, so devices know their messages by it.
     pub(crate) fn adopt_id(&mut self) {
-        let own = self.standing.family % SECOND + 1;
+        let own = self.state.family % SECOND + 1;
         self.id = self.id & !u64::from(u32::MAX) | own;
     }
 
@@ -131,9 +131,7 @@ impl Partition {
         (name.strip_prefix(RETAINED)).is_some_and(|subject| !self.owns(subject))
     }
 
-    pub(crate) fn takes_transfer_from(&self, giver: u8) -> bool {
-        self.is_receiving()
-            && giver < SESSION_STORES_MAX
-            && self.standing.received & 1 << giver == 0
+    pub(crate) fn takes_transfer_from(&self, sender: u8) -> bool {
+        self.is_receiving() && sender < SESSION_STORES_MAX && self.state.received & 1 << sender == 0
     }
 }

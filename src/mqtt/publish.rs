@@ -35,8 +35,8 @@ pub(crate) fn publish(
     content: Content<'_>,
     io: &mut Io<'_>,
 ) -> Reason {
-    let kept = core.sessions[key].kept.as_ref();
-    if id != 0 && kept.is_some_and(|kept| kept.accepted.contains(&id)) {
+    let durable = core.sessions[key].durable.as_ref();
+    if id != 0 && durable.is_some_and(|durable| durable.accepted.contains(&id)) {
         return Reason::SUCCESS;
     }
     let reason = store(core, content, io);

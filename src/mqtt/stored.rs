@@ -3,8 +3,8 @@
 //! The log has the messages under [`QUEUED`] and [`RETAINED`], and one state for each persistent
 //! session. A state is a run of [`Note`]s.
 
-use crate::sessions::{Kept, Session};
-use crate::wire::records::{Layout, Note, Sent, Standing, Subscription};
+use crate::sessions::{Durable, Session};
+use crate::wire::records::{Layout, Note, PartitionState, Sent, Subscription};
 use crate::wire::stream::{number_in, state_of};
 use trunkline_log::{Log, SavedState, Sequence};
 
@@ -14,7 +14,7 @@ pub use crate::wire::stream::{QUEUED, RETAINED};
 /// a [`Note::Held`]. Each session of a log has another `number`, from 1 on.
 pub fn session_state(number: u64, notes: &[Note<'_>]) -> (Vec<u8>, Vec<u8>) {
     let mut session = Session::default();
-    session.kept.get_or_insert_default();
+    session.durable.get_or_insert_default();
     notes.iter().for_each(|note| session.apply(note));
     (state_of(number), session.whole())
 }
@@ -22,8 +22,8 @@ pub fn session_state(number: u64, notes: &[Note<'_>]) -> (Vec<u8>, Vec<u8>) {
 /// The session stores of an account, by the log of its first one. A spreading that is not finished
 /// does not count: the old stores still have all.
 pub fn layout_of(first: &Log) -> Layout {
-    match Standing::of_log(first) {
-        Some(Standing { family, count, .. }) if count > 1 => Layout { family, count },
+    match PartitionState::of_log(first) {
+        Some(PartitionState { family, count, .. }) if count > 1 => Layout { family, count },
         _ => Layout::ONE,
     }
 }
@@ -72,26 +72,27 @@ impl StoredSession {
 
     /// Whether messages may be queued for a subscription that one of QoS 0 has replaced.
     pub fn has_replaced_queue(&self) -> bool {
-        let kept = self.kept();
-        kept.replaced.iter().any(|(.., end)| *end > kept.next)
+        let durable = self.durable();
+        durable.replaced.iter().any(|(.., end)| *end > durable.next)
     }
 
     /// Whether the client has published a message of QoS 2 that it has not released.
     pub fn has_unreleased_publish(&self) -> bool {
-        !self.kept().accepted.is_empty()
+        !self.durable().accepted.is_empty()
     }
 
     /// Returns the subscriptions, each with the sequence at which its queue begins.
     pub fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
-        let kept = self.kept();
-        (kept.subscriptions()).map(|(subscription, since)| (subscription, kept.next.max(since)))
+        let durable = self.durable();
+        (durable.subscriptions())
+            .map(|(subscription, since)| (subscription, durable.next.max(since)))
     }
 
     /// Returns where the queue of its own subscription to this pattern begins.
     pub fn start_of(&self, pattern: &[u8]) -> Option<Sequence> {
-        let kept = self.kept();
-        let (.., own) = &kept.subscriptions[kept.find(b"", pattern).ok()?];
-        Some(kept.next.max(own.since))
+        let durable = self.durable();
+        let (.., own) = &durable.subscriptions[durable.find(b"", pattern).ok()?];
+        Some(durable.next.max(own.since))
     }
 
     /// Returns the deliveries that the client has not acknowledged, the oldest first.
@@ -99,9 +100,9 @@ impl StoredSession {
         self.0.in_flight()
     }
 
-    fn kept(&self) -> &Kept {
+    fn durable(&self) -> &Durable {
         self.0
-            .kept
+            .durable
             .as_ref()
             .expect("a stored session is persistent")
     }

@@ -33,26 +33,26 @@ const WILL_OVERDRAFT_BYTES_MAX: usize = 256 << 10;
 /// No session store has this id, or its site.
 const ELSEWHERE: u64 = u64::MAX - 1;
 /// The agents of a server that was cut off all come back within this time.
-const FAREWELL_WAIT: Duration = Duration::from_secs(3);
+const LEAVE_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct Wills {
-    pub(crate) settled: Mourned,
+    pub(crate) settled: SettledWills,
     undecided: UndecidedWills,
     /// Bytes of the wills that were retained without room, since there last was some.
     overdraft_bytes: usize,
 }
 
-/// The connections whose wills were lately published or cancelled. A farewell can still come from
-/// one, after a takeover or again on a new channel.
+/// The connections whose wills were lately published or cancelled. A leave request can still come
+/// from one, after a takeover or again on a new channel.
 #[derive(Debug, Default)]
-pub(crate) struct Mourned {
+pub(crate) struct SettledWills {
     tokens: BTreeSet<u64>,
     /// The tokens with the times of their insertion, the oldest first.
     order: VecDeque<(u64, u64)>,
 }
 
-impl Mourned {
+impl SettledWills {
     const KEPT_FOR: u64 = 10 * RENEWAL_WAIT;
     const COUNT_MAX: usize = 1 << 17;
 
@@ -71,7 +71,7 @@ impl Mourned {
 }
 
 /// The wills of connections that were taken over while their agents were out of reach. Only their
-/// farewells tell whether they are cancelled, published or still due.
+/// leave requests tell whether they are cancelled, published or still due.
 #[derive(Debug, Default)]
 struct UndecidedWills {
     /// By token, each with the end of the log at the takeover.
@@ -194,7 +194,8 @@ impl Wills {
     }
 
     /// A connection from a server that was cut off takes a session over. If that is clean and out
-    /// of reach too, it may have ended there, with a farewell that is still on another channel.
+    /// of reach too, it may have ended there, with a leave request that is still on another
+    /// channel.
     pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         let session = &mut core.sessions[key];
         let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
@@ -205,7 +206,7 @@ impl Wills {
             self.settled.insert(token, io.time.wall);
             let wills = &mut self.undecided;
             wills.by_token.insert(token, (will, io.log.next_sequence()));
-            (wills.deadlines).push_back((io.time.now.after(FAREWELL_WAIT), token));
+            (wills.deadlines).push_back((io.time.now.after(LEAVE_WAIT), token));
         }
     }
 
@@ -237,7 +238,7 @@ impl Wills {
         }
     }
 
-    /// Publishes one slice of the undecided wills whose farewells have not come.
+    /// Publishes one slice of the undecided wills whose leave requests have not come.
     #[inline]
     pub(crate) fn publish_late_wills(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();

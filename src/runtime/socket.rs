@@ -14,7 +14,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::handshake::Handshake;
 use trunkline_protocols::wire::stages::Stages;
-use trunkline_routing::router::Batch;
+use trunkline_routing::router::SendBatch;
 
 /// After its session is over, a connection must take some of the bytes that it is owed within this
 /// time, and all of them within the other (nats-server's `write_deadline`).
@@ -167,16 +167,16 @@ pub(super) struct InFlight {
 /// What is sent at once.
 #[derive(Debug)]
 pub(super) enum Load {
-    Plain(Batch),
+    Plain(SendBatch),
     /// A batch as it is, behind the head of its WebSocket frame.
     Framed {
         head: Vec<u8>,
-        batch: Batch,
+        batch: SendBatch,
     },
     /// What stages have made of a batch, and what they send by themselves.
     Staged {
         bytes: Vec<u8>,
-        batch: Option<Batch>,
+        batch: Option<SendBatch>,
     },
 }
 
@@ -225,7 +225,7 @@ impl Load {
             Load::Plain(_) => sent,
             Load::Framed { head, .. } => sent.saturating_sub(head.len()),
             Load::Staged { bytes, batch } => {
-                let batch = batch.as_ref().map_or(0, Batch::len);
+                let batch = batch.as_ref().map_or(0, SendBatch::len);
                 if sent == bytes.len() {
                     batch
                 } else {
@@ -344,7 +344,7 @@ impl Socket {
         let descriptor = self.descriptor();
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         let send = |bytes: &[u8]| rustix::net::send(descriptor, &bytes[skip..], flags);
-        let send_slices = |head: &[u8], batch: &Batch| {
+        let send_slices = |head: &[u8], batch: &SendBatch| {
             let rest = batch.slices(skip.saturating_sub(head.len()));
             let slices = head.get(skip..).into_iter().chain(rest).take(SLICES_MAX);
             let slices: Vec<IoSlice<'_>> = slices.map(IoSlice::new).collect();
@@ -373,7 +373,7 @@ mod tests {
     use trunkline_base::ids::Slot;
     use trunkline_routing::router::{OutboxLimits, Outboxes};
 
-    fn batch(bytes: usize) -> Batch {
+    fn batch(bytes: usize) -> SendBatch {
         let mut outboxes = Outboxes::new(OutboxLimits {
             pending: 1 << 20,
             stall: false,

@@ -414,8 +414,8 @@ impl Adapter {
         let group = self.groups.get_mut(number);
         let error = outcome.err().map(|failure| failure.text);
         let join = match group.steps.pop_front().expect("it is under way") {
-            Step::AwaitAcks(farewell) | Step::Delete(farewell) => {
-                return self.count_for_farewell(farewell, error.as_deref());
+            Step::AwaitAcks(close_reply) | Step::Delete(close_reply) => {
+                return self.count_for_close_reply(close_reply, error.as_deref());
             }
             Step::Join(join) => join,
         };

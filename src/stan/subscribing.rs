@@ -55,14 +55,14 @@ pub(super) struct MemberOptions {
 /// Members that leave, and the requests that wait for this.
 #[derive(Debug, Default)]
 pub(super) struct Departures {
-    /// Members of clients that have ended, each with the number of its farewell.
+    /// Members of clients that have ended, each with the number of its close reply.
     members: VecDeque<(u64, u64)>,
-    farewells: BTreeMap<u64, Farewell>,
+    close_replies: BTreeMap<u64, CloseReply>,
 }
 
 /// The answer to a close or an unsubscribe.
 #[derive(Debug)]
-struct Farewell {
+struct CloseReply {
     to: Vec<u8>,
     /// Members that have not left yet.
     left: usize,
@@ -232,8 +232,8 @@ impl Adapter {
         let reply = self.reply_of(message);
         match self.find_member(message.payload, io) {
             Ok(member) => {
-                let farewell = self.begin_farewell(reply, 1);
-                self.leave(member, is_for_good, farewell);
+                let close_reply = self.begin_close_reply(reply, 1);
+                self.leave(member, is_for_good, close_reply);
             }
             Err(error) => self.refuse_subscription(reply, error),
         }
@@ -258,16 +258,16 @@ impl Adapter {
 
     /// Closes the subscriptions of a client that has ended.
     pub(super) fn depart(&mut self, members: BTreeSet<u64>, reply: Option<Vec<u8>>) {
-        let farewell = reply.map_or(0, |to| self.begin_farewell(to, members.len() + 1));
-        let members = members.into_iter().map(|member| (member, farewell));
+        let close_reply = reply.map_or(0, |to| self.begin_close_reply(to, members.len() + 1));
+        let members = members.into_iter().map(|member| (member, close_reply));
         self.departures.members.extend(members);
-        self.count_for_farewell(farewell, None);
+        self.count_for_close_reply(close_reply, None);
     }
 
     pub(super) fn depart_some(&mut self, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
-        while let Some((member, farewell)) = self.departures.members.pop_front() {
-            let messages = self.leave(member, false, farewell);
+        while let Some((member, close_reply)) = self.departures.members.pop_front() {
+            let messages = self.leave(member, false, close_reply);
             io.log.meter.count(price::SESSION + messages);
             if io.log.meter.has_reached(slice) {
                 return Rest::More;
@@ -276,10 +276,10 @@ impl Adapter {
         Rest::Idle
     }
 
-    /// Takes a member out. A farewell of 0 is none. Returns how many messages were looked at.
-    pub(super) fn leave(&mut self, id: u64, is_for_good: bool, farewell: u64) -> usize {
+    /// Takes a member out. A close reply of 0 is none. Returns how many messages were looked at.
+    pub(super) fn leave(&mut self, id: u64, is_for_good: bool, close_reply: u64) -> usize {
         let Some(number) = self.groups.of_member(id) else {
-            self.count_for_farewell(farewell, None);
+            self.count_for_close_reply(close_reply, None);
             return 0;
         };
         self.send_acks(number);
@@ -295,13 +295,13 @@ impl Adapter {
         let is_durable = !member.terms.durable.is_empty();
         let deletes = is_last && (is_for_good || !is_durable);
         match (is_durable, deletes) {
-            (true, true) => group.steps.push_back(Step::Delete(farewell)),
-            (true, false) => group.steps.push_back(Step::AwaitAcks(farewell)),
+            (true, true) => group.steps.push_back(Step::Delete(close_reply)),
+            (true, false) => group.steps.push_back(Step::AwaitAcks(close_reply)),
             (false, true) => group.steps.push_back(Step::Delete(0)),
             (false, false) => {}
         }
         if !is_durable {
-            self.count_for_farewell(farewell, None);
+            self.count_for_close_reply(close_reply, None);
         }
         self.end_idle_flow(number);
         if !deletes {
@@ -310,24 +310,25 @@ impl Adapter {
         looked_at
     }
 
-    fn begin_farewell(&mut self, to: Vec<u8>, left: usize) -> u64 {
+    fn begin_close_reply(&mut self, to: Vec<u8>, left: usize) -> u64 {
         let (number, payload) = (self.new_number(), Vec::new());
-        let farewell = Farewell { to, left, payload };
-        self.departures.farewells.insert(number, farewell);
+        let close_reply = CloseReply { to, left, payload };
+        self.departures.close_replies.insert(number, close_reply);
         number
     }
 
-    /// One of the members that a farewell waits for has left. Only an unsubscribe has an error.
-    pub(super) fn count_for_farewell(&mut self, number: u64, error: Option<&str>) {
-        let Some(farewell) = self.departures.farewells.get_mut(&number) else {
+    /// One of the members that a close reply waits for has left. Only an unsubscribe has an error.
+    pub(super) fn count_for_close_reply(&mut self, number: u64, error: Option<&str>) {
+        let Some(close_reply) = self.departures.close_replies.get_mut(&number) else {
             return;
         };
-        farewell.left -= 1;
+        close_reply.left -= 1;
         if let Some(error) = error {
-            farewell.payload = refusal(error);
+            close_reply.payload = refusal(error);
         }
-        if farewell.left == 0
-            && let Some(Farewell { to, payload, .. }) = self.departures.farewells.remove(&number)
+        if close_reply.left == 0
+            && let Some(CloseReply { to, payload, .. }) =
+                self.departures.close_replies.remove(&number)
         {
             self.records.when_durable(WhenDurable::Answer(to, payload));
         }

@@ -11,8 +11,8 @@
 use crate::file_ring::RETRY_AFTER;
 use crate::format::Batch;
 use crate::output::{Chore, Output};
-use crate::output_queue::{Outputs, Purpose};
-use crate::segment_tail::{End, Tail, write_in};
+use crate::output_queue::{OutputQueue, Purpose};
+use crate::segment_tail::{End, SegmentTail, write_in};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ const SETTLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The state of the WAL, as far as streams depend on it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct View {
+pub(crate) struct WalView {
     pub(crate) now: Now,
     /// The number of the next batch, of the newest durable one, and of the oldest that it needs.
     pub(crate) next: u64,
@@ -48,7 +48,7 @@ pub(crate) struct View {
 
 /// The condition for an order. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Need {
+enum Precondition {
     Nothing,
     Settled,
     Forgotten,
@@ -56,15 +56,15 @@ enum Need {
 }
 
 #[derive(Debug)]
-pub(crate) struct Deferred<O> {
+pub(crate) struct DeferredStream<O> {
     directory: Arc<StreamDirectory>,
-    pub(crate) tail: Tail,
+    pub(crate) tail: SegmentTail,
     /// The waiting bytes need no earlier batch.
     floor: u64,
     /// They are being written to the WAL again, from this batch on.
     next_floor: Option<u64>,
     /// The deferred commit batch that is not done.
-    open: Option<Open<O>>,
+    open: Option<OpenCommit<O>>,
     /// The count of bytes on their way to the segment, and the first batch with later ones.
     settling: Option<(usize, u64)>,
     /// Why the last late write has failed.
@@ -89,7 +89,7 @@ pub(crate) struct Deferred<O> {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Open<O> {
+struct OpenCommit<O> {
     owner: O,
     tickets: [Ticket; 2],
     bytes: usize,
@@ -118,16 +118,16 @@ pub(crate) enum Watched {
 /// The things that a step leaves to its caller.
 #[derive(Debug)]
 pub(crate) struct Effects<'a, O> {
-    pub(crate) outputs: &'a mut Outputs<O>,
+    pub(crate) outputs: &'a mut OutputQueue<O>,
     pub(crate) watched: &'a mut BTreeMap<(O, Ticket), (u64, Watched)>,
     pub(crate) erase_at: &'a mut Now,
 }
 
-impl<O: Copy + Ord> Deferred<O> {
-    pub(crate) fn new(directory: Arc<StreamDirectory>) -> Deferred<O> {
-        Deferred {
+impl<O: Copy + Ord> DeferredStream<O> {
+    pub(crate) fn new(directory: Arc<StreamDirectory>) -> DeferredStream<O> {
+        DeferredStream {
             directory,
-            tail: Tail::default(),
+            tail: SegmentTail::default(),
             floor: 0,
             next_floor: None,
             open: None,
@@ -173,14 +173,14 @@ impl<O: Copy + Ord> Deferred<O> {
     }
 
     /// Writes the waiting bytes to the WAL again.
-    pub(crate) fn write_again(&mut self, view: &View) {
+    pub(crate) fn write_again(&mut self, view: &WalView) {
         if self.next_floor.is_none_or(|floor| floor < view.retiring) {
             (self.tail.logged, self.next_floor) = (0, Some(view.next));
         }
     }
 
     /// Takes a small commit batch without further orders, if it can.
-    pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &View) -> bool {
+    pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &WalView) -> bool {
         let (Some((file, offset, pieces)), [write, sync]) = (write_in(chain), chain) else {
             return false;
         };
@@ -194,7 +194,7 @@ impl<O: Copy + Ord> Deferred<O> {
         if before == 0 {
             (self.floor, self.next_floor) = (view.next, None);
         }
-        self.open = Some(Open {
+        self.open = Some(OpenCommit {
             owner,
             tickets: [write.ticket, sync.ticket],
             bytes: self.tail.waiting() - before,
@@ -213,27 +213,27 @@ impl<O: Copy + Ord> Deferred<O> {
         self.held.push((owner, chain));
     }
 
-    fn need_of(&self, order: &FileOp) -> Need {
+    fn need_of(&self, order: &FileOp) -> Precondition {
         let is_last = order.file == self.tail.file;
         let is_recorded = |(first, last, _)| (first..=last).contains(&order.file);
         let is_touched = is_last || self.recorded.is_some_and(is_recorded);
         match order.work {
-            _ if order.is_append && self.has_void_records => Need::Forgotten,
-            _ if order.is_append => Need::Settled,
+            _ if order.is_append && self.has_void_records => Precondition::Forgotten,
+            _ if order.is_append => Precondition::Settled,
             Work::Read { offset, bytes } if is_last => {
                 match offset.saturating_add(bytes) > self.tail.offset {
-                    true => Need::Settled,
-                    false => Need::Nothing,
+                    true => Precondition::Settled,
+                    false => Precondition::Nothing,
                 }
             }
-            Work::List => Need::Settled,
-            Work::Write { .. } if order.file == FileNumber::END_MARK => Need::Settled,
+            Work::List => Precondition::Settled,
+            Work::Write { .. } if order.file == FileNumber::END_MARK => Precondition::Settled,
             Work::Write { .. } if order.file.is_segment() && self.copy != Some(order.file) => {
-                Need::Erased
+                Precondition::Erased
             }
             // A start trusts a checkpoint only if no segment was written after it.
-            Work::Make if !order.file.is_segment() => Need::Forgotten,
-            Work::RemoveStream => Need::Forgotten,
+            Work::Make if !order.file.is_segment() => Precondition::Forgotten,
+            Work::RemoveStream => Precondition::Forgotten,
             Work::Make
             | Work::Truncate { .. }
             | Work::Remove
@@ -242,20 +242,20 @@ impl<O: Copy + Ord> Deferred<O> {
             | Work::Pack
                 if is_touched =>
             {
-                Need::Forgotten
+                Precondition::Forgotten
             }
-            _ => Need::Nothing,
+            _ => Precondition::Nothing,
         }
     }
 
     /// Does the next thing towards a condition. Returns whether it holds, or why it cannot.
     fn reach(
         &mut self,
-        need: Need,
-        view: &View,
+        need: Precondition,
+        view: &WalView,
         effects: &mut Effects<'_, O>,
     ) -> Result<bool, FileError> {
-        if need >= Need::Settled && !self.is_settled() {
+        if need >= Precondition::Settled && !self.is_settled() {
             return match self.error.filter(|_| self.settling.is_none()) {
                 Some(error) => Err(error),
                 None => {
@@ -264,13 +264,13 @@ impl<O: Copy + Ord> Deferred<O> {
                 }
             };
         }
-        if need >= Need::Forgotten && !self.is_forgotten() {
+        if need >= Precondition::Forgotten && !self.is_forgotten() {
             if self.forget == Forget::No {
                 self.forget = Forget::Due;
             }
             return view.fault.map_or(Ok(false), Err);
         }
-        if need == Need::Erased && view.erasures_done < self.clean_after {
+        if need == Precondition::Erased && view.erasures_done < self.clean_after {
             if view.erasures_begun < self.clean_after {
                 *effects.erase_at = Now::ZERO;
             }
@@ -280,7 +280,7 @@ impl<O: Copy + Ord> Deferred<O> {
     }
 
     /// Orders the late write.
-    fn settle(&mut self, view: &View, outputs: &mut Outputs<O>) {
+    fn settle(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         if self.settling.is_some() || self.is_being_removed {
             return;
         }
@@ -309,7 +309,7 @@ impl<O: Copy + Ord> Deferred<O> {
     }
 
     /// Puts the waiting bytes in front of a commit batch that continues them, which saves a flush.
-    fn join(&mut self, chain: &mut [FileOp], view: &View) -> bool {
+    fn join(&mut self, chain: &mut [FileOp], view: &WalView) -> bool {
         let continues = |(file, offset, _)| self.tail.ends_at(file, offset);
         let is_free = self.settling.is_none() && self.open.is_none() && self.error.is_none();
         if self.is_settled() || !is_free || !write_in(chain).is_some_and(continues) {
@@ -378,7 +378,7 @@ impl<O: Copy + Ord> Deferred<O> {
     }
 
     /// Does all that has become possible.
-    pub(crate) fn step(&mut self, view: &View, effects: &mut Effects<'_, O>) {
+    pub(crate) fn step(&mut self, view: &WalView, effects: &mut Effects<'_, O>) {
         let is_forgotten = matches!(self.forget, Forget::In(batch) if batch <= view.durable);
         if is_forgotten || self.recorded.is_some_and(|(.., batch)| batch < view.oldest) {
             (self.recorded, self.has_void_records) = (None, false);
@@ -398,12 +398,12 @@ impl<O: Copy + Ord> Deferred<O> {
         }
         if self.leaving.is_some() || self.is_removed {
             // After a failure it goes on waiting, as the late write and the batch are tried again.
-            let _ = self.reach(Need::Forgotten, view, effects);
+            let _ = self.reach(Precondition::Forgotten, view, effects);
         }
         self.set_timer(view.now);
     }
 
-    fn close_commit_batch(&mut self, view: &View, outputs: &mut Outputs<O>) {
+    fn close_commit_batch(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         let Some(open) = self.open else { return };
         let is_durable = open.batch.is_some_and(|batch| batch <= view.durable);
         let result = match view.fault.and(self.error) {
@@ -427,12 +427,12 @@ impl<O: Copy + Ord> Deferred<O> {
         &mut self,
         owner: O,
         mut chain: Vec<FileOp>,
-        view: &View,
+        view: &WalView,
         effects: &mut Effects<'_, O>,
     ) {
         let needs = chain.iter().map(|order| self.need_of(order));
-        let need = needs.max().unwrap_or(Need::Nothing);
-        if need == Need::Settled && self.join(&mut chain, view) {
+        let need = needs.max().unwrap_or(Precondition::Nothing);
+        if need == Precondition::Settled && self.join(&mut chain, view) {
             return self.pass(owner, chain, true, effects);
         }
         let is_removal = chain.iter().any(|it| matches!(it.work, Work::RemoveStream));
@@ -450,7 +450,7 @@ impl<O: Copy + Ord> Deferred<O> {
     }
 
     /// Adds what it has for the WAL, as far as that fits.
-    pub(crate) fn write(&mut self, batch: &mut Batch, view: &View) {
+    pub(crate) fn write(&mut self, batch: &mut Batch, view: &WalView) {
         let (stream, file) = (self.directory.number, self.tail.file);
         if self.forget == Forget::Due && batch.takes(0) {
             batch.forget(stream);
@@ -485,7 +485,7 @@ impl<O: Copy + Ord> Deferred<O> {
         }
     }
 
-    pub(crate) fn check_invariants(&self, view: &View) {
+    pub(crate) fn check_invariants(&self, view: &WalView) {
         assert!(self.tail.logged <= self.tail.waiting());
         assert!(
             !self.needs_before(view.oldest),

@@ -1,6 +1,11 @@
 //! The files of a WAL: which one takes the next batch, and which are made, zeroed and removed.
 //!
-//! A file is *spare*, then the *head*, then *used*, and spare again when it is retired.
+//! ```text
+//! made ──► spare ──► head ──► used      The head takes the batches. A used file is retired when
+//!           │ ▲                 │       no member and no stream needs its batches.
+//!           │ └──── retired ────┘
+//!           └──► leaving ──► removed
+//! ```
 //!
 //! Invariants
 //! - A spare is named by a durable batch before it is written, so a replay misses it if it is gone.
@@ -11,7 +16,7 @@
 
 use crate::file_name::{FileName, SLOTS};
 use crate::output::{BLOCK, Chore};
-use crate::output_queue::{Outputs, Purpose};
+use crate::output_queue::{OutputQueue, Purpose};
 use crate::settings::Settings;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,7 +43,7 @@ const ZEROS_A_SECOND: u64 = 2 << 20;
 const ERASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(crate) struct Ring {
+pub(crate) struct FileRing {
     /// The name of its files, but for slot and length.
     name: FileName,
     pub(crate) bytes_max: u64,
@@ -65,7 +70,7 @@ pub(crate) struct Ring {
     /// The streams that had bytes only in the file that was retired last.
     pub(crate) hurried: usize,
     /// Files that were begun since the last update or order of an owner.
-    pub(crate) own_turns: usize,
+    pub(crate) own_rotations: usize,
     /// Counts of erasures.
     pub(crate) erasures_begun: u64,
     pub(crate) erasures_done: u64,
@@ -113,11 +118,11 @@ impl File {
     }
 }
 
-impl Ring {
-    pub(crate) fn new(settings: &Settings) -> Ring {
+impl FileRing {
+    pub(crate) fn new(settings: &Settings) -> FileRing {
         let file_bytes_min = settings.file_bytes_min.next_multiple_of(BLOCK_BYTES);
         let file_bytes_min = file_bytes_min.max(4 * BLOCK_BYTES);
-        Ring {
+        FileRing {
             name: FileName {
                 run: settings.run,
                 wal: settings.id,
@@ -140,7 +145,7 @@ impl Ring {
             retry_at: Now::NEVER,
             unfit: 0,
             hurried: 0,
-            own_turns: 0,
+            own_rotations: 0,
             erasures_begun: 0,
             erasures_done: 0,
             erasure_pause_end: Now::ZERO,
@@ -168,7 +173,7 @@ impl Ring {
     }
 
     /// Whether it can go on writing without a new file.
-    pub(crate) fn can_turn(&self) -> bool {
+    pub(crate) fn can_rotate(&self) -> bool {
         self.used.len() + self.spares.len() >= 2
     }
 
@@ -196,7 +201,7 @@ impl Ring {
 
     /// Whether it has gone once round its files for nothing but writing the same again.
     fn is_circling(&self) -> bool {
-        self.own_turns > self.used.len() + self.spares.len()
+        self.own_rotations > self.used.len() + self.spares.len()
     }
 
     /// The room that the waiting record needs in a file: for itself, for the head of its batch,
@@ -218,13 +223,13 @@ impl Ring {
         best.map(|(place, _)| place)
     }
 
-    fn turn_to(&mut self, spare: usize, number: u64, now: Now) {
+    fn rotate_to(&mut self, spare: usize, number: u64, now: Now) {
         let mut file = self.spares.swap_remove(spare);
         assert!(!file.is_busy, "a file that is being zeroed takes no batch");
         (file.first, file.end) = (number, 0);
         self.used.push_back(file);
         self.head_since = now;
-        self.own_turns += 1;
+        self.own_rotations += 1;
         if self.pace > self.file_bytes_min {
             self.shrink_at = now.after(SHRINK_AFTER);
         }
@@ -239,7 +244,7 @@ impl Ring {
     }
 
     /// Lets the batch with this number begin a new file, if that is due and possible.
-    pub(crate) fn turn(&mut self, number: u64, live: u64, now: Now) {
+    pub(crate) fn rotate(&mut self, number: u64, live: u64, now: Now) {
         let (needed, head) = (self.needed(), self.used.back());
         let is_filled = head.is_none_or(|head| head.room() < needed);
         let is_tainted = head.is_some_and(|head| head.is_tainted);
@@ -255,7 +260,7 @@ impl Ring {
             self.pace = self.pace.max(self.pace_max().min(self.pace * 4));
         }
         if is_filled || is_tainted || self.is_right(&self.spares[spare], live) {
-            self.turn_to(spare, number, now);
+            self.rotate_to(spare, number, now);
         }
     }
 
@@ -283,7 +288,7 @@ impl Ring {
     }
 
     /// Whether a file waits for a batch that does not name it.
-    pub(crate) fn wants_to_part(&self) -> bool {
+    pub(crate) fn wants_to_remove(&self) -> bool {
         let is_named = |file: &File| self.announced & file.bit() != 0;
         self.leaving.iter().any(is_named)
     }
@@ -309,7 +314,7 @@ impl Ring {
         head.has_failed = true;
         let is_tainted = head.is_tainted;
         let spare = self.usable(bytes + BLOCK_BYTES, 0, false)?;
-        self.turn_to(spare, number, now);
+        self.rotate_to(spare, number, now);
         self.used.back_mut()?.is_tainted = is_tainted;
         Some(self.place(bytes, self.announcing))
     }
@@ -366,7 +371,7 @@ impl Ring {
     }
 
     /// Orders the chores that are due.
-    pub(crate) fn tend<O>(&mut self, demand: Demand, now: Now, outputs: &mut Outputs<O>) {
+    pub(crate) fn maintain<O>(&mut self, demand: Demand, now: Now, outputs: &mut OutputQueue<O>) {
         self.retry_at = Now::NEVER;
         if self.shrink_at <= now {
             // If writing all again filled a file, they would grow again at once.
@@ -380,7 +385,7 @@ impl Ring {
         if self.needed() > self.pace / 2 {
             self.pace = self.pace.max((2 * self.needed()).next_power_of_two());
         }
-        self.part(demand);
+        self.drop_surplus(demand);
         // One file is zeroed at a time, because batches wait in the disk behind the zeros.
         if !self.spares.iter().any(|file| file.is_busy)
             && let Some(file) = self.spares.iter_mut().find(|file| file.is_tainted)
@@ -406,7 +411,7 @@ impl Ring {
     }
 
     /// Lets the files go that it does not need.
-    fn part(&mut self, demand: Demand) {
+    fn drop_surplus(&mut self, demand: Demand) {
         if demand.is_closing {
             let idle = self.spares.extract_if(.., |file| !file.is_busy);
             self.leaving.extend(idle);
@@ -441,7 +446,7 @@ impl Ring {
         if demand.is_blocked && !self.spares.iter().any(fits) {
             return true;
         }
-        if !self.can_turn() {
+        if !self.can_rotate() {
             return !demand.is_stopping || self.is_erasing();
         }
         let bytes = self.staying_bytes();
@@ -456,9 +461,9 @@ impl Ring {
         }
     }
 
-    fn make<O>(&mut self, mut bytes: u64, demand: Demand, now: Now, outputs: &mut Outputs<O>) {
-        let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_turn();
-        let is_needed = is_urgent || demand.live > 0 && !self.can_turn();
+    fn make<O>(&mut self, mut bytes: u64, demand: Demand, now: Now, outputs: &mut OutputQueue<O>) {
+        let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_rotate();
+        let is_needed = is_urgent || demand.live > 0 && !self.can_rotate();
         if is_needed && self.unmade.is_some() {
             // A full disk may have room for the shortest file that helps.
             bytes = bytes.min(self.needed().max(self.file_bytes_min));
@@ -499,7 +504,11 @@ impl Ring {
     pub(crate) fn made(&mut self, name: FileName, result: Result<(), FileError>, now: Now) {
         self.making = None;
         self.unmade = result.err().map(|error| (error, now));
-        self.own_turns = if result.is_ok() { 0 } else { self.own_turns };
+        self.own_rotations = if result.is_ok() {
+            0
+        } else {
+            self.own_rotations
+        };
         self.spares.extend(result.ok().map(|()| File {
             name,
             first: 0,

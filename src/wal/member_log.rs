@@ -10,9 +10,9 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct MemberLog {
     state: State,
-    entries: VecDeque<Held>,
+    entries: VecDeque<LoggedEntry>,
     /// The bytes of their data.
     pub(crate) bytes: u64,
     /// So many entries at the front are in the files.
@@ -28,16 +28,16 @@ pub(crate) struct Kept {
 }
 
 #[derive(Debug)]
-struct Held {
+struct LoggedEntry {
     entry: Entry,
     batch: u64,
 }
 
-impl Kept {
-    pub(crate) fn with_floor(floor: u64) -> Kept {
-        Kept {
+impl MemberLog {
+    pub(crate) fn with_floor(floor: u64) -> MemberLog {
+        MemberLog {
             floor,
-            ..Kept::default()
+            ..MemberLog::default()
         }
     }
 
@@ -66,7 +66,7 @@ impl Kept {
     fn extend(&mut self, entries: impl IntoIterator<Item = Entry>) {
         self.entries.extend(entries.into_iter().map(|entry| {
             self.bytes += entry.data.len() as u64;
-            Held { entry, batch: 0 }
+            LoggedEntry { entry, batch: 0 }
         }));
     }
 
@@ -110,7 +110,7 @@ impl Kept {
         written.any(|held| held.batch < batch)
     }
 
-    /// Lets the next [`Kept::write`] make it independent of the batches before this one.
+    /// Lets the next [`MemberLog::write`] make it independent of the batches before this one.
     pub(crate) fn leave_before(&mut self, batch: u64) {
         self.again_before = batch;
     }

@@ -16,15 +16,15 @@ pub(crate) enum Purpose {
 }
 
 #[derive(Debug)]
-pub(crate) struct Outputs<O> {
+pub(crate) struct OutputQueue<O> {
     pub(crate) due: Vec<Output<O>>,
     pub(crate) chores: BTreeMap<ChoreId, Purpose>,
     last_chore: u64,
 }
 
-impl<O> Outputs<O> {
-    pub(crate) fn new() -> Outputs<O> {
-        Outputs {
+impl<O> OutputQueue<O> {
+    pub(crate) fn new() -> OutputQueue<O> {
+        OutputQueue {
             due: Vec::new(),
             chores: BTreeMap::new(),
             last_chore: 0,

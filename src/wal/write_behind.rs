@@ -3,11 +3,11 @@
 //! While the shard is busy with small commit batches, one that continues the last successful one of
 //! its stream is *deferred*: it is done when the WAL has it, and reaches its segment later.
 
-use crate::deferred_stream::{Deferred, Effects, View, Watched};
+use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
 use crate::format::{Batch, Key};
 use crate::member_table::ERASE_STREAM_AFTER;
 use crate::output::Output;
-use crate::output_queue::Outputs;
+use crate::output_queue::OutputQueue;
 use crate::segment_tail::{is_small, write_in};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,20 +20,21 @@ const BUSY_WITHIN: Duration = Duration::from_secs(10);
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
-pub(crate) struct Behind<O> {
+pub(crate) struct WriteBehind<O> {
     /// The streams that have had a small commit batch while the shard was busy.
-    streams: BTreeMap<u64, Deferred<O>>,
+    streams: BTreeMap<u64, DeferredStream<O>>,
     /// Linked orders whose last one has not come.
     chain: Vec<FileOp>,
     watched: BTreeMap<(O, Ticket), (u64, Watched)>,
-    /// The streams with something for a batch, those that wait for one or for an erasure, and those
-    /// with a late write to come.
+    /// The streams that have something for the next batch.
     queue: VecDeque<u64>,
+    /// The streams that wait for a batch or for an erasure.
     waiting: BTreeSet<u64>,
+    /// When each stream writes its waiting bytes to its segment.
     timers: BTreeSet<(Now, u64)>,
+    /// So many small commit batches within [`BUSY_WITHIN`] make the shard busy.
     busy_count: Option<u32>,
-    /// Small commit batches, and since when they are counted.
-    counted: (u32, Now),
+    small_batches: RateWindow,
     busy_until: Now,
     /// When an erasure is due, and when one for deleted streams is, which may be put off.
     pub(crate) erase_at: Now,
@@ -42,9 +43,24 @@ pub(crate) struct Behind<O> {
     pub(crate) commit_batches: u64,
 }
 
-impl<O: Copy + Ord> Behind<O> {
-    pub(crate) fn new(busy_count: Option<u32>) -> Behind<O> {
-        Behind {
+#[derive(Debug)]
+struct RateWindow {
+    count: u32,
+    started_at: Now,
+}
+
+impl RateWindow {
+    fn starting_at(started_at: Now) -> RateWindow {
+        RateWindow {
+            count: 0,
+            started_at,
+        }
+    }
+}
+
+impl<O: Copy + Ord> WriteBehind<O> {
+    pub(crate) fn new(busy_count: Option<u32>) -> WriteBehind<O> {
+        WriteBehind {
             streams: BTreeMap::new(),
             chain: Vec::new(),
             watched: BTreeMap::new(),
@@ -52,7 +68,7 @@ impl<O: Copy + Ord> Behind<O> {
             waiting: BTreeSet::new(),
             timers: BTreeSet::new(),
             busy_count,
-            counted: (0, Now::ZERO),
+            small_batches: RateWindow::starting_at(Now::ZERO),
             busy_until: Now::ZERO,
             erase_at: Now::NEVER,
             erase_deleted_at: Now::NEVER,
@@ -79,12 +95,16 @@ impl<O: Copy + Ord> Behind<O> {
     }
 
     fn count_small(&mut self, now: Now) {
-        if now.since(self.counted.1) >= BUSY_WITHIN {
-            self.counted = (0, now);
+        if now.since(self.small_batches.started_at) >= BUSY_WITHIN {
+            self.small_batches = RateWindow::starting_at(now);
         }
-        self.counted.0 += 1;
-        if self.busy_count.is_some_and(|busy| self.counted.0 >= busy) {
-            (self.counted, self.busy_until) = ((0, now), now.after(BUSY_WITHIN));
+        self.small_batches.count += 1;
+        if self
+            .busy_count
+            .is_some_and(|busy| self.small_batches.count >= busy)
+        {
+            (self.small_batches, self.busy_until) =
+                (RateWindow::starting_at(now), now.after(BUSY_WITHIN));
         }
     }
 
@@ -93,8 +113,8 @@ impl<O: Copy + Ord> Behind<O> {
         &mut self,
         (owner, order): (O, FileOp),
         may_defer: bool,
-        view: &View,
-        outputs: &mut Outputs<O>,
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
     ) -> bool {
         let (stream, is_linked) = (order.directory.number, order.is_linked);
         self.chain.push(order);
@@ -108,7 +128,7 @@ impl<O: Copy + Ord> Behind<O> {
         }
         let is_wanted = is_small && self.is_busy(view.now) && !view.is_stopping;
         if is_wanted {
-            let new = || Deferred::new(Arc::clone(&chain[0].directory));
+            let new = || DeferredStream::new(Arc::clone(&chain[0].directory));
             self.streams.entry(stream).or_insert_with(new);
         }
         let may_defer = is_wanted && view.can_defer && self.bytes < BYTES_MAX;
@@ -133,9 +153,9 @@ impl<O: Copy + Ord> Behind<O> {
     fn change(
         &mut self,
         stream: u64,
-        view: &View,
-        outputs: &mut Outputs<O>,
-        change: impl FnOnce(&mut Deferred<O>),
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
+        change: impl FnOnce(&mut DeferredStream<O>),
     ) -> bool {
         let Some(own) = self.streams.get_mut(&stream) else {
             return false;
@@ -184,8 +204,8 @@ impl<O: Copy + Ord> Behind<O> {
         &mut self,
         order: (O, Ticket),
         result: &FileResult,
-        view: &View,
-        outputs: &mut Outputs<O>,
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
     ) -> bool {
         let result = result.as_deref().map_err(|error| *error);
         self.watched
@@ -199,8 +219,8 @@ impl<O: Copy + Ord> Behind<O> {
         &mut self,
         stream: u64,
         result: Result<(), FileError>,
-        view: &View,
-        outputs: &mut Outputs<O>,
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
     ) {
         self.change(stream, view, outputs, |own| own.settled(result));
     }
@@ -208,8 +228,8 @@ impl<O: Copy + Ord> Behind<O> {
     pub(crate) fn leave(
         &mut self,
         (owner, stream): (O, u64),
-        view: &View,
-        outputs: &mut Outputs<O>,
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
     ) -> bool {
         let before = outputs.due.len();
         self.change(stream, view, outputs, |own| own.leaving = Some(owner));
@@ -222,7 +242,7 @@ impl<O: Copy + Ord> Behind<O> {
         has_left
     }
 
-    pub(crate) fn fill(&mut self, batch: &mut Batch, view: &View) {
+    pub(crate) fn fill(&mut self, batch: &mut Batch, view: &WalView) {
         for _ in 0..self.queue.len() {
             if batch.is_full() {
                 return;
@@ -237,14 +257,14 @@ impl<O: Copy + Ord> Behind<O> {
     }
 
     /// A batch with these keys is durable.
-    pub(crate) fn written(&mut self, keys: &[Key], view: &View, outputs: &mut Outputs<O>) {
+    pub(crate) fn written(&mut self, keys: &[Key], view: &WalView, outputs: &mut OutputQueue<O>) {
         for key in keys.iter().filter(|key| !key.is_member) {
             self.change(key.stream, view, outputs, |_| {});
         }
     }
 
     /// Lets the streams look again whose orders wait for the WAL.
-    pub(crate) fn step_waiting(&mut self, view: &View, outputs: &mut Outputs<O>) {
+    pub(crate) fn step_waiting(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         for stream in self.waiting.clone() {
             self.change(stream, view, outputs, |_| {});
         }
@@ -253,9 +273,9 @@ impl<O: Copy + Ord> Behind<O> {
     /// Changes the streams with waiting bytes or orders.
     pub(crate) fn change_active(
         &mut self,
-        view: &View,
-        outputs: &mut Outputs<O>,
-        mut change: impl FnMut(u64, &mut Deferred<O>),
+        view: &WalView,
+        outputs: &mut OutputQueue<O>,
+        mut change: impl FnMut(u64, &mut DeferredStream<O>),
     ) {
         let all = self.streams.iter();
         let active = all.filter(|(_, own)| own.tail.waiting() > 0 || own.is_waiting());
@@ -265,7 +285,7 @@ impl<O: Copy + Ord> Behind<O> {
     }
 
     /// Orders the late writes that are due.
-    pub(crate) fn tick(&mut self, view: &View, outputs: &mut Outputs<O>) {
+    pub(crate) fn tick(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         while self.next_time() <= view.now
             && let Some((_, stream)) = self.timers.pop_first()
         {
@@ -279,7 +299,7 @@ impl<O: Copy + Ord> Behind<O> {
         own.is_some_and(|own| own.needs_before(batch))
     }
 
-    pub(crate) fn check_invariants(&self, view: &View) {
+    pub(crate) fn check_invariants(&self, view: &WalView) {
         for (stream, own) in &self.streams {
             own.check_invariants(view);
             assert!(

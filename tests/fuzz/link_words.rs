@@ -147,7 +147,7 @@ impl Server {
         let limits = RouteLimits {
             names_accounts,
             payload: usize::MAX / 2,
-            takes_runs: false,
+            takes_uniform_batches: false,
         };
         let (sent, mut subjects) = (self.sent_to(id), Vec::new());
         let mut rest = &sent[..];

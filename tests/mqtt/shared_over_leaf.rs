@@ -8,7 +8,7 @@ use crate::links::nodes::{Node, Port, dialling, settle_all};
 use crate::support::narrow_link::NarrowLink;
 use std::thread::sleep;
 use std::time::Duration;
-use trunkline::mqtt::records::{Content, Offer, Part, Word, packed};
+use trunkline::mqtt::records::{Content, Offer, Part, PeerMessage, packed};
 
 const FILTER: &str = "$share/g/t";
 
@@ -190,7 +190,7 @@ fn a_stream_cannot_speak_for_a_session_store() {
         is_deserted: false,
         messages: &messages,
     };
-    let word = packed(&Word::Offer { offer });
+    let word = packed(&PeerMessage::Offer { offer });
     let part = packed(&Part {
         from: 7,
         offset: 0,

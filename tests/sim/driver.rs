@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ConnectionId};
-use trunkline::router::Batch;
+use trunkline::router::SendBatch;
 use trunkline::session::close::CloseReason;
 use trunkline::shard::{Effect, Shard};
 
@@ -102,7 +102,7 @@ pub(crate) struct Connection {
     pub(crate) client: usize,
     /// Reaped and not yet handed in.
     pub(crate) reaped: VecDeque<Input>,
-    pub(crate) in_flight: Option<(Batch, usize)>,
+    pub(crate) in_flight: Option<(SendBatch, usize)>,
     pub(crate) is_reading: bool,
     pub(crate) moving: Moving,
     pub(crate) saw_end: bool,

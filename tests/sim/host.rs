@@ -14,7 +14,7 @@ use trunkline::lanes;
 use trunkline::links::{Family, Link, LinkFacts, LinkNews, ReplicaLinkFacts};
 use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
-use trunkline::router::Batch;
+use trunkline::router::SendBatch;
 use trunkline::session::close::CloseReason;
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::route::SendQueue;
@@ -78,7 +78,7 @@ pub(crate) struct Socket {
     /// How many bytes `to_client` takes.
     pub(crate) room: usize,
     /// A batch that has not fitted, and how much of it is done.
-    in_flight: Option<(Batch, usize)>,
+    in_flight: Option<(SendBatch, usize)>,
     is_reading: bool,
     moving: Moving,
     /// The other end has closed it. The server learns that after the last byte.

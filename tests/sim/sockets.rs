@@ -4,7 +4,7 @@ use super::chance::Rngs;
 use std::collections::VecDeque;
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
-use trunkline::router::Batch;
+use trunkline::router::SendBatch;
 use trunkline::shard::Shard;
 
 /// The two directions of a socket, as the kernel has them.
@@ -21,7 +21,7 @@ pub(crate) struct Wire {
 pub(crate) fn transfer(
     shard: &mut Shard,
     id: ConnectionId,
-    batch: &Batch,
+    batch: &SendBatch,
     done: usize,
     wire: &mut Wire,
     rngs: &mut Rngs,

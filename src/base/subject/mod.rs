@@ -26,6 +26,10 @@ pub use pattern_set::{PatternSet, SHARE_PREFIX};
 pub use relation::{covers, intersection, matches};
 pub use transform::{Reason, Transform, TransformError, numbered, unnumbered};
 
+// Another path to the module, for code outside this repository.
+#[doc(hidden)]
+pub use orphans as strays;
+
 /// Begins the reply subjects of the official clients, unless they are set to another prefix.
 pub const INBOX_PREFIX: &[u8] = b"_INBOX.";
 

@@ -1,13 +1,13 @@
-//! The subjects of the system account on which a former leader of a stream hears of *strays*:
-//! requests that were on their way to it when its subscriptions ended.
+//! The subjects of the system account on which a former leader of a stream hears of *orphaned
+//! requests*: requests that were on their way to it when its subscriptions ended.
 
 use super::REPLICATION_PREFIX;
 use crate::fnv::fnv_1a_64;
 
-/// Nothing is sent here. Strays are looked for only while this has a subscriber.
+/// Nothing is sent here. Orphaned requests are looked for only while this has a subscriber.
 pub const LISTENING: &str = "$NRG.TL.late";
 
-/// The tokens in front of the subject of a stray. `None` stands for the system account.
+/// The tokens in front of the subject of an orphaned request. `None` stands for the system account.
 pub fn prefix(account: Option<&str>) -> String {
     match account {
         Some(name) => format!("{LISTENING}.{:x}.", fnv_1a_64(name.as_bytes())),
@@ -15,7 +15,7 @@ pub fn prefix(account: Option<&str>) -> String {
     }
 }
 
-/// The subject that a stray was sent to.
+/// The subject that an orphaned request was sent to.
 pub fn original(subject: &[u8]) -> Option<&[u8]> {
     let rest = subject.strip_prefix(LISTENING.as_bytes())?;
     rest.splitn(3, |byte| *byte == b'.').nth(2)
@@ -33,13 +33,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stray_keeps_its_subject_and_is_for_no_leader() {
+    fn a_orphan_keeps_its_subject_and_is_for_no_leader() {
         let request = "$NRG.TL.1f.leader.2e.S";
         assert!(is_for_leader(request.as_bytes()));
         for account in [None, Some("A")] {
-            let stray = prefix(account) + request;
-            assert_eq!(original(stray.as_bytes()), Some(request.as_bytes()));
-            assert!(!is_for_leader(stray.as_bytes()));
+            let orphan = prefix(account) + request;
+            assert_eq!(original(orphan.as_bytes()), Some(request.as_bytes()));
+            assert!(!is_for_leader(orphan.as_bytes()));
         }
     }
 }

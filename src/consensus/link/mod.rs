@@ -9,14 +9,14 @@
 //!
 //! Invariants
 //! - Votes, heartbeats and responses leave at once. Only the bytes in flight are ahead of them.
-//! - The appends of one stream keep their order, and so do the pieces of its copies.
+//! - The appends of one stream keep their order, and so do the pieces of its snapshots.
 //! - While frames wait, so many bytes are in flight that the other end will acknowledge some.
 
 mod pacing;
 mod queue;
 mod records;
 
-use crate::{Body, CopyStep, Frame};
+use crate::{Body, Frame, SnapshotStep};
 use bytes::Bytes;
 use pacing::Pacing;
 use queue::Queue;
@@ -59,8 +59,8 @@ pub struct Channel {
     reader: Reader,
     pacing: Pacing,
     entries: Queue,
-    copies: Queue,
-    /// Bytes of entries that have left while a copy has waited.
+    snapshots: Queue,
+    /// Bytes of entries that have left while a snapshot has waited.
     overtaken: usize,
     /// Bytes that have come, and how many of them the other end knows of.
     received: u64,
@@ -88,8 +88,9 @@ const PENDING_BYTES_MAX: usize = 8 << 20;
 /// The limits of the queues. Their entries are shared with the groups.
 const ENTRIES_BYTES_MAX: usize = 64 << 20;
 const ENTRIES_BYTES_MIN: usize = 4 << 20;
-const COPIES_BYTES_MAX: usize = 128 << 20;
-/// A copy gets one part after so many bytes of entries. Without any, its member would give it up.
+const SNAPSHOTS_BYTES_MAX: usize = 128 << 20;
+/// A snapshot gets one part after so many bytes of entries. Without any, its member would give it
+/// up.
 const OVERTAKEN_BYTES_MAX: usize = 7 * PART_BYTES;
 
 impl Channel {
@@ -99,7 +100,7 @@ impl Channel {
             reader: Reader::default(),
             pacing: Pacing::new(round_trip, now),
             entries: Queue::new(0, ENTRIES_BYTES_MAX),
-            copies: Queue::new(1, COPIES_BYTES_MAX),
+            snapshots: Queue::new(1, SNAPSHOTS_BYTES_MAX),
             overtaken: 0,
             received: 0,
             reported: 0,
@@ -125,21 +126,21 @@ impl Channel {
     }
 
     pub fn queued_bytes(&self) -> usize {
-        self.entries.bytes() + self.copies.bytes()
+        self.entries.bytes() + self.snapshots.bytes()
     }
 
     /// Sends or queues a frame. Returns `false` if there is no room for it.
     pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: Now) -> bool {
         let queue = match &frame.body {
-            Body::Copy(_, CopyStep::Piece { .. }) => Some(&mut self.copies),
+            Body::Snapshot(_, SnapshotStep::Piece { .. }) => Some(&mut self.snapshots),
             Body::Raft(it) if !it.entries.is_empty() => {
                 let is_next = self.entries.is_empty() && frame.size_max() <= PART_BYTES;
                 (!is_next || !self.pacing.has_room(now)).then_some(&mut self.entries)
             }
             Body::Raft(it) if it.msg_type != MessageType::MsgAppend => None,
             // An append behind the last heartbeat would wake the follower for good.
-            Body::Raft(_) | Body::Rest(_) => Some(&mut self.entries).filter(|it| it.has(to)),
-            Body::Join | Body::Invite | Body::Copy(..) => None,
+            Body::Raft(_) | Body::Quiesce(_) => Some(&mut self.entries).filter(|it| it.has(to)),
+            Body::Join | Body::Invite | Body::Snapshot(..) => None,
             Body::ReadQuestion { .. } | Body::ReadAnswer { .. } => None,
         };
         if let Some(queue) = queue {
@@ -220,7 +221,7 @@ impl Channel {
     }
 
     fn send_queued(&mut self, sink: &mut impl Sink, now: Now) {
-        while !(self.entries.is_empty() && self.copies.is_empty()) {
+        while !(self.entries.is_empty() && self.snapshots.is_empty()) {
             if self.pacing.begin_probe(now) {
                 self.writer(sink).probe(true);
             }
@@ -229,10 +230,10 @@ impl Channel {
             }
             let is_due = self.entries.is_empty() || self.overtaken >= OVERTAKEN_BYTES_MAX;
             let mut writer = Writer::new(sink, &mut self.pacing.sent);
-            if self.copies.is_empty() {
+            if self.snapshots.is_empty() {
                 self.entries.send_next(&mut writer);
             } else if is_due {
-                self.copies.send_next(&mut writer);
+                self.snapshots.send_next(&mut writer);
                 self.overtaken = 0;
             } else {
                 self.overtaken += self.entries.send_next(&mut writer);
@@ -247,7 +248,7 @@ impl Channel {
     /// Panics if its queues contradict themselves. Tests call it after each step.
     pub fn check_invariants(&self) {
         self.entries.check_invariants();
-        self.copies.check_invariants();
+        self.snapshots.check_invariants();
     }
 }
 

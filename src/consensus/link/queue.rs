@@ -21,7 +21,7 @@ pub(super) struct Queue {
     /// The streams whose next frame is small, and those whose next one is large.
     small: VecDeque<Address>,
     large: VecDeque<Address>,
-    cut: Option<Cut>,
+    cut: Option<PartialFrame>,
     /// Bytes of small frames that may leave before the next part.
     credit: usize,
     bytes: usize,
@@ -30,7 +30,7 @@ pub(super) struct Queue {
 
 /// The rest of a large frame.
 #[derive(Debug)]
-struct Cut {
+struct PartialFrame {
     to: Address,
     chunks: VecDeque<Bytes>,
     left: usize,
@@ -101,7 +101,7 @@ impl Queue {
         }
         let mut cut = self.cut.take().unwrap_or_else(|| {
             let to = self.large.pop_front().expect("a frame waits");
-            let cut = Cut::new(to, &self.pop(to));
+            let cut = PartialFrame::new(to, &self.pop(to));
             writer.begin(self.number, to, cut.left);
             cut
         });
@@ -148,8 +148,8 @@ impl Queue {
     }
 }
 
-impl Cut {
-    fn new(to: Address, frame: &Frame) -> Cut {
+impl PartialFrame {
+    fn new(to: Address, frame: &Frame) -> PartialFrame {
         let (mut chunks, mut copied) = (VecDeque::new(), Vec::new());
         let written = frame.write_around(&mut copied, |copied, payload| {
             if payload.len() < SHARED_TAIL_BYTES {
@@ -160,7 +160,7 @@ impl Cut {
         written.expect("appends and pieces cross the network");
         chunks.push_back(copied.into());
         let left = chunks.iter().map(Bytes::len).sum();
-        Cut { to, chunks, left }
+        PartialFrame { to, chunks, left }
     }
 }
 

@@ -150,12 +150,12 @@ fn append(index: u64, all: &[Bytes]) -> Frame {
 }
 
 fn piece(number: u64, bytes: Bytes) -> Frame {
-    let step = CopyStep::Piece {
+    let step = SnapshotStep::Piece {
         number,
         is_last: true,
         bytes,
     };
-    frame(Body::Copy(1, step))
+    frame(Body::Snapshot(1, step))
 }
 
 fn vote() -> Frame {

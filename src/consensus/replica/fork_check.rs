@@ -1,11 +1,11 @@
-//! Checks a member's log for a fork, before and after a copy. *Control path.*
+//! Checks a member's log for a fork, before and after a snapshot. *Control path.*
 //!
-//! A copy sends only what the member lacks, so it would leave the messages of a fork in place. The
-//! leader no longer has the entries to compare, and compares the logs instead. A fork's messages
-//! have other times, and come last. So the newest message that both should have is enough. A fork
-//! that has only removed messages shows in their count. If the leader has removed all messages with
-//! the fork's sequences, only a term shows it. Without that sign, the copy removes those of the
-//! member too, so the logs are equal all the same.
+//! A snapshot sends only what the member lacks, so it would leave the messages of a fork in place.
+//! The leader no longer has the entries to compare, and compares the logs instead. A fork's
+//! messages have other times, and come last. So the newest message that both should have is enough.
+//! A fork that has only removed messages shows in their count. If the leader has removed all
+//! messages with the fork's sequences, only a term shows it. Without that sign, the snapshot
+//! removes those of the member too, so the logs are equal all the same.
 
 use crate::Group;
 use trunkline_base::codec::{Put, Take};
@@ -29,7 +29,7 @@ pub(super) struct Check {
 impl Check {
     /// For a member whose next sequence is `next`, and that has the entries up to `applied`. `None`
     /// while an index is on its way.
-    pub(super) fn before_copy(
+    pub(super) fn before_snapshot(
         log: &Log,
         group: &Group,
         next: Sequence,
@@ -46,16 +46,16 @@ impl Check {
                 .store()
                 .term_start(applied)
                 .unwrap_or_else(|| group.last()),
-            ..Check::after_copy(log, group, 0)
+            ..Check::after_snapshot(log, group, 0)
         })
     }
 
     /// For a member that has got all messages before `next`. Some may be removed since.
-    pub(super) fn after_copy(log: &Log, group: &Group, next: Sequence) -> Check {
+    pub(super) fn after_snapshot(log: &Log, group: &Group, next: Sequence) -> Check {
         // The last entry of a new leader only begins its term.
         let is_new = !group.node.raft.commit_to_current_term();
         let has_all = log.is_leading() || is_new && log.applied().index + 1 >= group.last().0;
-        // A sole voter leaves damaged messages out of a copy.
+        // A sole voter leaves damaged messages out of a snapshot.
         let is_sound = log.damage().is_none() && group.members().voters().count() > 1;
         Check {
             message: (0, 0),

@@ -3,7 +3,7 @@
 //! - A follower applies entries when they are committed, and decides nothing.
 //! - A leader's log changes at once. Its changes become entries, and what rests on them leaves
 //!   when they are committed.
-//! - A member that is too far behind for entries gets a copy: `snapshot_sender`,
+//! - A member that is too far behind for entries gets a snapshot: `snapshot_sender`,
 //!   `snapshot_receiver`, `fork_check`.
 //!
 //! A leader of the group leads its log only when it has applied all entries. Until then, and after
@@ -13,11 +13,11 @@ mod fork_check;
 mod snapshot_receiver;
 mod snapshot_sender;
 
-use crate::memory_budget::Beside;
-use crate::{Body, CopyStep, Frame, Group, Next, Peer, Peers, Proposal};
+use crate::memory_budget::BytesOutsideCache;
+use crate::{Body, Frame, Group, Next, Peer, Peers, Proposal, SnapshotStep};
 use bytes::{Buf, Bytes};
-use snapshot_receiver::Receiving;
-use snapshot_sender::Sending;
+use snapshot_receiver::SnapshotReceiver;
+use snapshot_sender::SnapshotSender;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -26,16 +26,16 @@ use trunkline_log::Rest;
 use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Sequence};
 
 /// The owner of a log: a stream, or the catalog.
-pub trait Machine {
+pub trait StateMachine {
     fn log(&mut self) -> &mut Log;
 
     /// Gives a committed change to the log ([`Log::apply`]), and takes note of it.
     fn apply(&mut self, change: &Change<'_>) -> Forgotten;
 
-    /// Appends some changes for a copy, which tell what it knows of messages beyond its log.
-    /// `from` is 0 at first, and its own to move. `end` is the sequence behind the copy, once that
-    /// is chosen. Returns whether it has more to tell now.
-    fn copy_knowledge(
+    /// Appends some changes for a snapshot, which tell what it knows of messages beyond its log.
+    /// `from` is 0 at first, and its own to move. `end` is the sequence behind the snapshot, once
+    /// that is chosen. Returns whether it has more to tell now.
+    fn extend_snapshot(
         &self,
         _from: &mut Sequence,
         _end: Option<Sequence>,
@@ -50,8 +50,8 @@ pub struct Replica {
     pub group: Group,
     /// An entry that is not applied to its end.
     applying: Option<(Applied, Proposal)>,
-    sendings: Vec<Sending>,
-    receiving: Option<Receiving>,
+    senders: Vec<SnapshotSender>,
+    receiver: Option<SnapshotReceiver>,
     /// When changes that no client waits for become an entry.
     close_at: Now,
     /// Since when closed entries have waited without a commit, or any other progress.
@@ -77,8 +77,8 @@ impl Replica {
         Replica {
             group,
             applying: None,
-            sendings: Vec::new(),
-            receiving: None,
+            senders: Vec::new(),
+            receiver: None,
             close_at: Now::NEVER,
             stalled_since: Now::NEVER,
             slowest: None,
@@ -87,24 +87,24 @@ impl Replica {
     }
 
     /// Takes a frame. `log` is `None` while the files are not open. Returns whether the frame was
-    /// the offer of a copy that the replica could not take for that reason.
+    /// the offer of a snapshot that the replica could not take for that reason.
     pub fn take(&mut self, frame: Frame, log: Option<&Log>, now: Now) -> bool {
         let Some(Frame {
             from,
-            body: Body::Copy(number, step),
+            body: Body::Snapshot(number, step),
             ..
         }) = self.group.take(frame, now)
         else {
             return false;
         };
         match (step, log) {
-            (CopyStep::Offer { term }, _) if term < self.group.term() => {}
-            (CopyStep::Offer { .. }, None) => return true,
-            (CopyStep::Offer { term }, Some(log)) => {
-                self.accept_copy((from, term), number, log, now)
+            (SnapshotStep::Offer { term }, _) if term < self.group.term() => {}
+            (SnapshotStep::Offer { .. }, None) => return true,
+            (SnapshotStep::Offer { term }, Some(log)) => {
+                self.accept_snapshot((from, term), number, log, now)
             }
             (
-                CopyStep::Piece {
+                SnapshotStep::Piece {
                     number: piece,
                     is_last,
                     bytes,
@@ -114,9 +114,9 @@ impl Replica {
                 self.take_piece((from, number), piece, is_last, &bytes, now);
             }
             (step, _) => {
-                let is_it = |one: &&mut Sending| (one.to, one.number) == (from, number);
-                if let Some(sending) = self.sendings.iter_mut().find(is_it) {
-                    sending.hear(&step, now);
+                let is_it = |one: &&mut SnapshotSender| (one.to, one.number) == (from, number);
+                if let Some(sender) = self.senders.iter_mut().find(is_it) {
+                    sender.hear(&step, now);
                 }
             }
         }
@@ -124,7 +124,7 @@ impl Replica {
     }
 
     /// Does one slice of a follower's work.
-    pub fn follow(&mut self, machine: &mut impl Machine, now: Now) -> Rest {
+    pub fn follow(&mut self, machine: &mut impl StateMachine, now: Now) -> Rest {
         let log = machine.log();
         // No batch begins amid an entry, so that one is applied to its end.
         let has_memory = self.applying.is_some() || self.group.share.may_apply(log.waiting_bytes());
@@ -138,7 +138,7 @@ impl Replica {
     }
 
     /// Does one slice of applying the entries up to `end`.
-    pub fn apply_up_to(&mut self, end: u64, machine: &mut impl Machine) -> Rest {
+    pub fn apply_up_to(&mut self, end: u64, machine: &mut impl StateMachine) -> Rest {
         let slice = machine.log().slice();
         loop {
             let before = machine.log().applied();
@@ -205,7 +205,7 @@ impl Replica {
             None => self.close_at = Now::NEVER,
             Some(bytes) => {
                 self.close_at = self.close_at.min(now.after(CLOSE_AFTER));
-                let is_wanted = is_awaited || self.close_at <= now || self.holds_copies();
+                let is_wanted = is_awaited || self.close_at <= now || self.holds_snapshots();
                 let is_due = is_wanted
                     && log.replication().map_or(0, |own| own.closed_count()) < UNCOMMITTED_MAX
                     || bytes >= ENTRY_BYTES;
@@ -255,7 +255,7 @@ impl Replica {
 
     /// The log has ceased to lead, or is opened again.
     pub fn forget_log(&mut self) {
-        (self.applying, self.receiving, self.sendings) = (None, None, Vec::new());
+        (self.applying, self.receiver, self.senders) = (None, None, Vec::new());
         (self.close_at, self.stalled_since) = (Now::NEVER, Now::NEVER);
     }
 
@@ -263,7 +263,7 @@ impl Replica {
     pub fn finish(&mut self, log: Option<&Log>, known_peers: &Peers, others: &[Peer], now: Now) {
         let has_fault = self.has_fault(log);
         let is_fit = log.is_some() && !has_fault && known_peers.can_lead(known_peers.me);
-        let is_busy = !self.sendings.is_empty() || self.receiving.is_some();
+        let is_busy = !self.senders.is_empty() || self.receiver.is_some();
         self.group
             .run_timers(known_peers, others, is_fit, is_busy, now);
         self.group.advance(now);
@@ -284,10 +284,10 @@ impl Replica {
             self.group.share.awaited_after = None;
         }
         let open = log.and_then(|log| log.replication()?.open_bytes());
-        let beside = Beside {
+        let beside = BytesOutsideCache {
             open: open.unwrap_or(0) as u64,
-            sent: self.sendings.iter().map(Sending::bytes).sum(),
-            received: self.receiving.as_ref().map_or(0, Receiving::bytes),
+            sent: self.senders.iter().map(SnapshotSender::bytes).sum(),
+            received: self.receiver.as_ref().map_or(0, SnapshotReceiver::bytes),
         };
         let stored = log.map_or(0, |log| log.stored().index);
         self.group.count(stored, beside, has_fault || log.is_none());
@@ -309,7 +309,7 @@ impl Replica {
             });
             let matched = working.map(|it| group.progress(it.id, now).matched);
             matched
-                .filter(|it| (group.window().0..end).contains(it))
+                .filter(|it| (group.cache().0..end).contains(it))
                 .min()
         });
         self.slowest.take_if(|(index, _)| Some(*index) != slowest);
@@ -323,13 +323,13 @@ impl Replica {
         raft_log.is_some_and(|log| log.has_fault()) || log.is_some_and(|log| log.fault().is_some())
     }
 
-    /// Whether it sends or receives a copy.
-    pub fn is_copying(&self) -> bool {
-        !self.sendings.is_empty() || self.receiving.is_some()
+    /// Whether it sends or receives a snapshot.
+    pub fn has_snapshot_transfer(&self) -> bool {
+        !self.senders.is_empty() || self.receiver.is_some()
     }
 
     pub fn is_receiving(&self) -> bool {
-        self.receiving.is_some()
+        self.receiver.is_some()
     }
 
     /// When it has something to do, if no event comes first.
@@ -340,9 +340,9 @@ impl Replica {
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
         self.group.check_invariants();
-        for (place, one) in self.sendings.iter().enumerate() {
+        for (place, one) in self.senders.iter().enumerate() {
             assert!(
-                self.sendings[..place].iter().all(|it| it.to != one.to),
+                self.senders[..place].iter().all(|it| it.to != one.to),
                 "a member gets one copy at a time"
             );
         }
@@ -360,7 +360,7 @@ impl Replica {
 fn apply_some(
     bytes: &mut Bytes,
     count: &mut usize,
-    machine: &mut impl Machine,
+    machine: &mut impl StateMachine,
     mut adapt: impl FnMut(&mut Change<'_>),
 ) -> Option<Rest> {
     let (mut left, before) = (&bytes[..], *count);

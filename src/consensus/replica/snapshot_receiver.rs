@@ -1,15 +1,15 @@
-//! The member's side of a copy. `snapshot_sender` has its steps. *Control path.*
+//! The member's side of a snapshot. `snapshot_sender` has its steps. *Control path.*
 //!
 //! Invariants
-//! - Whatever a log has beyond its entries comes from committed ones. So a copy may end at any
+//! - Whatever a log has beyond its entries comes from committed ones. So a snapshot may end at any
 //!   step, and the next one begins at the next sequence.
-//! - The states and the point go into one commit batch. The group hears of the copy when that is
-//!   durable.
+//! - The states and the point go into one commit batch. The group hears of the snapshot when that
+//!   is durable.
 
 use super::fork_check::Check;
 use super::snapshot_sender::{CHANGES, CHECK, END, ERASURES, SILENCE_MAX};
-use super::{Machine, Replica, apply_some};
-use crate::{Body, CopyStep, Members};
+use super::{Replica, StateMachine, apply_some};
+use crate::{Body, Members, SnapshotStep};
 use bytes::{Buf, Bytes};
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::budget::price;
@@ -19,7 +19,7 @@ use trunkline_log::Rest;
 use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE};
 
 #[derive(Debug)]
-pub(super) struct Receiving {
+pub(super) struct SnapshotReceiver {
     /// The leader, and its term.
     leader: (u64, u64),
     number: u64,
@@ -41,7 +41,7 @@ const PIECES_UNTAKEN_MAX: u64 = 64;
 /// Messages that one slice erases.
 const ERASED_AT_ONCE: usize = 256;
 
-impl Receiving {
+impl SnapshotReceiver {
     /// The memory of the slices that are not applied.
     pub(super) fn bytes(&self) -> u64 {
         let slices = self.slices.iter().map(|(_, slice)| slice.len());
@@ -50,17 +50,17 @@ impl Receiving {
 }
 
 impl Replica {
-    pub(super) fn accept_copy(&mut self, leader: (u64, u64), number: u64, log: &Log, now: Now) {
-        let is_known = |own: &Receiving| (own.leader, own.number) == (leader, number);
+    pub(super) fn accept_snapshot(&mut self, leader: (u64, u64), number: u64, log: &Log, now: Now) {
+        let is_known = |own: &SnapshotReceiver| (own.leader, own.number) == (leader, number);
         let has_begun = self
-            .receiving
+            .receiver
             .as_ref()
             .is_some_and(|own| is_known(own) && own.pieces > 0);
         let leads = self.group.is_leader() || log.is_leading();
-        if has_begun || self.applying.is_some() || leads || !self.group.takes_copy() {
+        if has_begun || self.applying.is_some() || leads || !self.group.takes_snapshot() {
             return;
         }
-        self.receiving = Some(Receiving {
+        self.receiver = Some(SnapshotReceiver {
             leader,
             number,
             pieces: 0,
@@ -73,9 +73,9 @@ impl Replica {
         let (next, applied) = (log.next_sequence(), log.applied().index);
         self.group.send(
             leader.0,
-            Body::Copy(
+            Body::Snapshot(
                 number,
-                CopyStep::Accept {
+                SnapshotStep::Accept {
                     next,
                     applied,
                     takes_checks: true,
@@ -86,23 +86,23 @@ impl Replica {
 
     pub(super) fn take_piece(
         &mut self,
-        copy: (u64, u64),
+        snapshot: (u64, u64),
         piece: u64,
         is_last: bool,
         bytes: &[u8],
         now: Now,
     ) {
         let Some(own) = self
-            .receiving
+            .receiver
             .as_mut()
-            .filter(|own| (own.leader.0, own.number) == copy)
+            .filter(|own| (own.leader.0, own.number) == snapshot)
         else {
             return;
         };
         let fits = own.partial.len() + bytes.len() <= SLICE_BYTES_MAX
             && own.pieces < own.taken + PIECES_UNTAKEN_MAX;
         if piece != own.pieces + 1 || !fits || own.point.is_some() {
-            self.receiving = None;
+            self.receiver = None;
             return;
         }
         (own.pieces, own.heard_at) = (piece, now);
@@ -113,9 +113,13 @@ impl Replica {
         }
     }
 
-    /// Does one slice of the copy. `None` if there is none.
-    pub(super) fn run_receiving(&mut self, machine: &mut impl Machine, now: Now) -> Option<Rest> {
-        let mut own = self.receiving.take()?;
+    /// Does one slice of the snapshot. `None` if there is none.
+    pub(super) fn run_receiving(
+        &mut self,
+        machine: &mut impl StateMachine,
+        now: Now,
+    ) -> Option<Rest> {
+        let mut own = self.receiver.take()?;
         let is_silent = own.slices.is_empty()
             && own.point.is_none()
             && own.heard_at.after(2 * SILENCE_MAX) <= now;
@@ -151,7 +155,7 @@ impl Replica {
             own.taken = own.pieces;
             self.group.send(
                 own.leader.0,
-                Body::Copy(own.number, CopyStep::Taken(own.taken)),
+                Body::Snapshot(own.number, SnapshotStep::Taken(own.taken)),
             );
         }
         let log = machine.log();
@@ -166,13 +170,13 @@ impl Replica {
             None if own.point.is_some() => log.store_applied(),
             None => {}
         }
-        self.receiving = Some(own);
+        self.receiver = Some(own);
         Some(rest)
     }
 }
 
 /// Applies removals as erasures, and takes them off `bytes`.
-fn erase_some(bytes: &mut Bytes, machine: &mut impl Machine) -> Option<Rest> {
+fn erase_some(bytes: &mut Bytes, machine: &mut impl StateMachine) -> Option<Rest> {
     machine.log().meter.count(price::SLICE);
     for _ in 0..ERASED_AT_ONCE {
         if bytes.is_empty() {
@@ -192,7 +196,7 @@ fn erase_some(bytes: &mut Bytes, machine: &mut impl Machine) -> Option<Rest> {
 }
 
 /// Replaces the states, and returns the point. Nothing changes unless all of the slice is valid.
-fn apply_end(mut rest: &[u8], machine: &mut impl Machine) -> Option<((u64, u64), Members)> {
+fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, u64), Members)> {
     let [index, term, erased_at] = rest.numbers()?;
     let members = Members::read(&mut rest).filter(|_| index < 1 << 62)?;
     machine.log().meter.count(rest.len() / price::COPIED);

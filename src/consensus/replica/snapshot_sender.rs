@@ -1,4 +1,4 @@
-//! The leader's side of a copy. *Control path.*
+//! The leader's side of a snapshot. *Control path.*
 //!
 //! 1. The member names its next sequence. The leader sends the first holes before it, which may
 //!    free the room that the member needs, and then the messages from there on.
@@ -11,14 +11,14 @@
 //! The owner of the log may know more than the log has. That knowledge goes along: most of it
 //! before the point is chosen, and the rest after the holes.
 //!
-//! The log goes on meanwhile, so a copy may lack messages that entries behind the point remove.
+//! The log goes on meanwhile, so a snapshot may lack messages that entries behind the point remove.
 //!
 //! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
 //! message whose removal is taken back.
 
 use super::fork_check::Check;
-use super::{Machine, Replica, TURN_WAIT_MAX};
-use crate::{Body, CopyStep, Group, Peers};
+use super::{Replica, StateMachine, TURN_WAIT_MAX};
+use crate::{Body, Group, Peers, SnapshotStep};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -37,13 +37,13 @@ pub(super) const END: u8 = 3;
 pub(super) const CHECK: u8 = 4;
 
 #[derive(Debug)]
-pub(super) struct Sending {
+pub(super) struct SnapshotSender {
     pub(super) to: u64,
     pub(super) number: u64,
     phase: Phase,
     /// The next message or hole.
     from: Sequence,
-    /// The place in [`Machine::copy_knowledge`].
+    /// The place in [`StateMachine::extend_snapshot`].
     told: Sequence,
     /// The entries that the member had.
     applied: u64,
@@ -60,7 +60,7 @@ pub(super) struct Sending {
     need: Need,
 }
 
-/// Whether a commit needs the member that gets a copy.
+/// Whether a commit needs the member that gets a snapshot.
 #[derive(Clone, Copy, Debug)]
 enum Need {
     /// It does not vote.
@@ -100,14 +100,14 @@ const LEFT_AT_POINT: u64 = 1024;
 const OFFER_EVERY: Duration = Duration::from_millis(100);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// A leader that commits nothing for so long, and has no majority beside the members that wait for
-/// copies, needs one of these.
+/// snapshots, needs one of these.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
-impl Sending {
-    pub(super) fn hear(&mut self, step: &CopyStep, now: Now) {
+impl SnapshotSender {
+    pub(super) fn hear(&mut self, step: &SnapshotStep, now: Now) {
         match (step, &self.phase) {
             (
-                &CopyStep::Accept {
+                &SnapshotStep::Accept {
                     next,
                     applied,
                     takes_checks,
@@ -121,7 +121,7 @@ impl Sending {
                     Phase::FirstHoles
                 };
             }
-            (&CopyStep::Taken(pieces), _) => {
+            (&SnapshotStep::Taken(pieces), _) => {
                 self.taken = pieces.clamp(self.taken, self.sent);
                 self.in_flight =
                     (self.in_flight).min((self.sent - self.taken) * PIECE_BYTES as u64);
@@ -145,15 +145,15 @@ impl Sending {
     }
 
     /// Makes one slice, if that is possible.
-    fn read(&mut self, machine: &mut impl Machine, group: &Group) -> Rest {
+    fn read(&mut self, machine: &mut impl StateMachine, group: &Group) -> Rest {
         let mut slice = vec![CHANGES];
         let is_near_end = self.from.saturating_add(LEFT_AT_POINT) >= machine.log().next_sequence();
         let knows_more = match &self.phase {
             Phase::Messages(None) if is_near_end => {
-                machine.copy_knowledge(&mut self.told, None, &mut slice)
+                machine.extend_snapshot(&mut self.told, None, &mut slice)
             }
             Phase::Knowledge(point) => {
-                machine.copy_knowledge(&mut self.told, Some(point.next), &mut slice)
+                machine.extend_snapshot(&mut self.told, Some(point.next), &mut slice)
             }
             _ => false,
         };
@@ -161,7 +161,7 @@ impl Sending {
         let (mut rest, mut index) = (Rest::More, 0);
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
             phase if knows_more => phase,
-            Phase::Check => match Check::before_copy(log, group, self.from, self.applied) {
+            Phase::Check => match Check::before_snapshot(log, group, self.from, self.applied) {
                 Some(check) => {
                     self.add_check(check, log);
                     Phase::FirstHoles
@@ -224,7 +224,7 @@ impl Sending {
             Phase::Knowledge(point) => Phase::States(point),
             Phase::Holes(point) | Phase::States(point) => {
                 if self.takes_checks {
-                    self.add_check(Check::after_copy(log, group, point.next), log);
+                    self.add_check(Check::after_snapshot(log, group, point.next), log);
                 }
                 (slice, index) = (point.end, point.index);
                 Phase::Finished(index)
@@ -240,16 +240,16 @@ impl Sending {
         rest
     }
 
-    /// Tells a member that its copy will not end. It applies no entries while it waits for that. A
-    /// piece out of turn ends a copy, also at a server of an earlier release.
+    /// Tells a member that its snapshot will not end. It applies no entries while it waits for
+    /// that. A piece out of turn ends a snapshot, also at a server of an earlier release.
     fn call_off(&self, group: &mut Group) {
         if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
-            let step = CopyStep::Piece {
+            let step = SnapshotStep::Piece {
                 number: 0,
                 is_last: true,
                 bytes: Bytes::new(),
             };
-            group.send(self.to, Body::Copy(self.number, step));
+            group.send(self.to, Body::Snapshot(self.number, step));
         }
     }
 
@@ -269,9 +269,9 @@ impl Sending {
             let (number, is_last) = (self.sent, slice.is_empty());
             group.send(
                 self.to,
-                Body::Copy(
+                Body::Snapshot(
                     self.number,
-                    CopyStep::Piece {
+                    SnapshotStep::Piece {
                         number,
                         is_last,
                         bytes,
@@ -319,18 +319,19 @@ impl Point {
 }
 
 impl Replica {
-    /// Whether a copy waits for the commit of the log's changes.
-    pub(super) fn holds_copies(&self) -> bool {
-        let is_reading = |one: &Sending| !matches!(one.phase, Phase::Offered | Phase::Finished(_));
-        self.sendings
+    /// Whether a snapshot waits for the commit of the log's changes.
+    pub(super) fn holds_snapshots(&self) -> bool {
+        let is_reading =
+            |one: &SnapshotSender| !matches!(one.phase, Phase::Offered | Phase::Finished(_));
+        self.senders
             .iter()
             .any(|one| !one.slices.is_empty() || is_reading(one))
     }
 
-    /// Whether the log must cease to lead, so that a copy can be made of what is committed.
+    /// Whether the log must cease to lead, so that a snapshot can be made of what is committed.
     pub fn is_deadlocked(&self, now: Now) -> bool {
         let since = self.stalled_since;
-        let is_over = |one: &Sending| match one.need {
+        let is_over = |one: &SnapshotSender| match one.need {
             Need::None => false,
             Need::IfOthersFail(wait) => {
                 since.max(self.group.server_committed_at()).after(wait) <= now
@@ -338,13 +339,13 @@ impl Replica {
             }
             Need::Certain => since.after(STALL_MAX) <= now,
         };
-        self.holds_copies() && self.sendings.iter().any(is_over)
+        self.holds_snapshots() && self.senders.iter().any(is_over)
     }
 
-    /// Does one slice of the copies for members that are behind.
-    pub fn send_copies(
+    /// Does one slice of the snapshots for members that are behind.
+    pub fn send_snapshots(
         &mut self,
-        machine: &mut impl Machine,
+        machine: &mut impl StateMachine,
         known_peers: &Peers,
         now: Now,
     ) -> Rest {
@@ -352,10 +353,10 @@ impl Replica {
         if !log.is_leading() {
             group.note_committed(log.applied().index);
         }
-        let base = group.window().0;
+        let base = group.cache().0;
         for to in group.take_behind() {
-            if !self.sendings.iter().any(|one| one.to == to) {
-                self.sendings.push(Sending {
+            if !self.senders.iter().any(|one| one.to == to) {
+                self.senders.push(SnapshotSender {
                     to,
                     number: self.rng.next_u64(),
                     phase: Phase::Offered,
@@ -373,10 +374,10 @@ impl Replica {
                 });
             }
         }
-        self.sendings.retain_mut(|one| {
+        self.senders.retain_mut(|one| {
             let server = group.members().get(one.to).map(|it| it.peer);
             let is_up = server.is_some_and(|it| known_peers.is_up(it));
-            // Its answers are held up like its beats, and a new copy would be no faster.
+            // Its answers are held up like its beats, and a new snapshot would be no faster.
             if server.is_some_and(|it| known_peers.is_late(it, now)) {
                 one.heard_at = now;
             }
@@ -396,7 +397,7 @@ impl Replica {
             }
             goes_on
         });
-        if !self.sendings.is_empty() {
+        if !self.senders.is_empty() {
             if group.has_moved_since(self.stalled_since, known_peers, now) {
                 self.stalled_since = now;
             }
@@ -404,9 +405,9 @@ impl Replica {
                 // A server that asks to join has lost its voter.
                 known_peers.is_up(voter.peer)
                     && !group.is_joining(voter.peer)
-                    && self.sendings.iter().all(|it| it.to != voter.id)
+                    && self.senders.iter().all(|it| it.to != voter.id)
             });
-            for one in &mut self.sendings {
+            for one in &mut self.senders {
                 one.need = match (group.members().is_voter(one.to), can_commit) {
                     (false, _) => Need::None,
                     (true, true) => Need::IfOthersFail(known_peers.patience().saturating_mul(2)),
@@ -415,16 +416,16 @@ impl Replica {
             }
         }
         let mut rest = Rest::Idle;
-        for one in &mut self.sendings {
+        for one in &mut self.senders {
             if matches!(one.phase, Phase::Offered) && one.offer_at <= now {
                 one.offer_at = now.after(OFFER_EVERY);
                 group.send(
                     one.to,
-                    Body::Copy(one.number, CopyStep::Offer { term: group.term() }),
+                    Body::Snapshot(one.number, SnapshotStep::Offer { term: group.term() }),
                 );
             }
             one.send(machine.log(), group, now);
-            if one.slices.len() < SLICES_WAITING_MAX && group.share.may_copy(one.bytes()) {
+            if one.slices.len() < SLICES_WAITING_MAX && group.share.may_send_snapshot(one.bytes()) {
                 rest = rest.or(one.read(machine, group));
                 one.send(machine.log(), group, now);
             }

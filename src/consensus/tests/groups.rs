@@ -151,7 +151,7 @@ impl Net {
             750..900 => {
                 self.now = now.after(Duration::from_millis(15));
                 group.run_timers(known_peers, &PEERS, true, false, self.now);
-                group.reshape(&PEERS, known_peers, self.now);
+                group.change_membership(&PEERS, known_peers, self.now);
             }
             900..950 if group.can_propose() => {
                 group.propose(&self.rng.next_u64().to_le_bytes(), now);
@@ -187,7 +187,7 @@ impl Net {
         if let (Some(place), Some(frame)) = (place, Frame::read(&bytes)) {
             let group = &mut self.nodes[place].group;
             // A member gives up on such a heartbeat, and most runs would end early.
-            if let Body::Raft(message) | Body::Rest(message) = &frame.body
+            if let Body::Raft(message) | Body::Quiesce(message) = &frame.body
                 && message.msg_type == MessageType::MsgHeartbeat
                 && message.commit > group.last().0
                 && self.mutates
@@ -204,7 +204,7 @@ impl Net {
         let mut frame = Frame::read(bytes)?;
         let mut kind = bytes[1];
         for _ in 0..=self.below(3) {
-            let (Body::Raft(message) | Body::Rest(message)) = &mut frame.body else {
+            let (Body::Raft(message) | Body::Quiesce(message)) = &mut frame.body else {
                 break;
             };
             let number = match self.below(12) {
@@ -247,7 +247,7 @@ impl Net {
         Some(bytes)
     }
 
-    /// Ends the turn of a member: notes what it has done, and sends its frames and its copies.
+    /// Ends the turn of a member: notes what it has done, and sends its frames and its snapshots.
     fn finish(&mut self, place: usize) {
         self.nodes[place].group.advance(self.now);
         self.nodes[place].group.check_invariants();
@@ -282,12 +282,12 @@ impl Net {
     fn note_entries(&mut self, place: usize) {
         let group = &self.nodes[place].group;
         assert!(!group.is_broken(), "{group:?}");
-        let (window, commit) = (group.node.store(), group.committed());
+        let (cache, commit) = (group.node.store(), group.committed());
         if group.is_leader() && group.term() > self.latest.0 {
             self.latest = (group.term(), BTreeMap::new());
         }
         let is_latest = group.is_leader() && group.term() == self.latest.0;
-        for entry in window.after(commit.saturating_sub(8).max(window.base.0)) {
+        for entry in cache.after(commit.saturating_sub(8).max(cache.base.0)) {
             let new = || entry.clone();
             if entry.index <= commit {
                 assert_eq!(self.committed.entry(entry.index).or_insert_with(new), entry);
@@ -300,7 +300,7 @@ impl Net {
 
     fn note_promise(&mut self, place: usize, bytes: &[u8]) {
         let frame = Frame::read(bytes).expect("a member writes valid frames");
-        let (Body::Raft(message) | Body::Rest(message)) = frame.body else {
+        let (Body::Raft(message) | Body::Quiesce(message)) = frame.body else {
             return;
         };
         let promised = &mut self.nodes[place].promised;
@@ -332,23 +332,23 @@ impl Net {
         node.updates.clear();
         let (raft_log, saved) = RaftLog::found(0, &node.written);
         let saved = saved.expect("a crash does no damage");
-        let (promised, window) = (&node.promised, &saved.window);
+        let (promised, cache) = (&node.promised, &saved.cache);
         assert_eq!(saved.identity, node.group.identity());
         assert_eq!(saved.members(), members(&[1, 2, 3], &[]));
-        assert!(window.hard.term >= promised.term, "{promised:?}");
-        if window.hard.term == promised.vote.0 {
-            assert_eq!(window.hard.vote, promised.vote.1);
+        assert!(cache.hard.term >= promised.term, "{promised:?}");
+        if cache.hard.term == promised.vote.0 {
+            assert_eq!(cache.hard.vote, promised.vote.1);
         }
         // Only a later leader replaces entries, and it replaces no committed ones.
         let is_latest = promised.ack.0 == self.latest.0;
         let acknowledged = if is_latest { promised.ack.1 } else { 0 };
         for (last, entries) in [
-            (promised.committed.max(window.hard.commit), &self.committed),
+            (promised.committed.max(cache.hard.commit), &self.committed),
             (acknowledged, &self.latest.1),
         ] {
             assert!(saved.last().0 >= last, "{promised:?} {:?}", saved.last());
             for (index, entry) in entries.range(..=last) {
-                assert!(*index <= saved.base() || window.get(*index) == Some(entry));
+                assert!(*index <= saved.base() || cache.get(*index) == Some(entry));
             }
         }
         let seed = self.rng.next_u64();

@@ -141,28 +141,28 @@ fn a_frame_is_read_as_it_was_written() {
         MsgTimeoutNow,
     ];
     let (next, applied) = (u64::MAX, 3);
-    let piece = |is_last| CopyStep::Piece {
+    let piece = |is_last| SnapshotStep::Piece {
         number: 2,
         is_last,
         bytes: b"bytes"[..].into(),
     };
     let others = [
         Body::Raft(append(2)),
-        Body::Rest(full(MsgHeartbeat)),
+        Body::Quiesce(full(MsgHeartbeat)),
         Body::Join,
         Body::Invite,
-        Body::Copy(u64::MAX, CopyStep::Offer { term: 4 }),
-        Body::Copy(
+        Body::Snapshot(u64::MAX, SnapshotStep::Offer { term: 4 }),
+        Body::Snapshot(
             1,
-            CopyStep::Accept {
+            SnapshotStep::Accept {
                 takes_checks: true,
                 next,
                 applied,
             },
         ),
-        Body::Copy(1, piece(false)),
-        Body::Copy(1, piece(true)),
-        Body::Copy(1, CopyStep::Taken(200)),
+        Body::Snapshot(1, piece(false)),
+        Body::Snapshot(1, piece(true)),
+        Body::Snapshot(1, SnapshotStep::Taken(200)),
         Body::ReadQuestion { round: 9, term: 4 },
         Body::ReadAnswer {
             answer: ReadIndex { round: 9, index: 3 },
@@ -197,7 +197,7 @@ fn malformed_and_newer_frames_are_not_read() {
         bytes[at] = byte;
         bytes
     };
-    let offer = |term| bytes_of(&frame(Body::Copy(1, CopyStep::Offer { term })));
+    let offer = |term| bytes_of(&frame(Body::Snapshot(1, SnapshotStep::Offer { term })));
     let mut endless = changed(|_| {});
     endless.numbers(&[3, u64::MAX]);
     assert!(Frame::read(&changed(|_| {})).is_some());
@@ -271,7 +271,7 @@ fn frames_of_an_earlier_term_change_nothing() {
     for body in [
         Body::Raft(append(4)),
         Body::Raft(heartbeat.clone()),
-        Body::Rest(heartbeat),
+        Body::Quiesce(heartbeat),
         Body::Raft(message(MessageType::MsgRequestVote, 4)),
         Body::Raft(message(MessageType::MsgTimeoutNow, 4)),
     ] {
@@ -284,7 +284,7 @@ fn frames_of_an_earlier_term_change_nothing() {
         let log = (group.term(), group.last(), group.committed());
         assert_eq!(log, (5, (2, 5), 1), "{stale:?}");
         assert_eq!((group.leader(), group.voted_for()), (Some(Peer(1)), None));
-        assert!(!group.is_broken() && !group.is_resting(), "{stale:?}");
+        assert!(!group.is_broken() && !group.is_quiescent(), "{stale:?}");
     }
 }
 

@@ -16,17 +16,17 @@ use trunkline_base::clock::Now;
 
 /// The time that a member has waited in vain.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Waited {
+pub(super) struct WaitTime {
     millis: u32,
 }
 
 /// How far a leader's disk is behind that of another voter.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskRace {
+pub(super) struct DiskLag {
     /// The other voter has written the entries up to here.
     index: u64,
     /// The time for which the leader has not written them.
-    behind: Waited,
+    behind: WaitTime,
 }
 
 /// Time counts so many times less while the awaited server is known to be slow.
@@ -34,7 +34,7 @@ const SLOW_DIVISOR: u32 = 8;
 /// A follower asks a silent leader for a heartbeat this often.
 const ASK_EVERY_MILLIS: u32 = 1000;
 
-impl Waited {
+impl WaitTime {
     pub(super) fn add(&mut self, time: Duration, is_slow: bool) {
         let time = if is_slow { time / SLOW_DIVISOR } else { time };
         let millis = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
@@ -52,25 +52,25 @@ impl Group {
         // The library sets this to 0 with each frame of the leader. While it is low, the member
         // votes for no other one.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
-            self.timing.waited = Waited::default();
+            self.timers.waited = WaitTime::default();
         }
         let Some(leader) = self.leader() else {
             return true;
         };
-        let before = self.timing.waited.millis / ASK_EVERY_MILLIS;
+        let before = self.timers.waited.millis / ASK_EVERY_MILLIS;
         let is_late = known_peers.is_late(leader, now);
-        self.timing.waited.add(TICK, is_late);
-        // The leader may rest, while something has woken only this member.
-        if self.timing.waited.millis / ASK_EVERY_MILLIS > before {
+        self.timers.waited.add(TICK, is_late);
+        // The leader may quiesce, while something has woken only this member.
+        if self.timers.waited.millis / ASK_EVERY_MILLIS > before {
             self.send_to(leader, 0, Body::Join);
         }
-        self.timing.waited.is_over(known_peers)
+        self.timers.waited.is_over(known_peers)
     }
 
     /// One tick of a leader. At each [`ELECTION_TICKS`], the library lets it step down unless a
     /// majority has answered. That check is left out while there is reason to wait.
     pub(super) fn tick_leader(&mut self, known_peers: &Peers, now: Now) {
-        self.run_disk_race(known_peers, now);
+        self.track_disk_lag(known_peers, now);
         let is_due = self.node.raft.election_elapsed + 1 >= ELECTION_TICKS;
         let waits = is_due && self.waits_for_majority(known_peers, now);
         self.node.raft.check_quorum = !waits;
@@ -81,8 +81,9 @@ impl Group {
         }
     }
 
-    /// A member that has restarted learns the commit index from an append, or when the group rests.
-    /// A heartbeat does not name it. So a group that a member keeps from resting repeats it.
+    /// A member that has restarted learns the commit index from an append, or when the group
+    /// quiesces. A heartbeat does not name it. So a group that a member keeps from quiescing
+    /// repeats it.
     fn repeat_commit(&mut self, known_peers: &Peers, now: Now) {
         let last = self.last().0;
         let others = self.members().0.iter();
@@ -102,7 +103,7 @@ impl Group {
             voter.id == raft.id || raft.prs().get(voter.id).is_some_and(|it| it.recent_active)
         };
         if self.is_majority(has_answered) {
-            self.timing.waited = Waited::default();
+            self.timers.waited = WaitTime::default();
             return false;
         }
         let is_held_up = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
@@ -111,9 +112,9 @@ impl Group {
         // Heartbeats cannot pass the bytes that are in flight, and a link may narrow under those.
         let is_slow = self.is_majority(|voter| has_answered(voter) || is_held_up(voter.peer))
             || self.has_moved_since(began_at, known_peers, now);
-        self.timing.waited.add(period, is_slow);
+        self.timers.waited.add(period, is_slow);
         self.is_majority(|voter| known_peers.is_up(voter.peer))
-            && !self.timing.waited.is_over(known_peers)
+            && !self.timers.waited.is_over(known_peers)
     }
 
     pub(super) fn is_majority(&self, counts: impl Fn(&Member) -> bool) -> bool {
@@ -121,13 +122,13 @@ impl Group {
         voters().filter(|voter| counts(voter)).count() >= majority(voters().count())
     }
 
-    fn run_disk_race(&mut self, known_peers: &Peers, now: Now) {
-        if self.node.raft.raft_log.persisted < self.timing.disk_race.index {
-            return self.timing.disk_race.behind.add(TICK, false);
+    fn track_disk_lag(&mut self, known_peers: &Peers, now: Now) {
+        if self.node.raft.raft_log.persisted < self.timers.disk_lag.index {
+            return self.timers.disk_lag.behind.add(TICK, false);
         }
-        self.timing.disk_race = DiskRace {
+        self.timers.disk_lag = DiskLag {
             index: self.written_elsewhere(known_peers, now),
-            behind: Waited::default(),
+            behind: WaitTime::default(),
         };
     }
 
@@ -146,7 +147,7 @@ impl Group {
     /// [`Group::successor`] then finds such a voter.
     #[inline]
     pub fn has_slower_disk(&self, known_peers: &Peers, now: Now) -> bool {
-        let DiskRace { index, behind } = self.timing.disk_race;
+        let DiskLag { index, behind } = self.timers.disk_lag;
         self.node.raft.raft_log.persisted < index
             && self.is_leader()
             && behind.is_over(known_peers)

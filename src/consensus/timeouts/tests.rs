@@ -1,6 +1,6 @@
 //! Three members whose threads pause, and whose frames are slow or lost.
 
-use crate::{Frame, Group, Identity, Member, Members, Peer, Peers, Presence, SignsOfLife};
+use crate::{Frame, Group, Identity, Liveness, Member, Members, Peer, Peers, Presence};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -27,7 +27,7 @@ struct Net {
 
 impl Net {
     fn new(seed: u64, delay_max: u32) -> Net {
-        let all = SignsOfLife::default();
+        let all = Liveness::default();
         let presence = |peer: Peer| Presence {
             is_up: true,
             signs: all.of(&peer.to_string()),

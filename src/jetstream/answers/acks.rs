@@ -1,9 +1,9 @@
 //! The acknowledgements of messages with consecutive sequences, as one waiting answer. *Hot path.*
 //!
-//! Such a *series* has the reply subjects, each behind its length, and then the payload of the
+//! Such a *batch* has the reply subjects, each behind its length, and then the payload of the
 //! first acknowledgement. That payload is counted up in place as they leave.
 //!
-//! Invariant: all sequences of a series have the same number of digits.
+//! Invariant: all sequences of a batch have the same number of digits.
 
 use super::{Answer, Answers, Form, Held, Waiting};
 use trunkline_base::bytes::write_decimal;
@@ -18,7 +18,7 @@ pub(crate) struct AckWriter<'a> {
     answers: &'a mut Answers,
     /// The payload up to the sequence.
     start: &'a [u8],
-    /// The sequences of the open series. Without one they are equal.
+    /// The sequences of the open batch. Without one they are equal.
     first: Sequence,
     end: Sequence,
     /// Where it begins in the bytes of the queue.
@@ -38,25 +38,25 @@ impl Answers {
         }
     }
 
-    /// Takes the next acknowledgement of the series at the front.
+    /// Takes the next acknowledgement of the batch at the front.
     #[inline]
-    pub(super) fn pop_of_series(&mut self) -> Option<Held<'_>> {
-        let series = self.waiting.front_mut()?;
-        let own = &mut self.bytes[self.left..self.left + series.to + series.payload];
-        let (subjects, payload) = own.split_at_mut(series.to);
+    pub(super) fn pop_of_batch(&mut self) -> Option<Held<'_>> {
+        let batch = self.waiting.front_mut()?;
+        let own = &mut self.bytes[self.left..self.left + batch.to + batch.payload];
+        let (subjects, payload) = own.split_at_mut(batch.to);
         let (length, subjects) = subjects.split_first_chunk().expect("it has a subject");
         let to = &subjects[..u32::from_ne_bytes(*length) as usize];
-        if std::mem::replace(&mut series.form, Form::BegunSeries) == Form::BegunSeries {
+        if std::mem::replace(&mut batch.form, Form::BegunBatch) == Form::BegunBatch {
             count_up(payload);
         }
         let waiting = Waiting {
             to: to.len(),
             form: Form::Single,
-            ..*series
+            ..*batch
         };
-        series.to -= LENGTH_BYTES + to.len();
+        batch.to -= LENGTH_BYTES + to.len();
         self.left += LENGTH_BYTES + to.len();
-        if series.to == 0 {
+        if batch.to == 0 {
             self.left += payload.len();
             self.waiting.pop_front();
         }
@@ -130,7 +130,7 @@ impl AckWriter<'_> {
         self.answers.waiting.push_back(Waiting {
             to: payload_at - self.at,
             payload: bytes.len() - payload_at,
-            form: Form::Series,
+            form: Form::Batch,
             ..Waiting::empty(waits_for)
         });
         self.first = self.end;
@@ -144,9 +144,9 @@ mod tests {
     use trunkline_base::rng::Rng;
     use trunkline_log::Log;
 
-    /// With gaps, further digits, and each change of a queue whose series has begun to leave.
+    /// With gaps, further digits, and each change of a queue whose batch has begun to leave.
     #[test]
-    fn a_series_leaves_as_its_single_acknowledgements() {
+    fn a_batch_leaves_as_its_single_acknowledgements() {
         for seed in 0..50 {
             let (mut rng, mut log) = (Rng::from_seed(seed), Log::in_memory(1, 1));
             let (mut answers, mut plain) = (Answers::default(), VecDeque::new());

@@ -98,9 +98,9 @@ struct Waiting {
 enum Form {
     Single,
     /// Acknowledgements, whose subjects together take the place of `to`.
-    Series,
+    Batch,
     /// The payload is that of the one that has left last.
-    BegunSeries,
+    BegunBatch,
 }
 
 impl Waiting {
@@ -285,7 +285,7 @@ impl Answers {
     #[inline]
     pub fn pop_held(&mut self) -> Option<Held<'_>> {
         if self.waiting.front()?.form != Form::Single {
-            return self.pop_of_series();
+            return self.pop_of_batch();
         }
         let next = self.waiting.pop_front()?;
         let start = self.left;

@@ -81,7 +81,7 @@ impl ReplicaView<'_> {
         let silence = progress
             .and_then(|progress| progress.silence)
             .unwrap_or_default();
-        let silence = match is_up && (group.is_resting() || !group.is_leader()) {
+        let silence = match is_up && (group.is_quiescent() || !group.is_leader()) {
             true => silence.min(crate::cluster::BEAT_EVERY),
             false if is_up => silence.min(crate::cluster::BEAT_EVERY + group.awake_for(now)),
             false => silence,
@@ -128,7 +128,7 @@ impl ReplicaView<'_> {
         now: Now,
     ) -> GroupReport {
         let group = &self.0.group;
-        let ((last_index, last_term), (base, bytes)) = (group.last(), group.window());
+        let ((last_index, last_term), (base, bytes)) = (group.last(), group.cache());
         let shown = |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
         let others = group
             .members()
@@ -161,7 +161,7 @@ impl ReplicaView<'_> {
                 applied
             },
             is_catching_up: !group.is_voter() || self.0.is_receiving(),
-            is_resting: group.is_resting(),
+            is_quiescent: group.is_quiescent(),
             leader: shown(group.leader()),
             leader_since: since.filter(|_| group.is_leader()),
             ever_had_leader: group.ever_had_leader(),

@@ -98,7 +98,7 @@ pub struct GroupReport {
     /// It is no voter yet, or gets a copy.
     pub is_catching_up: bool,
     /// It has no timer, because nothing happens.
-    pub is_resting: bool,
+    pub is_quiescent: bool,
     /// The peer id of the leader. Empty if there is none.
     pub leader: String,
     /// Only on the leader.

@@ -41,12 +41,12 @@ impl Consumer {
     /// A message was appended that matches the filter.
     #[inline]
     pub fn appended(&mut self, sequence: Sequence) {
-        self.appended_run(sequence, 1);
+        self.appended_range(sequence, 1);
     }
 
     /// So many messages with consecutive sequences were appended, and all match the filter.
     #[inline]
-    pub fn appended_run(&mut self, first: Sequence, count: u64) {
+    pub fn appended_range(&mut self, first: Sequence, count: u64) {
         self.cursor.appended(first, count);
     }
 

@@ -1,8 +1,8 @@
 //! The work of a consumer, in slices: above all, delivering. *Hot path.*
 //!
 //! Messages to deliver again come first, and need no room among the pending ones. New ones go in
-//! `delivery_batch`. Where a run cannot go on, this file delivers one message, or finds out why
-//! none can go.
+//! `delivery_batch`. Where a delivery batch cannot go on, this file delivers one message, or finds
+//! out why none can go.
 
 use super::config::AckPolicy;
 use super::cursor::Next;
@@ -88,13 +88,13 @@ struct Candidate {
 
 /// What all deliveries of a slice have in common.
 #[derive(Clone, Copy)]
-pub(super) struct Manner {
+pub(super) struct DeliveryFormat {
     pub(super) headers_only: bool,
     pub(super) is_tracked: bool,
     pub(super) releases: bool,
 }
 
-impl Manner {
+impl DeliveryFormat {
     /// Subject, headers and payload as the client gets them.
     #[inline]
     pub(super) fn shown_size(self, parts: [&[u8]; 3]) -> usize {
@@ -255,7 +255,7 @@ impl Consumer {
                 bytes: SLICE.bytes - done.bytes,
             };
             let before = self.cursor.next();
-            let run = self.deliver_run(limit, time.now, log, interest, outputs);
+            let run = self.deliver_batch(limit, time.now, log, interest, outputs);
             done += run;
             let has_searched_enough = self.cursor.next() != before && log.meter.has_reached(slice);
             if run.messages == 0 && !has_searched_enough {
@@ -270,8 +270,8 @@ impl Consumer {
         }
     }
 
-    pub(super) fn manner(&self) -> Manner {
-        Manner {
+    pub(super) fn format(&self) -> DeliveryFormat {
+        DeliveryFormat {
             headers_only: self.config.headers_only,
             is_tracked: self.redelivery.grace.is_some(),
             releases: self.terms.releases && !self.awaits_acks(),
@@ -289,12 +289,12 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Result<u64, Stop> {
         let candidate = self.candidate(time, log, outputs)?;
-        let (manner, ack_pending) = (self.manner(), self.pending.len());
+        let (format, ack_pending) = (self.format(), self.pending.len());
         // A client that helps out with a long queue cannot help with deferred messages.
         let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
         match &mut self.side {
-            Side::Push(receiver) => manner.say(&candidate, &receiver.subject, None, outputs),
+            Side::Push(receiver) => format.say(&candidate, &receiver.subject, None, outputs),
             Side::Pull(requests) => {
                 let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
                 let has = (queued, ack_pending);
@@ -309,7 +309,7 @@ impl Consumer {
                     say(outputs, Action::Event(pinned));
                 }
                 let pin = requests.pins.as_ref().and_then(|pins| pins.id());
-                manner.say(&candidate, requests.reply(request), pin, outputs);
+                format.say(&candidate, requests.reply(request), pin, outputs);
                 requests.serve(request, size, time.now, &mut ended);
             }
         }
@@ -350,14 +350,14 @@ impl Consumer {
             };
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {
-                let (numbers, body) = (numbers(copy.time), self.manner().shown_size(copy.parts()));
+                let (numbers, body) = (numbers(copy.time), self.format().shown_size(copy.parts()));
                 let copy = Some(Arc::clone(copy));
                 return self.when_ready(numbers, body, copy, time.now);
             }
             let (numbers, body) = match log.get(sequence) {
                 Lookup::Ready(message) => {
                     let parts = [message.subject, message.headers(), message.payload()];
-                    (numbers(message.time), self.manner().shown_size(parts))
+                    (numbers(message.time), self.format().shown_size(parts))
                 }
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {

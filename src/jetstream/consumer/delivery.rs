@@ -1,5 +1,5 @@
-//! A run of messages on its way to the clients of a consumer. It names the messages, which are read
-//! when they leave. *Hot path.*
+//! A batch of messages on its way to the clients of a consumer. It names the messages,
+//! which are read when they leave. *Hot path.*
 
 use super::ack_subject::DeliveryNumbers;
 use super::displaced::MessageCopy;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use trunkline_log::Sequence;
 
 /// Messages in stream order. The subject of each is its own, and its reply subject is that of its
-/// numbers. Only first deliveries come in runs of more than one.
+/// numbers. Only first deliveries come in delivery batches of more than one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
     pub to: Recipients,
@@ -30,7 +30,7 @@ pub struct Delivery {
     pub releases: bool,
 }
 
-/// The subjects that get the messages of a run, each one in turn.
+/// The subjects that get the messages of a delivery batch, each one in turn.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recipients {
     pub(super) first: ReplySubject,
@@ -45,10 +45,10 @@ pub struct Sequences {
 }
 
 impl DeliveryNumbers {
-    /// The numbers of the message at `index` in a run that begins with these.
+    /// The numbers of the message at `index` in a delivery batch that begins with these.
     #[inline]
     #[must_use]
-    pub fn in_run(&self, index: u64, sequence: Sequence, time: u64) -> DeliveryNumbers {
+    pub fn in_batch(&self, index: u64, sequence: Sequence, time: u64) -> DeliveryNumbers {
         DeliveryNumbers {
             deliveries: self.deliveries,
             stream_sequence: sequence,
@@ -135,7 +135,7 @@ impl Delivery {
                 _ => log.time_of(sequence).expect("it is stored"),
             };
             let to = ReplySubject::clone(self.to.at(index));
-            (to, self.numbers.in_run(index, sequence, time))
+            (to, self.numbers.in_batch(index, sequence, time))
         };
         let sequences = self.sequences.ranges().flatten();
         (0..).zip(sequences).map(message).collect()

@@ -1,13 +1,13 @@
-//! First deliveries, as runs: the limits are looked at once, and the outcome is noted once. A
-//! single message is a run of one. *Hot path.*
+//! First deliveries, as batches: the limits are looked at once, and the outcome is noted
+//! once. A single message is a batch of one. *Hot path.*
 //!
-//! A run has the result that its messages would have one by one. It stops before anything unusual,
-//! and `deliver` deals with that: a message to deliver again, a copy, a pause, a read, a request
-//! that ends without a message.
+//! A delivery batch has the result that its messages would have one by one. It stops before
+//! anything unusual, and `deliver` deals with that: a message to deliver again, a copy, a pause, a
+//! read, a request that ends without a message.
 
 use super::ack_subject::AckLength;
 use super::cursor::Ahead;
-use super::deliver::{Amount, Manner};
+use super::deliver::{Amount, DeliveryFormat};
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::in_order::{InOrder, Outcome};
 use super::requests::Ended;
@@ -20,13 +20,13 @@ use trunkline_log::{Log, Sequence, Stored};
 pub(super) enum Taken {
     No,
     Yes,
-    /// Yes, and the run ends with it.
+    /// Yes, and the batch ends with it.
     AsLast,
 }
 
-/// Where the messages of a run come from. They ascend.
+/// Where the messages of a batch come from. They ascend.
 pub(super) trait Source<'a> {
-    /// The next message, if it can be read at once. The run ends unless it is taken.
+    /// The next message, if it can be read at once. The batch ends unless it is taken.
     fn offer(&mut self) -> Option<Stored<'a>>;
 
     fn taken(&mut self, sequence: Sequence);
@@ -53,21 +53,21 @@ impl<'a> Source<'a> for Plain<'a> {
     fn taken(&mut self, _: Sequence) {}
 }
 
-/// Chooses the messages of a run.
+/// Chooses the messages of a batch.
 struct Gatherer<'a> {
     log: &'a Log,
-    manner: Manner,
+    format: DeliveryFormat,
     /// The numbers of the first message, without its sequence and its time.
     numbers: DeliveryNumbers,
     ack_length: AckLength,
-    /// The run ends with the message that reaches one of the two.
+    /// The batch ends with the message that reaches one of the two.
     limit: Amount,
     /// It also ends before this sequence.
     end: Sequence,
 }
 
 /// The chosen messages.
-struct Run {
+struct DeliveryBatch {
     /// Those of the first one.
     numbers: DeliveryNumbers,
     sequences: Sequences,
@@ -75,7 +75,7 @@ struct Run {
 }
 
 impl<'a> Gatherer<'a> {
-    /// Gathers a run for the clients, and returns it with those that get it.
+    /// Gathers a batch for the clients, and returns it with those that get it.
     #[inline]
     fn share(
         &mut self,
@@ -84,15 +84,15 @@ impl<'a> Gatherer<'a> {
         now: Now,
         interest: &mut dyn Interest,
         ended: &mut Vec<Ended>,
-    ) -> Option<(Run, Recipients)> {
+    ) -> Option<(DeliveryBatch, Recipients)> {
         match side {
             Side::Push(receiver) => {
-                let run = self.gather(source, |_| Taken::Yes);
-                run.map(|run| (run, Recipients::only(&receiver.subject)))
+                let batch = self.gather(source, |_| Taken::Yes);
+                batch.map(|batch| (batch, Recipients::only(&receiver.subject)))
             }
             Side::Pull(requests) => requests.round(now).and_then(|mut round| {
-                let run = self.gather(source, |size| round.offer(size, interest));
-                run.zip(round.finish(ended))
+                let batch = self.gather(source, |size| round.offer(size, interest));
+                batch.zip(round.finish(ended))
             }),
         }
     }
@@ -103,8 +103,8 @@ impl<'a> Gatherer<'a> {
         &mut self,
         source: &mut impl Source<'a>,
         mut offer: impl FnMut(u64) -> Taken,
-    ) -> Option<Run> {
-        let (mut run, mut amount) = (None::<Run>, Amount::default());
+    ) -> Option<DeliveryBatch> {
+        let (mut batch, mut amount) = (None::<DeliveryBatch>, Amount::default());
         let durable = self.log.durable();
         while !amount.reaches(self.limit) {
             let Some(message) = source.offer() else {
@@ -114,19 +114,23 @@ impl<'a> Gatherer<'a> {
             if sequence >= self.end || self.log.position_of(sequence) > durable {
                 break;
             }
-            let numbers = self.numbers.in_run(amount.messages, sequence, message.time);
+            let numbers = self
+                .numbers
+                .in_batch(amount.messages, sequence, message.time);
             let parts = [message.subject, message.headers(), message.payload()];
-            let size = (self.manner.shown_size(parts) + self.ack_length.of(&numbers)) as u64;
+            let size = (self.format.shown_size(parts) + self.ack_length.of(&numbers)) as u64;
             let taken = offer(size);
             if taken == Taken::No {
                 break;
             }
             source.taken(sequence);
             amount += Amount::one(size);
-            match &mut run {
-                Some(run) => (run.sequences).push(sequence, self.limit.messages - amount.messages),
+            match &mut batch {
+                Some(batch) => {
+                    (batch.sequences).push(sequence, self.limit.messages - amount.messages)
+                }
                 None => {
-                    run = Some(Run {
+                    batch = Some(DeliveryBatch {
                         numbers,
                         sequences: Sequences::only(sequence),
                         amount,
@@ -137,14 +141,14 @@ impl<'a> Gatherer<'a> {
                 break;
             }
         }
-        run.map(|run| Run { amount, ..run })
+        batch.map(|batch| DeliveryBatch { amount, ..batch })
     }
 }
 
 impl Consumer {
     /// Delivers new messages within `limit`, and returns how much that was. If it neither delivers
     /// nor searches, the cursor stays where it is.
-    pub(super) fn deliver_run(
+    pub(super) fn deliver_batch(
         &mut self,
         limit: Amount,
         now: Now,
@@ -152,13 +156,13 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Amount {
-        let Some((limit, end)) = self.limits_of_run(limit, log) else {
+        let Some((limit, end)) = self.limits_of_batch(limit, log) else {
             return Amount::default();
         };
-        let manner = self.manner();
+        let format = self.format();
         let mut gatherer = Gatherer {
             log,
-            manner,
+            format,
             numbers: DeliveryNumbers {
                 deliveries: 1,
                 stream_sequence: 0,
@@ -183,35 +187,35 @@ impl Consumer {
             let searched_to = None;
             let mut source = Plain { ahead, searched_to };
             let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
-            let run = gathered.as_ref().map(|(run, _)| run);
+            let batch = gathered.as_ref().map(|(batch, _)| batch);
             let outcome = Outcome {
                 late: 0,
-                passed: run.map_or(0, |run| run.amount.messages),
-                last: run.map_or(0, |run| run.sequences.last()),
+                passed: batch.map_or(0, |batch| batch.amount.messages),
+                last: batch.map_or(0, |batch| batch.sequences.last()),
                 searched_to: source.searched_to,
             };
             (gathered, outcome)
         };
         if outcome.passed > 0 {
-            self.cursor.pass_run(outcome.passed, outcome.last);
+            self.cursor.pass_batch(outcome.passed, outcome.last);
             self.progress_log.changed(now);
         }
         let mut amount = Amount::default();
-        if let Some((run, to)) = gathered {
-            amount = run.amount;
-            self.note_run(&run, outcome.late, now);
+        if let Some((batch, to)) = gathered {
+            amount = batch.amount;
+            self.note_batch(&batch, outcome.late, now);
             let count = usize::try_from(amount.messages).expect("a run is short");
             log.meter.count(count * self.pending.price_of_growth());
             let delivery = Delivery {
                 to,
-                numbers: run.numbers,
-                sequences: run.sequences,
-                headers_only: manner.headers_only,
-                is_tracked: manner.is_tracked,
+                numbers: batch.numbers,
+                sequences: batch.sequences,
+                headers_only: format.headers_only,
+                is_tracked: format.is_tracked,
                 pin,
                 copy: None,
                 removed: Vec::new(),
-                releases: manner.releases,
+                releases: format.releases,
             };
             say(outputs, Action::Deliver(delivery));
             say_ended(&mut ended, outputs);
@@ -223,10 +227,10 @@ impl Consumer {
         amount
     }
 
-    /// How long a run may become within `limit`, and the sequence before which it ends. `None` if
-    /// the next delivery cannot be part of one.
+    /// How long a batch may become within `limit`, and the sequence before which it ends.
+    /// `None` if the next delivery cannot be part of one.
     #[inline]
-    fn limits_of_run(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
+    fn limits_of_batch(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
         let ready = self.deliverable_deferred().min(self.deferred());
         let messages =
             (limit.messages.min(self.cursor.left() + ready)).min(self.room_for_pending());
@@ -240,23 +244,23 @@ impl Consumer {
             return None;
         }
         let bytes = match &self.side {
-            Side::Push(receiver) => limit.bytes.min(receiver.bytes_of_run()?),
+            Side::Push(receiver) => limit.bytes.min(receiver.bytes_of_batch()?),
             Side::Pull(_) => limit.bytes,
         };
         Some((Amount { messages, bytes }, end))
     }
 
     /// The first `late` of its messages were deferred.
-    fn note_run(&mut self, run: &Run, late: u64, now: Now) {
-        let (count, last) = (run.amount.messages, run.sequences.last());
+    fn note_batch(&mut self, batch: &DeliveryBatch, late: u64, now: Now) {
+        let (count, last) = (batch.amount.messages, batch.sequences.last());
         self.delivered = Progress {
             consumer_sequence: self.delivered.consumer_sequence + count,
             stream_sequence: self.delivered.stream_sequence.max(last),
         };
         if self.awaits_acks() {
-            let mut consumer_sequence = run.numbers.consumer_sequence;
+            let mut consumer_sequence = batch.numbers.consumer_sequence;
             let late_end = consumer_sequence + late;
-            for mut range in run.sequences.ranges() {
+            for mut range in batch.sequences.ranges() {
                 while consumer_sequence < late_end
                     && let Some(sequence) = range.next()
                 {
@@ -265,7 +269,7 @@ impl Consumer {
                 }
                 let length = range.end - range.start;
                 if length > 0 {
-                    (self.pending).delivered_run(range.start, consumer_sequence, length, now);
+                    (self.pending).delivered_range(range.start, consumer_sequence, length, now);
                 }
                 consumer_sequence += length;
             }

@@ -85,10 +85,13 @@ impl Receiver {
         self.is_listening && self.window.as_ref().is_none_or(Window::is_open)
     }
 
-    /// The bytes at which a run must end, because a question is due or the window is full. `None`
-    /// with a rate limit, which lets messages go one by one.
-    pub(super) fn bytes_of_run(&self) -> Option<u64> {
-        let bytes = self.window.as_ref().map_or(u64::MAX, Window::bytes_of_run);
+    /// The bytes at which a delivery batch must end, because a question is due or the window is
+    /// full. `None` with a rate limit, which lets messages go one by one.
+    pub(super) fn bytes_of_batch(&self) -> Option<u64> {
+        let bytes = self
+            .window
+            .as_ref()
+            .map_or(u64::MAX, Window::bytes_of_batch);
         self.rate.is_none().then_some(bytes)
     }
 
@@ -124,7 +127,7 @@ impl Window {
         self.sent <= self.bytes_max
     }
 
-    fn bytes_of_run(&self) -> u64 {
+    fn bytes_of_batch(&self) -> u64 {
         let mark = match self.question {
             None => self.bytes_max / 2,
             Some(_) => self.bytes_max,

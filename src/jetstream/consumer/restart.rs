@@ -203,7 +203,7 @@ impl Consumer {
                     self.delivered.consumer_sequence += 1;
                     self.delivered.stream_sequence = sequence;
                     let first = self.delivered.consumer_sequence;
-                    self.pending.delivered_run(sequence, first, 1, time.now);
+                    self.pending.delivered_range(sequence, first, 1, time.now);
                     self.progress_log.changed(time.now);
                 }
                 Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_configuration::config::mqtt::further_store_of;
 use trunkline_consensus::Peer;
-use trunkline_consensus::replica::Machine;
+use trunkline_consensus::replica::StateMachine;
 use trunkline_log::{Change, Forgotten, Log};
 
 #[derive(Debug)]
@@ -127,7 +127,7 @@ impl Draft {
     }
 }
 
-impl Machine for Catalog {
+impl StateMachine for Catalog {
     fn log(&mut self) -> &mut Log {
         &mut self.log
     }

@@ -19,7 +19,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Group, Identity, Members, Peer, Peers, RaftLog, Reshaped};
+use trunkline_consensus::{Group, Identity, Members, MembershipChange, Peer, Peers, RaftLog};
 use trunkline_log::{Applied, Log, StreamDirectory};
 
 /// Subjects of a stream without a running server that the monitor gets.
@@ -130,7 +130,7 @@ impl CatalogReplica {
         let (CatalogReplica { catalog, replica }, now) = (self, context.time.now);
         replica.group.advance(now);
         let mut rest = replica.follow(catalog, now);
-        rest = rest.or(replica.send_copies(catalog, &context.known_peers, now));
+        rest = rest.or(replica.send_snapshots(catalog, &context.known_peers, now));
         if let Some(name) = catalog.log.upkeep().outdated_state() {
             catalog.log.rewrite_state(&name);
             rest = Rest::More;
@@ -141,13 +141,14 @@ impl CatalogReplica {
     }
 
     /// Keeps the group's members in step with the servers. A leader that is unfit hands over.
-    pub(super) fn reshape(&mut self, known_peers: &Peers, now: Now) {
+    pub(super) fn change_membership(&mut self, known_peers: &Peers, now: Now) {
         let wanted = self.wanted_servers(known_peers);
         let CatalogReplica { catalog, replica } = self;
         // A catalog that lacks entries may lack servers.
         let must_go = !catalog.servers.is_empty()
             && catalog.log.applied().index >= replica.group.committed()
-            && replica.group.reshape(&wanted, known_peers, now) == Reshaped::MustHandOver;
+            && replica.group.change_membership(&wanted, known_peers, now)
+                == MembershipChange::MustHandOver;
         let is_unfit = !known_peers.can_lead(known_peers.me)
             || replica.group.has_slower_disk(known_peers, now)
             || replica.has_fault(Some(&catalog.log));

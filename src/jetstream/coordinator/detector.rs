@@ -23,7 +23,7 @@ use crate::cluster::{BEAT_EVERY, messages, subjects};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::{Peer, Signs};
+use trunkline_consensus::{Peer, PeerLiveness};
 
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
@@ -36,7 +36,7 @@ pub(super) struct FailureDetector {
 struct Heard {
     beat: Beat,
     at: Now,
-    signs: Signs,
+    signs: PeerLiveness,
     /// Another start under its name has sent a beat since, so the signs may be of that one.
     has_twin: bool,
     /// It shows signs of life, and its links are open.
@@ -187,7 +187,7 @@ impl FailureDetector {
         self.heard.get(&server).map(|one| &one.beat)
     }
 
-    pub(super) fn signs(&self, server: Peer) -> Signs {
+    pub(super) fn signs(&self, server: Peer) -> PeerLiveness {
         let known = self.heard.get(&server);
         known.map(|one| one.signs.clone()).unwrap_or_default()
     }

@@ -8,7 +8,7 @@ use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Peers, Presence, Signs};
+use trunkline_consensus::{PeerLiveness, Peers, Presence};
 
 /// The peers of the JetStream cluster with the id `cluster`, as they are now.
 pub(super) fn derive(
@@ -58,7 +58,7 @@ pub(super) fn derive(
             is_up: true,
             is_leaving: context.is_leaving(),
             is_earlier_release: false,
-            signs: Signs::default(),
+            signs: PeerLiveness::default(),
         },
     );
     // Earlier versions name no cluster, and have no gateways.

@@ -7,7 +7,7 @@ use super::requests::REQUEST_BYTES_MAX;
 use super::view::StreamView;
 use crate::consumer::{AckPrefix, ClientAck, Interest, read_ack, read_flow_control};
 use crate::host::stream_host::StreamHost;
-use crate::stream::{Publication, Run};
+use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
 
@@ -18,10 +18,10 @@ impl StreamView<'_> {
     /// Gives an ack to its consumer. If it is a plain one, the plain acks for that consumer which
     /// follow it go with it.
     #[inline]
-    pub(super) fn ack_run<'a>(
+    pub(super) fn ack_batch<'a>(
         &mut self,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         is_newer: bool,
         clients: &mut dyn Interest,
     ) {

@@ -10,7 +10,7 @@ use super::view::StreamView;
 use crate::answers::Answers;
 use crate::consumer::Status;
 use crate::host::deletions::Deleting;
-use crate::host::deletions::Farewell;
+use crate::host::deletions::DeletionReply;
 use crate::host::deletions::RETRY_AFTER;
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
@@ -22,17 +22,17 @@ const PURGED_A_STEP: usize = 64;
 
 impl StreamView<'_> {
     /// Ends a stream in any state. Its subjects are free at once.
-    pub(super) fn delete(&mut self, mut farewell: Farewell) {
+    pub(super) fn delete(&mut self, mut deletion_reply: DeletionReply) {
         assert!(!self.slot.is_leaving, "a deleted stream is about to move");
         self.end_background(false);
         let of_restore = self
             .slot
             .as_open()
-            .and_then(|it| it.stream.restore_farewell());
+            .and_then(|it| it.stream.restore_failure_reply());
         if let Some((to, payload)) = of_restore {
-            match farewell.to.is_empty() {
+            match deletion_reply.to.is_empty() {
                 true => {
-                    farewell = Farewell {
+                    deletion_reply = DeletionReply {
                         to: to.into(),
                         payload,
                         is_refusal: true,
@@ -76,14 +76,14 @@ impl StreamView<'_> {
         self.follow_state();
         self.end_start();
         self.context.usage.settle();
-        self.remove_log(log, answers, farewell);
+        self.remove_log(log, answers, deletion_reply);
     }
 
-    fn remove_log(&mut self, log: Log, answers: [Answers; 2], farewell: Farewell) {
+    fn remove_log(&mut self, log: Log, answers: [Answers; 2], deletion_reply: DeletionReply) {
         let mut deleting = Deleting {
             log,
             answers,
-            farewell,
+            deletion_reply,
             retry_at: None,
             failures: 0,
         };
@@ -136,9 +136,14 @@ impl StreamView<'_> {
 
 impl StreamTable {
     /// Ends a stream in any state. Its name and its subjects are free at once.
-    pub(super) fn delete(&mut self, context: &mut HostContext, key: u32, farewell: Farewell) {
+    pub(super) fn delete(
+        &mut self,
+        context: &mut HostContext,
+        key: u32,
+        deletion_reply: DeletionReply,
+    ) {
         self.forget_name(context, key);
-        self.view(key, context).delete(farewell);
+        self.view(key, context).delete(deletion_reply);
     }
 
     /// Removes the files of a stream whose creation a crash has cut short.
@@ -146,7 +151,7 @@ impl StreamTable {
         let slot = StreamSlot::new(id, String::new(), State::Deleted);
         let key = self.insert_unnamed(slot);
         self.view(key, context)
-            .remove_log(log, Default::default(), Farewell::default());
+            .remove_log(log, Default::default(), DeletionReply::default());
     }
 }
 
@@ -159,7 +164,7 @@ impl HostContext {
                     .answer(answer.to, answer.headers, answer.payload);
             }
         }
-        let Farewell { to, payload, .. } = deleting.farewell;
+        let DeletionReply { to, payload, .. } = deleting.deletion_reply;
         self.responder.answer(&to, b"", &payload);
         self.deletions.logs.push(deleting.log);
     }

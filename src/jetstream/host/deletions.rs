@@ -20,7 +20,7 @@ pub(super) struct Deleting {
     pub(super) log: Log,
     /// What the stream has not sent yet: above all to those who have published before the deletion.
     pub(super) answers: [Answers; 2],
-    pub(super) farewell: Farewell,
+    pub(super) deletion_reply: DeletionReply,
     /// When the removal is tried again, if it has failed.
     pub(super) retry_at: Option<Now>,
     /// How often the removal has failed.
@@ -29,7 +29,7 @@ pub(super) struct Deleting {
 
 /// The answer for the client that has deleted a stream.
 #[derive(Debug, Default)]
-pub(super) struct Farewell {
+pub(super) struct DeletionReply {
     pub(super) to: Box<[u8]>,
     pub(super) payload: Vec<u8>,
     /// It promises nothing, so it needs no error in its place.
@@ -72,12 +72,12 @@ impl Deleting {
         }
         self.failures = self.failures.saturating_add(1);
         if self.failures == REVIEWS_MAX {
-            let farewell = std::mem::take(&mut self.farewell);
-            let payload = match farewell.is_refusal {
-                true => farewell.payload,
-                false => error_in_place_of(&farewell.payload, &error),
+            let deletion_reply = std::mem::take(&mut self.deletion_reply);
+            let payload = match deletion_reply.is_refusal {
+                true => deletion_reply.payload,
+                false => error_in_place_of(&deletion_reply.payload, &error),
             };
-            responder.answer(&farewell.to, b"", &payload);
+            responder.answer(&deletion_reply.to, b"", &payload);
         }
     }
 }

@@ -1,20 +1,20 @@
-//! Gives a stream its direct gets, a run at a time. *Hot path.*
+//! Gives a stream its direct gets, a batch at a time. *Hot path.*
 
 use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::consumer::Interest;
-use crate::stream::{Publication, Run};
+use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 
 impl StreamHost {
-    /// Gives a stream `first` and as much of its run as it takes, or refuses `first` if the stream
-    /// is offline.
+    /// Gives a stream `first` and as much of its batch as it takes, or refuses `first` if
+    /// the stream is offline.
     #[inline]
     pub(super) fn take_gets<'a>(
         &mut self,
         key: u32,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
         let mut view = self.streams.view(key, &mut self.context);
@@ -32,12 +32,12 @@ impl StreamView<'_> {
     pub(super) fn answer_gets<'a>(
         &mut self,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
         let time = self.context.responder.time;
         let taken = self.slot.as_open_mut().and_then(|open| {
-            let further = open.stream.get_run(first, rest, time)?;
+            let further = open.stream.get_batch(first, rest, time)?;
             Some((further, open.stream.has_open_requests()))
         });
         let Some((further, must_run)) = taken else {

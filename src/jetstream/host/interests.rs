@@ -54,7 +54,7 @@ pub(super) enum Role {
     /// In a cluster: the requests of the account's clients. It belongs to no stream.
     Front,
     /// In a cluster: what has come too late for a former leader. Its key is that of no stream.
-    Strays,
+    Orphans,
 }
 
 impl Role {

@@ -1,9 +1,9 @@
 //! When the segments of a replica are written. *Hot path* of replicated streams.
 //!
 //! No client waits for them, because the write-ahead log has their entries. So they follow in large
-//! pieces: when much waits, when memory or the write-ahead log is short, and when the group comes
-//! to rest. Flushes at rest are limited, or a group that rests between all its messages would pay
-//! a flush for each.
+//! pieces: when much waits, when memory or the write-ahead log is short, and when the group
+//! quiesces. Flushes on quiescing are limited, or a group that quiesces between all its messages
+//! would pay a flush for each.
 
 use crate::stream::Stream;
 use std::time::Duration;
@@ -15,22 +15,22 @@ const AGE_MAX: Duration = Duration::from_secs(10);
 /// The limit for changes that erase a message or free space.
 const PROMPT_AGE_MAX: Duration = Duration::from_millis(500);
 
-/// So many flushes at rest may follow each other closely. Then one is allowed in [`AGE_MAX`].
-const RESTS_MAX: u32 = 8;
+/// So many flushes on quiescing may follow each other closely. Then one is allowed in [`AGE_MAX`].
+const QUIESCENT_FLUSHES_MAX: u32 = 8;
 
-/// The flushes that a replica has made because its group came to rest.
+/// The flushes that a replica has made because its group quiesces.
 #[derive(Debug)]
-pub(super) struct RestFlushes {
-    /// From then on it may make [`RESTS_MAX`] of them again.
+pub(super) struct QuiescentFlushes {
+    /// From then on it may make [`QUIESCENT_FLUSHES_MAX`] of them again.
     paid_at: Now,
 }
 
-impl RestFlushes {
-    pub(super) const NONE: RestFlushes = RestFlushes { paid_at: Now::ZERO };
+impl QuiescentFlushes {
+    pub(super) const NONE: QuiescentFlushes = QuiescentFlushes { paid_at: Now::ZERO };
 
     /// Counts one more, if it is allowed.
     pub(super) fn take(&mut self, now: Now) -> bool {
-        let is_allowed = self.paid_at < now.after(AGE_MAX * RESTS_MAX);
+        let is_allowed = self.paid_at < now.after(AGE_MAX * QUIESCENT_FLUSHES_MAX);
         if is_allowed {
             self.paid_at = self.paid_at.max(now).after(AGE_MAX);
         }
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_group_that_rests_every_second_flushes_once_in_ten() {
-        let mut flushes = RestFlushes::NONE;
+        let mut flushes = QuiescentFlushes::NONE;
         let mut count = |seconds: std::ops::Range<u64>| {
             let times = seconds.map(|second| Now::ZERO.after(Duration::from_secs(second)));
             times.filter(|now| flushes.take(*now)).count()

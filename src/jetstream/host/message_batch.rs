@@ -1,7 +1,8 @@
-//! Runs: consecutive messages for one subscription, about which the host decides once. *Hot path.*
+//! Message batches: consecutive messages for one subscription, about which the host decides once.
+//! *Hot path.*
 //!
-//! The first message of a run is always taken. Of the others, a stream takes as many as it can
-//! handle in the same way, and the rest begins the next run.
+//! The first message of a batch is always taken. Of the others, a stream takes as many as
+//! it can handle in the same way, and the rest begins the next batch.
 //!
 //! Invariant: the result is that of taking the messages one by one, in their order.
 
@@ -10,7 +11,7 @@ use super::stream_host::StreamHost;
 use super::{FIRST_OF_HOST, JetStreamAccount};
 use crate::consumer::{Interest, Moment};
 use crate::interest::InterestId;
-use crate::stream::{Publication, Run};
+use crate::stream::{MessageBatch, Publication};
 
 impl JetStreamAccount {
     /// Takes `first`, and any number of the messages that follow it for the same subscription.
@@ -23,7 +24,7 @@ impl JetStreamAccount {
         &mut self,
         id: InterestId,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         time: Moment,
         clients: &mut dyn Interest,
     ) {
@@ -41,7 +42,7 @@ impl StreamHost {
         &mut self,
         id: InterestId,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
         let known = self.context.interests.get(id);
@@ -65,10 +66,10 @@ impl StreamHost {
         key: u32,
         role: Role,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
         let is_newer = role == Role::NewerAcks;
-        self.view(key).ack_run(first, rest, is_newer, clients);
+        self.view(key).ack_batch(first, rest, is_newer, clients);
     }
 }

@@ -2,7 +2,7 @@
 //! path.*
 
 use crate::consumer::{Interest, Moment};
-use crate::host::late_flush::{self, RestFlushes};
+use crate::host::late_flush::{self, QuiescentFlushes};
 use crate::room::Claim;
 use crate::stream::{Quota, Rest, Role, Stream};
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(super) struct OpenStream {
     flush_at: Now,
     /// That time has come, or there is another reason to write.
     is_flush_due: bool,
-    rest_flushes: RestFlushes,
+    quiescent_flushes: QuiescentFlushes,
     /// When the log tries again what has failed.
     retry_at: Now,
     /// When the replies that the disk holds up are looked at, and what is wrong with it.
@@ -62,7 +62,7 @@ impl OpenStream {
             stream,
             flush_at: Now::NEVER,
             is_flush_due: false,
-            rest_flushes: RestFlushes::NONE,
+            quiescent_flushes: QuiescentFlushes::NONE,
             retry_at: Now::NEVER,
             review: None,
             held_back_since: Now::NEVER,
@@ -147,10 +147,10 @@ impl OpenStream {
     }
 
     /// The group of this replica rests.
-    pub(super) fn flush_at_rest(&mut self, now: Now) {
+    pub(super) fn flush_on_quiesce(&mut self, now: Now) {
         if self.flush_at < Now::NEVER
             && !self.stream.log().files().has_batch_out()
-            && self.rest_flushes.take(now)
+            && self.quiescent_flushes.take(now)
         {
             self.flush_soon();
         }

@@ -1,12 +1,12 @@
-//! Gives a stream the messages for its subjects, a run at a time. *Hot path.*
+//! Gives a stream the messages for its subjects, a batch at a time. *Hot path.*
 //!
-//! The room of the account, the server and a majority is found once for a run, and the stream's use
-//! is counted once. A run ends before it could use up the memory for indexes, and where the entry
-//! of a replicated stream is full.
+//! The room of the account, the server and a majority is found once for a batch, and the
+//! stream's use is counted once. A batch ends before it could use up the memory for
+//! indexes, and where the entry of a replicated stream is full.
 
 use super::stream_host::StreamHost;
 use crate::consumer::Interest;
-use crate::stream::{Publication, Run};
+use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 use trunkline_consensus::replica::ENTRY_BYTES;
 
@@ -18,14 +18,14 @@ const INDEX_FACTOR: u64 = 64;
 const INDEX_BYTES_OF_MESSAGE: u64 = 32 << 10;
 
 impl StreamHost {
-    /// Gives a stream `first` and as much of its run as it takes, or refuses `first` if the stream
-    /// is offline.
+    /// Gives a stream `first` and as much of its batch as it takes, or refuses `first` if
+    /// the stream is offline.
     #[inline]
     pub(super) fn take_publishes<'a>(
         &mut self,
         key: u32,
         first: &Publication<'a>,
-        rest: &mut impl Run<'a>,
+        rest: &mut impl MessageBatch<'a>,
         clients: &mut dyn Interest,
     ) {
         let mut view = self.streams.view(key, &mut self.context);
@@ -42,7 +42,7 @@ impl StreamHost {
             bytes_max = bytes_max.min(left.saturating_sub(first.payload.len()) as u64);
         }
         let time = view.context.responder.time;
-        let further = (open.stream.intake()).publish_run(first, rest, bytes_max, &room, time);
+        let further = (open.stream.intake()).publish_plain(first, rest, bytes_max, &room, time);
         view.slot.steps += (further * price::IN_RUN) as u64;
         view.touch();
         if let Some(replicas) = &mut self.replicas {

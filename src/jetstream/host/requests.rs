@@ -18,7 +18,7 @@ use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
     STREAM_TOO_MANY_REQUESTS,
 };
-use crate::host::deletions::Farewell;
+use crate::host::deletions::DeletionReply;
 use crate::host::messages::TAKEN_STEP;
 use crate::host::messages::{Change, Forwarded, Question, ToFront, ToHost};
 use crate::host::open_stream::OpenStream;
@@ -162,11 +162,11 @@ impl StreamHost {
         request: Option<&Forwarded>,
         clients: &mut dyn Interest,
     ) {
-        let farewell = request.map_or_else(Farewell::default, |request| {
+        let deletion_reply = request.map_or_else(DeletionReply::default, |request| {
             let (message, responder) = (request.message.get(), &mut self.context.responder);
             let subject = responder.without_domain(message.subject.as_bytes());
             let to = responder.reply_to(&message, request.audited.as_deref());
-            Farewell {
+            DeletionReply {
                 to: to.into(),
                 payload: Catalog::deleted(&call_of(&subject)),
                 is_refusal: false,
@@ -177,11 +177,11 @@ impl StreamHost {
             return self
                 .context
                 .responder
-                .answer(&farewell.to, b"", &farewell.payload);
+                .answer(&deletion_reply.to, b"", &deletion_reply.payload);
         };
         self.view(key).end_background(true);
         self.moves.stay(&mut self.streams, &mut self.context, key);
-        self.streams.delete(&mut self.context, key, farewell);
+        self.streams.delete(&mut self.context, key, deletion_reply);
         self.answer_surveys();
         let (name, action) = (&*self.streams[key].name, Action::Delete);
         let advisory = Advisory::Stream { name, action };

@@ -191,7 +191,7 @@ impl StreamHost {
             Role::Acks | Role::NewerAcks => view.ack(message, role == Role::NewerAcks, clients),
             Role::FlowControl => view.flow_control_answered(message, false),
             Role::NewerFlowControl => view.flow_control_answered(message, true),
-            Role::Frames | Role::Requests | Role::Badges | Role::Front | Role::Strays => {
+            Role::Frames | Role::Requests | Role::Badges | Role::Front | Role::Orphans => {
                 unreachable!("these are for its replica")
             }
         }

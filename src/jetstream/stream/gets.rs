@@ -4,12 +4,13 @@
 //! Such a get is *plain*. It needs no parsed request and no filter, and it becomes a job only if it
 //! must wait.
 //!
-//! Invariant: clients cannot tell a run from its gets going through [`Stream::request`] one by one.
+//! Invariant: clients cannot tell a batch from its gets going through [`Stream::request`]
+//! one by one.
 
 use super::jobs::Job;
 use super::readers::{DirectGet, Reader};
 use super::request::TOO_MANY_REQUESTS;
-use super::{Publication, Rest, Run, Stream};
+use super::{MessageBatch, Publication, Rest, Stream};
 use crate::api::needs_higher_level;
 use crate::consumer::Moment;
 use trunkline_log::Messages;
@@ -23,10 +24,10 @@ impl Stream {
     /// Answers `first` and as many of the direct gets behind it as are plain, for one slice.
     /// Returns how many of these it has taken, or `None` if it has not even taken `first`.
     #[inline]
-    pub fn get_run<'m>(
+    pub fn get_batch<'m>(
         &mut self,
         first: &Publication<'m>,
-        rest: &mut impl Run<'m>,
+        rest: &mut impl MessageBatch<'m>,
         time: Moment,
     ) -> Option<usize> {
         if !self.core.config.allow_direct || self.core.is_restoring {

@@ -26,19 +26,20 @@ impl<'a> Publication<'a> {
 }
 
 /// The messages that follow one for the same subscription. Each one that is read counts as taken.
-pub trait Run<'a>: Iterator<Item = Publication<'a>> {
+pub trait MessageBatch<'a>: Iterator<Item = Publication<'a>> {
     /// Some of the messages that are not read yet, for a prefetch. None is taken by this.
     #[inline]
     fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         std::iter::empty()
     }
 
-    /// The message that was read last is not taken. It begins the next run, and this one ends.
+    /// The message that was read last is not taken. It begins the next message batch, and this one
+    /// ends.
     fn put_back(&mut self);
 }
 
-/// The rest of a run of one.
-impl<'a> Run<'a> for std::iter::Empty<Publication<'a>> {
+/// The rest of a message batch of one.
+impl<'a> MessageBatch<'a> for std::iter::Empty<Publication<'a>> {
     fn put_back(&mut self) {
         unreachable!("no message was read");
     }

@@ -106,7 +106,7 @@ pub use dispatcher::Dispatcher;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub(crate) use gets::{GET_WEIGHT, read_bytes_of_gets};
 pub use intake::Intake;
-pub use messages::{Outgoing, Publication, Run};
+pub use messages::{MessageBatch, Outgoing, Publication};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
 pub use outlet::Outlet;
 pub use replica::UnloggedState;

@@ -16,7 +16,7 @@ use crate::config::StreamConfig;
 use crate::consumer::{Moment, ReplySubject, Status};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use trunkline_consensus::replica::Machine;
+use trunkline_consensus::replica::StateMachine;
 use trunkline_log::{Applied, Change, Forgotten, Log, Sequence};
 
 /// The knowledge that a replica takes along when it is opened again.
@@ -29,7 +29,7 @@ pub struct UnloggedState {
     activity: Activity,
 }
 
-impl Machine for Stream {
+impl StateMachine for Stream {
     fn log(&mut self) -> &mut Log {
         self.log_mut()
     }
@@ -46,7 +46,7 @@ impl Machine for Stream {
         Follower::new(&mut self.core, &mut self.admission).apply(change)
     }
 
-    fn copy_knowledge(
+    fn extend_snapshot(
         &self,
         from: &mut Sequence,
         end: Option<Sequence>,

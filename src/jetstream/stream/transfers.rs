@@ -67,7 +67,7 @@ impl Stream {
 
     /// The reply subject of the client of a restore that has failed, and its answer. It gets that
     /// when the name of the stream is free again.
-    pub fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
-        self.backups.as_ref()?.restore_farewell()
+    pub fn restore_failure_reply(&self) -> Option<(&[u8], Vec<u8>)> {
+        self.backups.as_ref()?.restore_failure_reply()
     }
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// Follows the records of states, and the damage between them.
 #[derive(Debug, Default)]
-pub(crate) struct Doubts {
+pub(crate) struct SuspectStates {
     /// Of the value of each state, and of its changes.
     places: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
     /// The states with a damaged record, and its file.
@@ -23,7 +23,7 @@ pub(crate) struct Doubts {
     pub(crate) gaps: Vec<FileOffset>,
 }
 
-impl Doubts {
+impl SuspectStates {
     /// Notes a good record.
     pub(crate) fn note(&mut self, record: &Record<'_>, place: FileOffset) {
         match *record {

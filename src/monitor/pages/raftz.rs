@@ -86,7 +86,7 @@ impl Group {
             committed: report.committed,
             applied: report.applied,
             catching_up: report.is_catching_up,
-            resting: report.is_resting,
+            resting: report.is_quiescent,
             leader_since: report.leader_since,
             ever_had_leader: report.ever_had_leader,
             term: report.term,

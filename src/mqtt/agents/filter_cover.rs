@@ -17,7 +17,7 @@ const BYTES_OF_WEIGHT: usize = 32;
 const BRANCHES_MAX: u8 = 8;
 
 #[derive(Debug, Default)]
-pub(super) struct Cover {
+pub(super) struct FilterCover {
     /// How often each was added.
     exact: BTreeMap<Text, u64>,
     exact_weight: usize,
@@ -33,7 +33,7 @@ fn weight_of(pattern: &[u8]) -> usize {
     tokens(pattern).count() + pattern.len() / BYTES_OF_WEIGHT
 }
 
-impl Cover {
+impl FilterCover {
     /// A pattern comes twice if it is both an exact and a coarse one.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &[u8]> {
         self.exact.keys().chain(&self.coarse).map(|it| &**it)
@@ -54,7 +54,7 @@ impl Cover {
         self.coarse.insert(coarse.clone()).then_some(coarse)
     }
 
-    /// Takes back one [`Cover::add`]. Returns the patterns that the cover has lost.
+    /// Takes back one [`FilterCover::add`]. Returns the patterns that the cover has lost.
     pub(super) fn remove(&mut self, pattern: &[u8]) -> Vec<Text> {
         if let Some(count) = self.exact.get_mut(pattern) {
             *count -= 1;
@@ -105,13 +105,13 @@ mod tests {
     use super::*;
     use trunkline_base::subject::matches;
 
-    fn covers(cover: &Cover, subject: &str) -> bool {
+    fn covers(cover: &FilterCover, subject: &str) -> bool {
         cover.patterns().any(|it| matches(it, subject.as_bytes()))
     }
 
     #[test]
     fn many_devices_share_one_coarse_pattern() {
-        let (mut cover, of) = (Cover::default(), |id: usize| format!("dev.{id}.cmd"));
+        let (mut cover, of) = (FilterCover::default(), |id: usize| format!("dev.{id}.cmd"));
         let grown = (0..20_000).filter_map(|id| cover.add(of(id).as_bytes()));
         assert_eq!(grown.count(), EXACT_WEIGHT_MAX / 3 + 9);
         assert!(covers(&cover, &of(19_999)) && !covers(&cover, "dev.19999.state"));
@@ -129,7 +129,7 @@ mod tests {
             let digits = (0..6).map(|place| (number >> (2 * place) & 3).to_string());
             digits.collect::<Vec<_>>().join(".")
         };
-        let mut cover = Cover::default();
+        let mut cover = FilterCover::default();
         (0..4096).for_each(|number| drop(cover.add(of(number).as_bytes())));
         assert!(cover.patterns().count() <= EXACT_WEIGHT_MAX / 6 + 2 * COARSE_WEIGHT_MAX + 1);
         assert!((0..4096).step_by(7).all(|it| covers(&cover, &of(it))));

@@ -9,7 +9,7 @@
 //!   an answer waits.
 
 use super::Agents;
-use super::filter_cover::Cover;
+use super::filter_cover::FilterCover;
 use crate::io::{Io, SECOND};
 use crate::partition::Partition;
 use crate::sessions::Key;
@@ -32,7 +32,7 @@ const BEHIND_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     /// The filters of clean sessions, and those of persistent ones.
-    covers: [Cover; 2],
+    covers: [FilterCover; 2],
     /// Counts the additions to the covers.
     version: u64,
     /// Names this run of the session store.

@@ -66,7 +66,7 @@ impl Connections {
                 will,
             },
         );
-        if core.sessions[key].kept.is_none() || terms.expiry_seconds == 0 {
+        if core.sessions[key].durable.is_none() || terms.expiry_seconds == 0 {
             return self.end(core, key, io);
         }
         core.sessions.return_shared(key, false);
@@ -78,8 +78,8 @@ impl Connections {
     /// Does what is due for a session that is not held, and plans the rest.
     fn review_left(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         // After a step backwards, its delays begin anew, and do not grow by the step.
-        if let Some(kept) = &mut core.sessions[key].kept {
-            kept.left_at = kept.left_at.min(io.time.wall.max(1));
+        if let Some(durable) = &mut core.sessions[key].durable {
+            durable.left_at = durable.left_at.min(io.time.wall.max(1));
         }
         let has_come = |at: Option<u64>| at.is_some_and(|at| at <= io.time.wall);
         let [will_at, ends_at] = core.sessions[key].ends();
@@ -104,7 +104,7 @@ impl Connections {
     /// Forgets the connection of a session, and what was for that connection only.
     pub(super) fn detach(&mut self, core: &mut Core, key: Key) {
         core.sessions.set_due(key, None);
-        self.subscriptions.guests.remove_all_of(key);
+        self.subscriptions.unqueued.remove_all_of(key);
         core.leases.forget_connection(key);
         self.lag.keys.remove(&key);
         let address = core.sessions.disconnect(key);
@@ -112,11 +112,11 @@ impl Connections {
         if let Some(agent) = address.and_then(|(id, _)| core.agents.by_id.get_mut(&id)) {
             agent.sessions.remove(&key);
         }
-        if let Some(flow) = &mut session.flow {
+        if let Some(outgoing) = &mut session.outgoing {
             // A client that resumes its session need not subscribe again.
-            flow.walks.retain(|walk| walk.next.is_some());
-            (flow.walks.iter_mut()).for_each(|walk| walk.is_inherited = true);
-            (flow.unmarked_bytes, flow.awaits_drain) = (0, false);
+            outgoing.scans.retain(|scan| scan.next.is_some());
+            (outgoing.scans.iter_mut()).for_each(|scan| scan.is_inherited = true);
+            (outgoing.unmarked_bytes, outgoing.awaits_drain) = (0, false);
         }
     }
 

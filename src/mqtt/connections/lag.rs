@@ -51,7 +51,7 @@ impl LaggingSessions {
         let session = &mut core.sessions[key];
         (session.store, session.is_paused) = (store, store.is_some());
         store?;
-        let ids = session.kept.iter().flat_map(|kept| &kept.accepted);
+        let ids = session.durable.iter().flat_map(|durable| &durable.accepted);
         ids.for_each(|id| id.write(accepted));
         let (stamp, lag) = (session.stamp, lag_of(core, key));
         if lag != Lag::None {
@@ -95,10 +95,11 @@ impl LaggingSessions {
 }
 
 fn lag_of(core: &Core, key: Key) -> Lag {
-    let (session, since) = (&core.sessions[key], core.partition.standing.since);
+    let (session, since) = (&core.sessions[key], core.partition.state.since);
     let has_old_queue = |key: Key| {
-        let kept = core.sessions[key].kept.iter();
-        let mut firsts = kept.flat_map(|kept| [kept.returned.front(), kept.queue.front()]);
+        let durable = core.sessions[key].durable.iter();
+        let mut firsts =
+            durable.flat_map(|durable| [durable.returned.front(), durable.queue.front()]);
         firsts.any(|first| first.is_some_and(|it| *it < since))
     };
     if since == 0 {

@@ -78,7 +78,7 @@ impl Connections {
         let (handle, is_persistent) = (claim.handle, claim.terms.expiry_seconds > 0);
         let mut known = core.sessions.with_id(claim.id);
         let is_same = known.is_some_and(|key| core.sessions[key].token == claim.token);
-        let is_kept = known.is_some_and(|key| core.sessions[key].kept.is_some());
+        let is_kept = known.is_some_and(|key| core.sessions[key].durable.is_some());
         let (claimed_at, is_late) = match how {
             Arrival::Late(since) => (since, true),
             _ if claim.is_renewal => (0, false),
@@ -166,25 +166,28 @@ impl Connections {
         session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
         let has_session = !session.is_new;
-        let walks = session.flow.as_ref().map_or(0, |flow| flow.walks.len());
+        let scans = session
+            .outgoing
+            .as_ref()
+            .map_or(0, |outgoing| outgoing.scans.len());
         attach(core, key, (agent, handle));
         for shared in core.sessions.partners(key).collect::<Vec<_>>() {
             greet_peers(core, shared, io);
         }
         let (mut subscriptions, mut accepted) = (Vec::new(), Vec::new());
         let grant = Added(self.lag.pause(core, key, &mut accepted, io.time.now));
-        let kept = core.sessions[key]
-            .kept
+        let durable = core.sessions[key]
+            .durable
             .iter()
             .filter(|_| !claim.is_renewal && join.is_none());
-        for (subscription, _) in kept.flat_map(|kept| kept.subscriptions()) {
+        for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
             subscription.write(&mut subscriptions);
         }
         let granted = News::Granted {
             handle,
             store_id: core.partition.id,
             has_session,
-            walks: u32::try_from(walks).expect("they have a limit"),
+            scans: u32::try_from(scans).expect("they have a limit"),
             subscriptions: &subscriptions,
             can_queue: Added(true),
             grant,
@@ -243,8 +246,8 @@ fn attach(core: &mut Core, key: Key, address: (u64, u64)) {
     let session = &mut core.sessions[key];
     let agent = core.agents.by_id.get_mut(&address.0);
     agent.expect("it has sent the claim").sessions.insert(key);
-    if let Some(flow) = &mut session.flow {
-        (flow.unsent, flow.is_reminding) = (flow.in_flight.len(), false);
+    if let Some(outgoing) = &mut session.outgoing {
+        (outgoing.unsent, outgoing.is_reminding) = (outgoing.in_flight.len(), false);
     }
     core.sessions.wake_with_groups(key);
 }

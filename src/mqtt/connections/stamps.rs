@@ -32,9 +32,9 @@ impl Stamps {
         let mut turn = 0;
         if core.partition.index == 0 && core.partition.layout().is_spread() {
             if self.last_turn == 0 {
-                core.partition.standing.runs += 1;
+                core.partition.state.runs += 1;
                 core.partition.save(&mut io.log);
-                self.last_turn = u64::from(core.partition.standing.runs) << TURN_BITS;
+                self.last_turn = u64::from(core.partition.state.runs) << TURN_BITS;
             }
             self.last_turn += 1;
             turn = self.last_turn;
@@ -56,7 +56,7 @@ pub(super) fn refuse_join(
 ) -> Option<News<'static>> {
     let (handle, session) = (claim.handle, known.map(|key| &core.sessions[key]));
     let can_resume = |it: &Session| {
-        let lasts = it.kept.is_some() && it.terms.expiry_seconds > 0;
+        let lasts = it.durable.is_some() && it.terms.expiry_seconds > 0;
         it.stamp.birth == join.stamp.birth && (lasts || it.token == claim.token)
     };
     if session.is_some_and(|it| it.token != claim.token && it.stamp.turn > join.stamp.turn) {

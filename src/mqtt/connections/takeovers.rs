@@ -1,8 +1,9 @@
 //! Claims that wait until the connection which holds their session has ended. *Per connection.*
 //!
 //! A client may send `DISCONNECT` and connect again at once, on another shard or server. Its claim
-//! can then reach the session store before the farewell that cancels its will. So the session store
-//! dismisses a connection with a will first, and grants the claim when that connection has left.
+//! can then reach the session store before the leave request that cancels its will. So the session
+//! store dismisses a connection with a will first, and grants the claim when that connection has
+//! left.
 //!
 //! Invariant: at most one claim waits for a client id, and its agent has the same channel still.
 
@@ -16,7 +17,7 @@ use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// The server of the old connection may be gone. Its will is published after this time.
-const FAREWELL_WAIT: Duration = Duration::from_secs(1);
+const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Takeovers {
@@ -74,7 +75,7 @@ impl Takeovers {
             earlier.deadline
         } else if session.address.is_some() && session.will.is_some() {
             core.notify(key, |handle| News::Dismissed { handle, reason });
-            now.after(FAREWELL_WAIT)
+            now.after(LEAVE_WAIT)
         } else {
             return false;
         };

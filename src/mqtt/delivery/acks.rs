@@ -34,11 +34,11 @@ fn finish(core: &mut Core, key: Key, sent: &Sent, now: Now) {
 }
 
 fn in_flight(core: &Core, key: Key, id: u16, io: &Io<'_>) -> Option<Sent> {
-    let flow = core.sessions[key]
-        .flow
+    let outgoing = core.sessions[key]
+        .outgoing
         .as_ref()
         .filter(|it| it.sizes.contains_key(&id))?;
-    let place = flow.in_flight.iter().position(|sent| sent.id == id)?;
+    let place = outgoing.in_flight.iter().position(|sent| sent.id == id)?;
     io.log.meter.count(place / 2);
-    Some(flow.in_flight[place])
+    Some(outgoing.in_flight[place])
 }

@@ -21,8 +21,8 @@ use crate::sessions::shared::{OFFERED_MAX, QUESTIONS_MAX};
 use crate::sessions::{Key, group_id};
 use crate::subscriptions::Subscriptions;
 use crate::wire::addressees::{GROUPS, mark_of};
-use crate::wire::reassembly::Unfinished;
-use crate::wire::records::{Content, Note, Offer, Part, Record, Word, packed};
+use crate::wire::reassembly::Reassembly;
+use crate::wire::records::{Content, Note, Offer, Part, PeerMessage, Record, packed};
 use crate::wire::stream::QUEUED;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
@@ -41,7 +41,7 @@ pub(crate) struct Handovers {
     /// The number of the last offer that this session store has made.
     last_offer: u64,
     receipts: Receipts,
-    unfinished: Unfinished,
+    reassembly: Reassembly,
 }
 
 /// The last receipt for each queue of another session store, the oldest first. The log does not
@@ -85,13 +85,13 @@ impl Handovers {
         mut payload: &[u8],
         io: &mut Io<'_>,
     ) {
-        let own = core.partition.id..core.partition.id + u64::from(core.partition.standing.target);
+        let own = core.partition.id..core.partition.id + u64::from(core.partition.state.target);
         let is_peer = |it: &Part<'_>| it.from != ALL && !own.contains(&it.from);
         let Some(part) = Part::read(&mut payload).filter(is_peer) else {
             return;
         };
-        if let Some(word) = self.unfinished.add(&part) {
-            self.handle_peer_message(core, subscriptions, part.from, &word, io);
+        if let Some(message) = self.reassembly.add(&part) {
+            self.handle_peer_message(core, subscriptions, part.from, &message, io);
         }
     }
 
@@ -100,25 +100,25 @@ impl Handovers {
         core: &mut Core,
         subscriptions: &mut Subscriptions,
         from: u64,
-        mut word: &[u8],
+        mut message: &[u8],
         io: &mut Io<'_>,
     ) {
         io.log
             .meter
-            .count(price::LOOK_UP + word.len() / price::COPIED);
-        match Word::read(&mut word) {
-            Some(Word::Guests { group, pattern }) => {
+            .count(price::LOOK_UP + message.len() / price::COPIED);
+        match PeerMessage::read(&mut message) {
+            Some(PeerMessage::UnqueuedMembers { group, pattern }) => {
                 if let Some(shared) = core.sessions.with_members(&group_id(group, pattern)) {
                     announce_queue(core, from, shared, false, io);
                 }
             }
-            Some(Word::Queue {
+            Some(PeerMessage::Queue {
                 group,
                 pattern,
                 is_served,
                 wants_answer,
             }) => {
-                subscriptions.guests.invite_all(core, group, pattern, io);
+                subscriptions.unqueued.invite_all(core, group, pattern, io);
                 let id = group_id(group, pattern);
                 if let Some(shared) = core.sessions.with_id(&id) {
                     core.sessions.note_other_queue(shared, from, is_served);
@@ -127,8 +127,8 @@ impl Handovers {
                     announce_queue(core, from, shared, false, io);
                 }
             }
-            Some(Word::Offer { offer }) => self.take_offer(core, from, &offer, io),
-            Some(Word::Receipt {
+            Some(PeerMessage::Offer { offer }) => self.take_offer(core, from, &offer, io),
+            Some(PeerMessage::Receipt {
                 id,
                 number,
                 is_taken,
@@ -148,7 +148,7 @@ impl Handovers {
     ) -> Option<Step> {
         if !core.partition.has_peers() {
             return None;
-        } else if core.sessions.relief(shared).awaits_receipt {
+        } else if core.sessions.handover(shared).awaits_receipt {
             return Some(Step::Idle);
         } else if core.sessions.is_served(shared) {
             return None;
@@ -158,10 +158,10 @@ impl Handovers {
                 core.sessions
                     .set_due(shared, Some(io.time.now.nanos().max(1)));
             }
-        } else if let Some(taker) = core.sessions.relief(shared).taker {
+        } else if let Some(taker) = core.sessions.handover(shared).taker {
             return Some(self.offer(core, shared, taker, io));
         } else if core.sessions[shared].due == 0 {
-            let questions = &mut core.sessions.relief(shared).questions;
+            let questions = &mut core.sessions.handover(shared).questions;
             *questions = QUESTIONS_MAX.min(*questions + 1);
             let pause = SECOND << *questions;
             core.sessions
@@ -172,7 +172,7 @@ impl Handovers {
     }
 
     fn offer(&mut self, core: &mut Core, shared: Key, taker: u64, io: &mut Io<'_>) -> Step {
-        let is_same_taker = core.sessions.relief(shared).offered_to == taker;
+        let is_same_taker = core.sessions.handover(shared).offered_to == taker;
         let mut sequences = core.sessions.still_offered(shared);
         let is_repeat = is_same_taker && !sequences.is_empty();
         if is_repeat {
@@ -183,7 +183,7 @@ impl Handovers {
             self.last_offer = io.time.wall.max(self.last_offer + 1);
         }
         let number = match is_repeat {
-            true => core.sessions.relief(shared).number,
+            true => core.sessions.handover(shared).number,
             false => self.last_offer,
         };
         let (id, wall) = (&core.sessions[shared].id, io.time.wall);
@@ -211,7 +211,7 @@ impl Handovers {
         if offered.is_empty() {
             return Step::Reading;
         } else if messages.is_empty() {
-            core.sessions.relief(shared).offered.clear();
+            core.sessions.handover(shared).offered.clear();
             forget_offered(core, shared, offered);
             return Step::Done;
         }
@@ -221,11 +221,11 @@ impl Handovers {
             is_deserted: core.sessions.is_deserted(shared),
             messages: &messages,
         };
-        let word = packed(&Word::Offer { offer });
-        send_to_peer(core, taker, &word, io);
-        let relief = core.sessions.relief(shared);
-        (relief.offered, relief.awaits_receipt) = (offered, true);
-        (relief.offered_to, relief.number, relief.silences) = (taker, number, 0);
+        let message = packed(&PeerMessage::Offer { offer });
+        send_to_peer(core, taker, &message, io);
+        let handover = core.sessions.handover(shared);
+        (handover.offered, handover.awaits_receipt) = (offered, true);
+        (handover.offered_to, handover.number, handover.silences) = (taker, number, 0);
         core.sessions
             .set_due(shared, Some(io.time.now.nanos() + RECEIPT_WAIT));
         Step::Idle
@@ -240,7 +240,7 @@ impl Handovers {
             number,
             is_taken,
         });
-        let receipt = Word::Receipt {
+        let receipt = PeerMessage::Receipt {
             id: offer.id,
             number,
             is_taken,
@@ -289,20 +289,20 @@ fn take_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io
     let Some(shared) = core.sessions.with_id(id).filter(is_shared) else {
         return;
     };
-    let relief = core.sessions.relief(shared);
-    if relief.offered.is_empty() || relief.number != number {
+    let handover = core.sessions.handover(shared);
+    if handover.offered.is_empty() || handover.number != number {
         return;
     }
-    let offered = std::mem::take(&mut relief.offered);
-    relief.awaits_receipt = false;
+    let offered = std::mem::take(&mut handover.offered);
+    handover.awaits_receipt = false;
     if is_taken {
-        relief.questions = 0;
+        handover.questions = 0;
         forget_offered(core, shared, offered);
         core.sessions.set_due(shared, None);
     } else {
         // A session store without room would answer the next question, and refuse again.
-        relief.taker = None;
-        let pause = SECOND << relief.questions;
+        handover.taker = None;
+        let pause = SECOND << handover.questions;
         core.sessions
             .set_due(shared, Some(io.time.now.nanos() + pause));
     }
@@ -312,10 +312,10 @@ fn take_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io
 /// Takes messages out of the queue. Some may have left it since they were offered.
 fn forget_offered(core: &mut Core, shared: Key, offered: Vec<Sequence>) {
     for sequence in offered {
-        let kept = core.sessions.kept_of(shared);
-        if kept.returned.front() == Some(&sequence) {
+        let durable = core.sessions.durable_of(shared);
+        if durable.returned.front() == Some(&sequence) {
             core.sessions.note(shared, Note::Retaken {});
-        } else if kept.queue.front() == Some(&sequence) {
+        } else if durable.queue.front() == Some(&sequence) {
             core.messages.dequeue(&mut core.sessions, shared);
         } else {
             continue;

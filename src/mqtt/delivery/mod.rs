@@ -83,29 +83,32 @@ impl Dispatcher {
         if let Some(step) = self.handovers.hand_over(core, shared, io) {
             return step;
         }
-        let kept = core.sessions[shared]
-            .kept
+        let durable = core.sessions[shared]
+            .durable
             .as_ref()
             .expect("it is persistent");
-        let Some(sequence) = kept
+        let Some(sequence) = durable
             .returned
             .front()
-            .or_else(|| kept.queue.front())
+            .or_else(|| durable.queue.front())
             .copied()
         else {
             return Step::Idle;
         };
-        for _ in 0..kept.partners.len() {
+        for _ in 0..durable.partners.len() {
             io.log.meter.count(price::NODE);
             let members = &mut core.sessions[shared]
-                .kept
+                .durable
                 .as_mut()
                 .expect("it was")
                 .partners;
             let member = members[0];
             members.rotate_left(1);
             let session = &core.sessions[member];
-            let is_drained = session.flow.as_ref().is_none_or(|flow| !flow.awaits_drain);
+            let is_drained = session
+                .outgoing
+                .as_ref()
+                .is_none_or(|outgoing| !outgoing.awaits_drain);
             if session.has_window() && is_drained && core.has_credit(member) {
                 return send_queued(core, shared, member, sequence, io);
             }

@@ -13,7 +13,7 @@ use crate::io::Io;
 use crate::messages::Removal;
 use crate::messages::loaded::Loaded;
 use crate::sessions::{Key, Session, Subscribed};
-use crate::subscriptions::retained_scans::end_walk;
+use crate::subscriptions::retained_scans::end_scan;
 use crate::wire::records::{Addition, Delivery, News, Note, Retain, Sent};
 use crate::wire::stream::RETAINED;
 use trunkline_base::budget::price;
@@ -50,17 +50,17 @@ impl Session {
         message: &Loaded<'_>,
         (store_id, sequence): (u64, Sequence),
     ) -> Vec<Subscribed> {
-        let Some(kept) = &self.kept else {
+        let Some(durable) = &self.durable else {
             return Vec::new();
         };
         let is_own = message.envelope.from == from_of(&self.id);
         match from.as_group() {
-            Some((group, pattern)) => kept
+            Some((group, pattern)) => durable
                 .find(group, pattern)
                 .iter()
-                .map(|at| kept.subscriptions[*at].2)
+                .map(|at| durable.subscriptions[*at].2)
                 .collect(),
-            None => kept
+            None => durable
                 .wanting(message.content.subject, sequence)
                 .filter(|it| !(is_own && it.options.is_no_local()))
                 .filter(|it| !it.options.asks_for_queue() || message.envelope.store_id == store_id)
@@ -74,24 +74,24 @@ pub(super) fn send_next(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
         return Step::Idle;
     }
     let session = &core.sessions[key];
-    let flow = session.flow.as_deref();
-    if let Some(flow) = flow.filter(|flow| flow.unsent > 0) {
-        if flow.awaits_drain {
+    let outgoing = session.outgoing.as_deref();
+    if let Some(outgoing) = outgoing.filter(|outgoing| outgoing.unsent > 0) {
+        if outgoing.awaits_drain {
             return Step::Idle;
         }
         return resend(
             core,
             key,
-            flow.in_flight[flow.in_flight.len() - flow.unsent],
+            outgoing.in_flight[outgoing.in_flight.len() - outgoing.unsent],
             io,
         );
     }
     let queued = session
-        .kept
+        .durable
         .as_ref()
-        .and_then(|kept| kept.queue.front().copied());
-    let walk = flow.and_then(|flow| flow.walks.front());
-    match (queued, walk.map(|walk| walk.subscribed.since)) {
+        .and_then(|durable| durable.queue.front().copied());
+    let scan = outgoing.and_then(|outgoing| outgoing.scans.front());
+    match (queued, scan.map(|scan| scan.subscribed.since)) {
         (_, Some(since)) if queued.is_none_or(|first| first >= since) => {
             send_retained(core, key, io)
         }
@@ -120,27 +120,27 @@ pub(super) fn send_queued(
     let id = &core.sessions[from].id;
     let message = message.filter(|it| core.partition.addressees(it.content.headers).include(id));
     match core.sessions[from]
-        .kept
+        .durable
         .as_ref()
-        .is_some_and(|kept| kept.returned.is_empty())
+        .is_some_and(|durable| durable.returned.is_empty())
     {
         true => drop(core.messages.dequeue(&mut core.sessions, from)),
         false => core.sessions.note(from, Note::Retaken {}),
     }
     let (origin, session, mut ids) = (&core.sessions[from], &core.sessions[to], Vec::new());
     let compared = session
-        .kept
+        .durable
         .as_ref()
-        .map_or(0, |kept| kept.subscriptions.len());
+        .map_or(0, |durable| durable.subscriptions.len());
     let group = origin
         .as_group()
         .map(|(name, _)| name.to_vec())
         .unwrap_or_default();
     let number = origin
-        .kept
+        .durable
         .as_ref()
         .filter(|_| from != to)
-        .map_or(0, |kept| kept.number);
+        .map_or(0, |durable| durable.number);
     let delivery = message.as_ref().and_then(|message| {
         message.delivery(
             session
@@ -194,9 +194,9 @@ fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now)
                 sent: Sent { id, qos, ..sent },
             },
         );
-        let flow = core.sessions[key].flow.get_or_insert_default();
-        flow.sizes.insert(id, bytes);
-        flow.bytes += bytes;
+        let outgoing = core.sessions[key].outgoing.get_or_insert_default();
+        outgoing.sizes.insert(id, bytes);
+        outgoing.bytes += bytes;
         core.sessions.plan_reminder(key, now);
     }
     core.notify(key, |handle| News::Deliver {
@@ -216,9 +216,9 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
             Lookup::Gone | Lookup::Damaged => None,
         },
     };
-    let flow = core.sessions[key].flow.get_or_insert_default();
-    flow.unsent -= 1;
-    let is_reminder = flow.is_reminding;
+    let outgoing = core.sessions[key].outgoing.get_or_insert_default();
+    outgoing.unsent -= 1;
+    let is_reminder = outgoing.is_reminding;
     core.sessions.plan_reminder(key, now);
     let Some(message) = message else {
         // The client may have it, and await the release.
@@ -265,17 +265,17 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
 /// Sends the next retained message, or looks for more.
 fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     let (has_window, Moment { now, wall }) = (core.sessions[key].has_window(), io.time);
-    let flow = core.sessions[key].flow.get_or_insert_default();
-    let walk = flow.walks.front_mut().expect("the caller has looked");
-    let Some((listed, subject)) = walk.found.last().copied() else {
-        match walk.search(&io.log) {
+    let outgoing = core.sessions[key].outgoing.get_or_insert_default();
+    let scan = outgoing.scans.front_mut().expect("the caller has looked");
+    let Some((listed, subject)) = scan.found.last().copied() else {
+        match scan.search(&io.log) {
             Rest::More => {}
             Rest::Reading => return Step::Reading,
-            Rest::Idle => end_walk(core, key),
+            Rest::Idle => end_scan(core, key),
         }
         return Step::Done;
     };
-    if flow.awaits_drain || !has_window && walk.subscribed.options.qos() > 0 {
+    if outgoing.awaits_drain || !has_window && scan.subscribed.options.qos() > 0 {
         return Step::Idle;
     }
     // A message that has replaced the listed one may have passed before the subscription.
@@ -287,14 +287,14 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
         Lookup::Ready(stored) => Some(stored).filter(|it| it.subject.starts_with(RETAINED)),
         Lookup::Gone | Lookup::Damaged => None,
     };
-    walk.found.pop();
+    scan.found.pop();
     let message = stored.and_then(|stored| Loaded::of(&stored, wall));
-    let message = message.filter(|it| topic::matches(&walk.pattern, it.content.subject));
+    let message = message.filter(|it| topic::matches(&scan.pattern, it.content.subject));
     let message = message.filter(|it| core.partition.owns(it.content.subject));
-    let subscribed = walk.subscribed;
-    if walk.next.is_some() {
+    let subscribed = scan.subscribed;
+    if scan.next.is_some() {
         core.sessions
-            .note_addition(key, &Addition::WalkPassed { next: listed + 1 });
+            .note_addition(key, &Addition::ScanPassed { next: listed + 1 });
     }
     let Some(message) = message else {
         return Step::Done;
@@ -329,10 +329,10 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
 /// client has taken them.
 fn count_unmarked(core: &mut Core, key: Key, bytes: usize) {
     let max = core.sessions[key].bytes_max(UNMARKED_BYTES_MAX);
-    let flow = core.sessions[key].flow.get_or_insert_default();
-    flow.unmarked_bytes += bytes;
-    if flow.unmarked_bytes > max {
-        (flow.unmarked_bytes, flow.awaits_drain) = (0, true);
+    let outgoing = core.sessions[key].outgoing.get_or_insert_default();
+    outgoing.unmarked_bytes += bytes;
+    if outgoing.unmarked_bytes > max {
+        (outgoing.unmarked_bytes, outgoing.awaits_drain) = (0, true);
         core.notify(key, |handle| News::Mark { handle });
     }
 }

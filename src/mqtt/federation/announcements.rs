@@ -4,17 +4,17 @@
 //! The session store that takes a message first queues it for its shared subscriptions, and names
 //! these in its copy. Other session stores leave them out. While it has no member to give the
 //! message to, it hands it over (`handover`). Session stores tell each other of their queues in
-//! [`Word`]s, so that guests join a queue too.
+//! [`PeerMessage`]s, so that unqueued members join a queue too.
 //!
-//! Invariant: a copy names only those shared subscriptions whose queues have the message. So a word
-//! that is lost, or that an older session store does not hear, can repeat a message but not lose
-//! it.
+//! Invariant: a copy names only those shared subscriptions whose queues have the message. So a peer
+//! message that is lost, or that an older session store does not hear, can repeat a message but not
+//! lose it.
 
 use crate::core::Core;
 use crate::io::{Io, SECOND, fits};
 use crate::sessions::Key;
 use crate::wire::addressees::{GROUPS, mark_of};
-use crate::wire::records::{Word, packed};
+use crate::wire::records::{PeerMessage, packed};
 use trunkline_protocols::protocol::headers;
 
 /// All session stores listen to this subject, and each to its own [`peer_subject`].
@@ -53,7 +53,7 @@ pub(super) fn name_groups(
 /// A member has come. If it is the only one that is connected, others may have messages for it.
 pub(crate) fn greet_peers(core: &mut Core, shared: Key, io: &Io<'_>) {
     if core.partition.has_peers() && core.sessions.connected_members(shared).take(2).count() == 1 {
-        core.sessions.relief(shared).questions = 0;
+        core.sessions.handover(shared).questions = 0;
         announce_queue(core, ALL, shared, true, io);
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn greet_peers(core: &mut Core, shared: Key, io: &Io<'_>) {
 /// Tells of the queues that the last copy has matched, unless that was done lately.
 pub(crate) fn remind_peers(core: &mut Core, io: &Io<'_>) {
     for shared in std::mem::take(&mut core.matched_groups) {
-        let remind_at = &mut core.sessions.relief(shared).remind_at;
+        let remind_at = &mut core.sessions.handover(shared).remind_at;
         if *remind_at <= io.time.now.nanos() {
             *remind_at = io.time.now.nanos() + REMINDER_PAUSE;
             announce_queue(core, ALL, shared, false, io);
@@ -77,22 +77,26 @@ pub(crate) fn announce_queue(
     io: &Io<'_>,
 ) {
     let (group, pattern) = core.sessions[shared].as_group().expect("it is shared");
-    let word = packed(&Word::Queue {
+    let message = packed(&PeerMessage::Queue {
         group,
         pattern,
         // Offers keep their order if one store of an account takes them all.
         is_served: core.partition.index == 0 && core.sessions.is_served(shared),
         wants_answer,
     });
-    send_to_peer(core, to, &word, io);
+    send_to_peer(core, to, &message, io);
 }
 
-pub(crate) fn send_to_peer(core: &mut Core, to: u64, word: &[u8], io: &Io<'_>) {
+pub(crate) fn send_to_peer(core: &mut Core, to: u64, message: &[u8], io: &Io<'_>) {
     let subject = match to {
         ALL => PEERS.to_owned(),
         _ => peer_subject(to),
     };
     let part_bytes = io.payload_max.min(PART_BYTES_MAX);
-    core.output
-        .send_parts((core.partition.peer_id(), &subject), word, part_bytes, io);
+    core.output.send_parts(
+        (core.partition.peer_id(), &subject),
+        message,
+        part_bytes,
+        io,
+    );
 }

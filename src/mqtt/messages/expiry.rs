@@ -162,13 +162,13 @@ impl Messages {
     ) {
         for key in patterns.matching(subject, &io.log.meter) {
             io.log.meter.count(price::NODE);
-            let kept = sessions[key].kept.as_mut();
-            let kept = kept.expect("only such sessions have patterns");
-            if let Ok(place) = kept.queue.binary_search(&sequence) {
-                let moved = place.min(kept.queue.len() - place) * size_of::<Sequence>();
+            let durable = sessions[key].durable.as_mut();
+            let durable = durable.expect("only such sessions have patterns");
+            if let Ok(place) = durable.queue.binary_search(&sequence) {
+                let moved = place.min(durable.queue.len() - place) * size_of::<Sequence>();
                 io.log.meter.count(moved / price::COPIED);
-                kept.queue.remove(place);
-                kept.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+                durable.queue.remove(place);
+                durable.queue_bytes -= u64::from(self.needed[&sequence].bytes);
                 self.queued -= 1;
                 self.release(sequence);
             }

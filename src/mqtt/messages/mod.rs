@@ -112,27 +112,27 @@ impl Messages {
         needed.bytes = u32::try_from(bytes).expect("a message is shorter");
         self.queued += takers.len() as u64;
         for key in takers {
-            let kept = sessions[*key]
-                .kept
+            let durable = sessions[*key]
+                .durable
                 .as_mut()
                 .expect("only such sessions have patterns");
-            debug_assert!(kept.queue.back().is_none_or(|last| *last <= sequence));
-            kept.queue.push_back(sequence);
-            kept.queue_bytes += bytes;
+            debug_assert!(durable.queue.back().is_none_or(|last| *last <= sequence));
+            durable.queue.push_back(sequence);
+            durable.queue_bytes += bytes;
             sessions.wake(*key);
         }
     }
 
     /// Takes the first message out of a queue. The caller needs it from now on.
     pub(crate) fn dequeue(&mut self, sessions: &mut SessionTable, key: Key) -> Option<Sequence> {
-        let kept = sessions[key].kept.as_mut()?;
-        let sequence = kept.queue.pop_front()?;
-        kept.queue_bytes -= u64::from(self.needed[&sequence].bytes);
-        if kept.queue.is_empty() {
-            kept.queue = VecDeque::new();
+        let durable = sessions[key].durable.as_mut()?;
+        let sequence = durable.queue.pop_front()?;
+        durable.queue_bytes -= u64::from(self.needed[&sequence].bytes);
+        if durable.queue.is_empty() {
+            durable.queue = VecDeque::new();
         }
         debug_assert!(
-            self.queued > kept.queue.len() as u64,
+            self.queued > durable.queue.len() as u64,
             "each entry is counted"
         );
         self.queued -= 1;
@@ -197,7 +197,7 @@ impl Messages {
                         return Rest::Reading;
                     };
                     let (sequence, mut name) = (*sequence, Vec::new());
-                    if sequence < partition.standing.since {
+                    if sequence < partition.state.since {
                         io.log.subject_name(subject, &mut name);
                     }
                     let state = io.log.subject_state(subject);
@@ -240,11 +240,18 @@ impl Messages {
             }
         }
         let mut queued = 0;
-        for kept in sessions.iter().flat_map(|(_, it)| &it.kept) {
-            kept.queue.iter().chain(&kept.returned).for_each(&mut count);
-            let sizes = kept.queue.iter().map(|it| u64::from(self.needed[it].bytes));
-            assert_eq!(kept.queue_bytes, sizes.sum::<u64>());
-            queued += kept.queue.len() as u64;
+        for durable in sessions.iter().flat_map(|(_, it)| &it.durable) {
+            durable
+                .queue
+                .iter()
+                .chain(&durable.returned)
+                .for_each(&mut count);
+            let sizes = durable
+                .queue
+                .iter()
+                .map(|it| u64::from(self.needed[it].bytes));
+            assert_eq!(durable.queue_bytes, sizes.sum::<u64>());
+            queued += durable.queue.len() as u64;
         }
         for removal in &self.removals {
             if let Removal::Queue(queue) = removal {

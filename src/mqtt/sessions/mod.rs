@@ -23,8 +23,8 @@ use crate::wire::records::{
     ADDITION, Addition, NEVER, Note, Record, Retain, Sent, SessionSettings, Stamp, Subscription,
     Will, packed,
 };
-use retained_scan::Walk;
-use shared::Relief;
+use retained_scan::RetainedScan;
+use shared::HandoverState;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_log::{SavedState, Sequence};
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
@@ -74,15 +74,15 @@ pub(crate) struct Session {
     /// The identifier of the last delivery. The next delivery gets another one, so that a repeated
     /// acknowledgement does not count for it.
     last_id: u16,
-    pub(crate) flow: Option<Box<Flow>>,
+    pub(crate) outgoing: Option<Box<Outgoing>>,
     /// The part that only a session in the log has: a persistent one, or a clean one that has asked
     /// for a queue.
-    pub(crate) kept: Option<Box<Kept>>,
+    pub(crate) durable: Option<Box<Durable>>,
 }
 
 /// The messages that are on their way to the client.
 #[derive(Debug, Default)]
-pub(crate) struct Flow {
+pub(crate) struct Outgoing {
     pub(crate) in_flight: VecDeque<Sent>,
     /// How many messages at the end of `in_flight` are to be sent again.
     pub(crate) unsent: usize,
@@ -90,14 +90,14 @@ pub(crate) struct Flow {
     /// The bytes of each message in flight that the client has yet to take. `bytes` is their sum.
     pub(crate) sizes: BTreeMap<u16, usize>,
     pub(crate) bytes: usize,
-    pub(crate) walks: VecDeque<Walk>,
+    pub(crate) scans: VecDeque<RetainedScan>,
     /// Bytes since the last mark that `bytes` does not limit: of QoS 0, and repeated ones.
     pub(crate) unmarked_bytes: usize,
     pub(crate) awaits_drain: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct Durable {
     pub(crate) number: u64,
     pub(crate) left_at: u64,
     /// Whether it ends with its connection. This is decided before it has a queue, and stays.
@@ -114,7 +114,7 @@ pub(crate) struct Kept {
     pub(crate) returned: VecDeque<Sequence>,
     /// The shared subscriptions of a client, or the members of one.
     pub(crate) partners: VecDeque<Key>,
-    relief: Option<Box<Relief>>,
+    handover: Option<Box<HandoverState>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -152,7 +152,7 @@ impl Session {
     /// `None` if the state cannot be read.
     pub(crate) fn read(number: u64, saved: &SavedState) -> Option<Session> {
         let mut session = Session::default();
-        session.kept.get_or_insert_default().number = number;
+        session.durable.get_or_insert_default().number = number;
         for mut notes in std::iter::once(&saved.value)
             .chain(&saved.changes)
             .map(Vec::as_slice)
@@ -162,7 +162,7 @@ impl Session {
             }
         }
         let is_transient = session.terms.expiry_seconds == 0;
-        session.kept.get_or_insert_default().is_transient = is_transient;
+        session.durable.get_or_insert_default().is_transient = is_transient;
         (!session.id.is_empty()).then_some(session)
     }
 
@@ -179,19 +179,23 @@ impl Session {
 
     /// Whether a connection holds it, as far as the session store knows.
     pub(crate) fn is_held(&self) -> bool {
-        self.kept.as_ref().is_none_or(|kept| kept.left_at == 0)
+        self.durable
+            .as_ref()
+            .is_none_or(|durable| durable.left_at == 0)
     }
 
     /// When the will of a session that is not held is due, and when the session ends.
     pub(crate) fn ends(&self) -> [Option<u64>; 2] {
-        let left_at = self.kept.as_ref().map_or(0, |kept| kept.left_at);
+        let left_at = self.durable.as_ref().map_or(0, |durable| durable.left_at);
         let expiry = Some(self.terms.expiry_seconds).filter(|it| *it != NEVER);
         let delay = self.will().map(|will| will.delay_seconds);
         [delay, expiry].map(|it| Some(left_at.saturating_add(u64::from(it?) * SECOND)))
     }
 
     pub(crate) fn in_flight(&self) -> impl Iterator<Item = &Sent> {
-        self.flow.iter().flat_map(|flow| &flow.in_flight)
+        self.outgoing
+            .iter()
+            .flat_map(|outgoing| &outgoing.in_flight)
     }
 
     pub(crate) fn apply(&mut self, note: &Note<'_>) {
@@ -205,53 +209,59 @@ impl Session {
             } => {
                 (self.id, self.token, self.terms) = (id.into(), token, terms);
                 self.will = will.as_ref().map(packed);
-                self.kept.iter_mut().for_each(|kept| kept.left_at = left_at);
+                self.durable
+                    .iter_mut()
+                    .for_each(|durable| durable.left_at = left_at);
             }
             Note::Sent { sent } => {
-                let flow = self.flow.get_or_insert_default();
-                flow.in_flight.push_back(sent);
-                flow.sizes.insert(sent.id, 0);
+                let outgoing = self.outgoing.get_or_insert_default();
+                outgoing.in_flight.push_back(sent);
+                outgoing.sizes.insert(sent.id, 0);
                 self.last_id = sent.id;
             }
             Note::Released { id } | Note::Done { id } => {
-                let flow = self.flow.get_or_insert_default();
-                let Some(place) = flow.in_flight.iter().position(|sent| sent.id == id) else {
+                let outgoing = self.outgoing.get_or_insert_default();
+                let Some(place) = outgoing.in_flight.iter().position(|sent| sent.id == id) else {
                     return;
                 };
-                flow.bytes -= flow.sizes.insert(id, 0).unwrap_or(0);
-                flow.in_flight[place].is_released = true;
+                outgoing.bytes -= outgoing.sizes.insert(id, 0).unwrap_or(0);
+                outgoing.in_flight[place].is_released = true;
                 if matches!(note, Note::Done { .. }) {
-                    flow.sizes.remove(&id);
-                    flow.unsent -= usize::from(place >= flow.in_flight.len() - flow.unsent);
-                    flow.in_flight.remove(place);
+                    outgoing.sizes.remove(&id);
+                    outgoing.unsent -=
+                        usize::from(place >= outgoing.in_flight.len() - outgoing.unsent);
+                    outgoing.in_flight.remove(place);
                 }
             }
             Note::Unsubscribed { group, mut pattern } if group == ADDITION => {
                 // One of a later version is ignored, as this one is by earlier versions.
                 match Addition::read(&mut pattern) {
                     Some(Addition::Stamped { stamp }) => self.stamp = stamp,
-                    Some(addition) => self.flow.get_or_insert_default().apply(&addition),
+                    Some(addition) => self.outgoing.get_or_insert_default().apply(&addition),
                     None => {}
                 }
             }
-            _ => self.kept.iter_mut().for_each(|kept| kept.apply(note)),
+            _ => self
+                .durable
+                .iter_mut()
+                .for_each(|durable| durable.apply(note)),
         }
     }
 
     /// The whole state of a persistent session, as notes.
     pub(crate) fn whole(&self) -> Vec<u8> {
         let mut state = Vec::new();
-        let Some(kept) = &self.kept else {
+        let Some(durable) = &self.durable else {
             return state;
         };
         let held = Note::Held {
             id: &self.id,
             token: self.token,
             terms: self.terms,
-            left_at: kept.left_at,
+            left_at: durable.left_at,
             will: self.will(),
         };
-        let replaced = kept.replaced.iter().flat_map(|(pattern, own, end)| {
+        let replaced = durable.replaced.iter().flat_map(|(pattern, own, end)| {
             let subscription = own.to(b"", pattern);
             let successor = Subscription {
                 options: 0,
@@ -260,27 +270,28 @@ impl Session {
             [(subscription, own.since), (successor, *end)]
         });
         let subscribed = replaced
-            .chain(kept.subscriptions())
+            .chain(durable.subscriptions())
             .map(|(subscription, since)| Note::Subscribed {
                 subscription,
                 since,
             });
-        let notes = [held, Note::Passed { next: kept.next }]
+        let notes = [held, Note::Passed { next: durable.next }]
             .into_iter()
             .chain(subscribed);
         let notes = notes
             .chain(self.in_flight().map(|&sent| Note::Sent { sent }))
-            .chain(kept.accepted.iter().map(|&id| Note::Accepted { id }))
+            .chain(durable.accepted.iter().map(|&id| Note::Accepted { id }))
             .chain(
-                kept.returned
+                durable
+                    .returned
                     .iter()
                     .map(|&sequence| Note::Returned { sequence }),
             );
         notes.for_each(|note| note.write(&mut state));
-        let walks = self.flow.iter().flat_map(|flow| &flow.walks);
+        let scans = self.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
         let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
         let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
-        for addition in walks.filter_map(Walk::saved).chain(stamped) {
+        for addition in scans.filter_map(RetainedScan::saved).chain(stamped) {
             let (group, pattern) = (ADDITION, &*packed(&addition));
             Note::Unsubscribed { group, pattern }.write(&mut state);
         }
@@ -295,28 +306,28 @@ impl Session {
             if !own.contains(&id) {
                 id = *own.start();
             }
-            if (self.flow.as_ref()).is_none_or(|flow| !flow.sizes.contains_key(&id)) {
+            if (self.outgoing.as_ref()).is_none_or(|outgoing| !outgoing.sizes.contains_key(&id)) {
                 return id;
             }
         }
     }
 
     fn check_invariants(&self) {
-        if let Some(flow) = &self.flow {
-            assert!(flow.unsent <= flow.in_flight.len());
-            assert_eq!(flow.bytes, flow.sizes.values().sum::<usize>());
+        if let Some(outgoing) = &self.outgoing {
+            assert!(outgoing.unsent <= outgoing.in_flight.len());
+            assert_eq!(outgoing.bytes, outgoing.sizes.values().sum::<usize>());
             assert_eq!(
-                flow.sizes.len(),
-                flow.in_flight.len(),
+                outgoing.sizes.len(),
+                outgoing.in_flight.len(),
                 "packet identifiers in flight differ"
             );
         }
-        if let Some(kept) = &self.kept {
+        if let Some(durable) = &self.durable {
             assert!(
-                kept.queue.iter().is_sorted(),
+                durable.queue.iter().is_sorted(),
                 "a queue is in the order of the log"
             );
-            let filters = kept
+            let filters = durable
                 .subscriptions
                 .iter()
                 .map(|(group, pattern, _)| (group, pattern));
@@ -329,7 +340,7 @@ impl Session {
     }
 }
 
-impl Kept {
+impl Durable {
     pub(crate) fn find(&self, group: &[u8], pattern: &[u8]) -> Result<usize, usize> {
         let all = &self.subscriptions;
         all.binary_search_by(|own| (&*own.0, &*own.1).cmp(&(group, pattern)))

@@ -1,9 +1,9 @@
-//! The search for the retained messages of a new subscription: a *walk*. *Per subscription.*
+//! The search for the retained messages of a new subscription: a *scan*. *Per subscription.*
 //!
-//! A persistent session with QoS 1 or 2 has its walks in the log, so it gets the rest after a
-//! restart too. Such a walk goes in the order of the log, and one sequence says how far it is.
+//! A persistent session with QoS 1 or 2 has its scans in the log, so it gets the rest after a
+//! restart too. Such a scan goes in the order of the log, and one sequence says how far it is.
 
-use super::{Flow, Subscribed};
+use super::{Outgoing, Subscribed};
 use crate::wire::records::{Addition, Subscription};
 use crate::wire::stream::RETAINED;
 use std::cmp::Reverse;
@@ -13,18 +13,18 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Listing, Log, Sequence, SubjectId};
 use trunkline_protocols::protocol::mqtt::topic;
 
-/// A walk in the log sorts about so many subjects at most.
+/// A scan in the log sorts about so many subjects at most.
 const SORTED_MAX: usize = 4096;
 
 #[derive(Debug)]
-pub(crate) struct Walk {
+pub(crate) struct RetainedScan {
     pub(crate) pattern: Box<[u8]>,
     pub(crate) subscribed: Subscribed,
     filter: Filter,
     search: Search,
     /// The messages that are found and not sent, in reverse order.
     pub(crate) found: Vec<(Sequence, SubjectId)>,
-    /// For a walk in the log: it has sent the messages before this one.
+    /// For a scan in the log: it has sent the messages before this one.
     pub(crate) next: Option<Sequence>,
     /// An earlier connection has asked for it.
     pub(crate) is_inherited: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Walk {
 
 #[derive(Debug)]
 enum Search {
-    /// Among the subjects, from this place on. A walk in the log collects them until it has all.
+    /// Among the subjects, from this place on. A scan in the log collects them until it has all.
     Subjects(Listing, Vec<SubjectId>),
     /// Among the messages, if there are too many subjects to sort at once. A message that is
     /// replaced meanwhile moves behind the subscription. So `end` is chosen on arriving there.
@@ -43,16 +43,16 @@ enum Search {
     Done,
 }
 
-impl Walk {
+impl RetainedScan {
     pub(crate) fn new(
         subscription: &Subscription<'_>,
         since: Sequence,
         next: Option<Sequence>,
-    ) -> Walk {
+    ) -> RetainedScan {
         let stored: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
             .map(|it| [RETAINED, it].concat())
             .collect();
-        Walk {
+        RetainedScan {
             pattern: subscription.pattern.into(),
             subscribed: Subscribed::of(subscription, since),
             filter: Filter::new(stored.iter().filter_map(|it| Pattern::new(it))),
@@ -65,7 +65,7 @@ impl Walk {
 
     /// What the log has of it.
     pub(crate) fn saved(&self) -> Option<Addition<'_>> {
-        Some(Addition::WalkBegun {
+        Some(Addition::ScanBegun {
             subscription: self.subscribed.to(b"", &self.pattern),
             since: self.subscribed.since,
             next: self.next?,
@@ -133,24 +133,24 @@ impl Walk {
     }
 }
 
-impl Flow {
+impl Outgoing {
     pub(super) fn apply(&mut self, addition: &Addition<'_>) {
-        let walks = &mut self.walks;
+        let scans = &mut self.scans;
         match *addition {
-            Addition::WalkBegun {
+            Addition::ScanBegun {
                 subscription,
                 since,
                 next,
-            } => walks.push_back(Walk::new(&subscription, since, Some(next))),
-            Addition::WalkPassed { next } => {
-                if let Some(first) = walks.front_mut() {
+            } => scans.push_back(RetainedScan::new(&subscription, since, Some(next))),
+            Addition::ScanPassed { next } => {
+                if let Some(first) = scans.front_mut() {
                     first.next = Some(next);
                 }
             }
-            Addition::WalkEnded { pattern } => {
-                let is_it = |walk: &Walk| walk.next.is_some() && *walk.pattern == *pattern;
-                if let Some(place) = walks.iter().position(is_it) {
-                    walks.remove(place);
+            Addition::ScanEnded { pattern } => {
+                let is_it = |scan: &RetainedScan| scan.next.is_some() && *scan.pattern == *pattern;
+                if let Some(place) = scans.iter().position(is_it) {
+                    scans.remove(place);
                 }
             }
             Addition::Stamped { .. } => {}

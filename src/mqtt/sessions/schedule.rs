@@ -1,7 +1,7 @@
 //! The sessions that may be able to send, and the timer of each session. *Hot path.*
 
 use super::table::SessionTable;
-use super::{Flow, Key, Session};
+use super::{Key, Outgoing, Session};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::consumer::Moment;
@@ -43,15 +43,17 @@ impl SessionTable {
     /// Frees the memory of a session that can send nothing more for now, and wakes its groups.
     pub(crate) fn park(&mut self, key: Key) {
         let session = &mut self[key];
-        let is_empty = |flow: &mut Box<Flow>| flow.in_flight.is_empty() && flow.walks.is_empty();
-        if session.kept.is_none() {
-            session.flow.take_if(is_empty);
-        } else if let Some(flow) = session
-            .flow
+        let is_empty = |outgoing: &mut Box<Outgoing>| {
+            outgoing.in_flight.is_empty() && outgoing.scans.is_empty()
+        };
+        if session.durable.is_none() {
+            session.outgoing.take_if(is_empty);
+        } else if let Some(outgoing) = session
+            .outgoing
             .as_mut()
-            .filter(|flow| flow.in_flight.is_empty())
+            .filter(|outgoing| outgoing.in_flight.is_empty())
         {
-            flow.in_flight.shrink_to(4);
+            outgoing.in_flight.shrink_to(4);
         }
         if session.has_window() {
             for shared in self.partners(key).collect::<Vec<_>>() {
@@ -82,17 +84,21 @@ impl SessionTable {
     }
 
     pub(crate) fn remind(&mut self, key: Key) {
-        if let Some(flow) = self[key].flow.as_mut().filter(|flow| flow.unsent == 0) {
-            (flow.unsent, flow.is_reminding) = (flow.in_flight.len(), true);
+        if let Some(outgoing) = self[key]
+            .outgoing
+            .as_mut()
+            .filter(|outgoing| outgoing.unsent == 0)
+        {
+            (outgoing.unsent, outgoing.is_reminding) = (outgoing.in_flight.len(), true);
             self.wake(key);
         }
     }
 
     pub(crate) fn note_drained(&mut self, key: Key) {
         self[key]
-            .flow
+            .outgoing
             .iter_mut()
-            .for_each(|flow| flow.awaits_drain = false);
+            .for_each(|outgoing| outgoing.awaits_drain = false);
         self.wake(key);
     }
 }

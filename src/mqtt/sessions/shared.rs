@@ -3,7 +3,7 @@
 //! Invariant: a shared subscription and each of its members list each other as partners.
 
 use super::table::SessionTable;
-use super::{Kept, Key};
+use super::{Durable, Key};
 use crate::wire::records::{Note, Sent};
 use trunkline_log::Sequence;
 
@@ -18,7 +18,7 @@ const SILENCES_MAX: u32 = 4;
 /// A shared subscription keeps its knowledge of other session stores here. The log does not have
 /// it.
 #[derive(Debug, Default)]
-pub(crate) struct Relief {
+pub(crate) struct HandoverState {
     /// Whether another session store has told of a queue.
     pub(crate) is_shared: bool,
     /// The session store that would take messages.
@@ -41,9 +41,9 @@ impl SessionTable {
     /// The shared subscriptions of a client, or the members of one.
     pub(crate) fn partners(&self, key: Key) -> impl Iterator<Item = Key> {
         self[key]
-            .kept
+            .durable
             .iter()
-            .flat_map(|kept| kept.partners.iter().copied())
+            .flat_map(|durable| durable.partners.iter().copied())
     }
 
     /// The shared subscription with this id, unless its last member has gone.
@@ -76,42 +76,48 @@ impl SessionTable {
         };
         let is_absent_with_qos_0 = |member: Key| {
             let session = &self[member];
-            let has_qos_0 = |kept: &Kept| {
-                let place = kept.find(group, pattern);
-                place.is_ok_and(|at| kept.subscriptions[at].2.options.qos() == 0)
+            let has_qos_0 = |durable: &Durable| {
+                let place = durable.find(group, pattern);
+                place.is_ok_and(|at| durable.subscriptions[at].2.options.qos() == 0)
             };
-            !session.is_held() && session.kept.as_deref().is_some_and(has_qos_0)
+            !session.is_held() && session.durable.as_deref().is_some_and(has_qos_0)
         };
         !self.partners(key).all(is_absent_with_qos_0)
     }
 
-    pub(crate) fn kept_of(&mut self, shared: Key) -> &mut Kept {
-        let kept = self[shared].kept.as_mut();
-        kept.expect("a shared subscription is persistent")
+    pub(crate) fn durable_of(&mut self, shared: Key) -> &mut Durable {
+        let durable = self[shared].durable.as_mut();
+        durable.expect("a shared subscription is persistent")
     }
 
-    pub(crate) fn relief(&mut self, shared: Key) -> &mut Relief {
-        self.kept_of(shared).relief.get_or_insert_default()
+    pub(crate) fn handover(&mut self, shared: Key) -> &mut HandoverState {
+        self.durable_of(shared).handover.get_or_insert_default()
     }
 
     /// The messages of a shared subscription, in the order of their delivery.
     pub(crate) fn waiting(&self, shared: Key) -> impl Iterator<Item = Sequence> {
-        let kept = self[shared].kept.iter();
-        kept.flat_map(|kept| kept.returned.iter().chain(&kept.queue).copied())
+        let durable = self[shared].durable.iter();
+        durable.flat_map(|durable| durable.returned.iter().chain(&durable.queue).copied())
     }
 
     /// The messages of an offer without a receipt that are still at the front of the queue.
     pub(crate) fn still_offered(&self, shared: Key) -> Vec<Sequence> {
-        let Some(kept) = &self[shared].kept else {
+        let Some(durable) = &self[shared].durable else {
             return Vec::new();
         };
-        let Some(relief) = kept.relief.as_ref().filter(|it| !it.offered.is_empty()) else {
+        let Some(handover) = durable
+            .handover
+            .as_ref()
+            .filter(|it| !it.offered.is_empty())
+        else {
             return Vec::new();
         };
-        let returned = kept.returned.iter().take(OFFERED_MAX);
-        let front = returned.chain(kept.queue.iter().take(OFFERED_MAX)).copied();
+        let returned = durable.returned.iter().take(OFFERED_MAX);
+        let front = returned
+            .chain(durable.queue.iter().take(OFFERED_MAX))
+            .copied();
         front
-            .filter(|it| relief.offered.contains(it))
+            .filter(|it| handover.offered.contains(it))
             .take(OFFERED_MAX)
             .collect()
     }
@@ -119,19 +125,19 @@ impl SessionTable {
     pub(crate) fn note_other_queue(&mut self, shared: Key, store_id: u64, is_served: bool) {
         let is_deserted = self.is_deserted(shared);
         let is_open = !self.still_offered(shared).is_empty();
-        let relief = self.relief(shared);
-        let is_last_chance = is_deserted && relief.questions == QUESTIONS_MAX;
-        let would_take = if is_open && store_id == relief.offered_to {
+        let handover = self.handover(shared);
+        let is_last_chance = is_deserted && handover.questions == QUESTIONS_MAX;
+        let would_take = if is_open && store_id == handover.offered_to {
             // Only its receipt tells whether it has the messages.
             true
-        } else if is_open && relief.silences < SILENCES_MAX && !is_last_chance {
+        } else if is_open && handover.silences < SILENCES_MAX && !is_last_chance {
             false
         } else {
             is_served || is_deserted
         };
-        relief.is_shared = true;
-        if would_take && !relief.awaits_receipt {
-            relief.taker = Some(store_id);
+        handover.is_shared = true;
+        if would_take && !handover.awaits_receipt {
+            handover.taker = Some(store_id);
             self.wake(shared);
         }
     }
@@ -148,7 +154,7 @@ impl SessionTable {
             .filter(|_| !shared.is_empty())
             .collect::<Vec<_>>()
         {
-            let number = self[group].kept.as_ref().map(|kept| kept.number);
+            let number = self[group].durable.as_ref().map(|durable| durable.number);
             if is_for_good || self.partners(group).any(|it| self[it].address.is_some()) {
                 for Sent { id, sequence, .. } in shared.iter().filter(|it| Some(it.group) == number)
                 {

@@ -4,7 +4,7 @@
 //! - Each index has exactly the sessions that have such a key.
 //! - A persistent session changes only by [`Note`]s, at a start as at any other time.
 
-use super::{Kept, Key, Session};
+use super::{Durable, Key, Session};
 use crate::io::Io;
 use crate::wire::records::{ADDITION, Addition, Note, Record, Stamp, packed};
 use crate::wire::stream::{number_in, state_of};
@@ -87,10 +87,10 @@ impl SessionTable {
     pub(crate) fn remove(&mut self, key: Key, log: &mut ServiceLog<'_>) -> Session {
         let session = self.slab.remove(key).expect("a session ends once");
         self.by_id.remove(self.hasher.hash_bytes(&session.id), key);
-        if let Some(kept) = &session.kept {
-            self.by_number.remove(&kept.number);
-            self.notes.remove(&kept.number);
-            log.remove_state(&state_of(kept.number));
+        if let Some(durable) = &session.durable {
+            self.by_number.remove(&durable.number);
+            self.notes.remove(&durable.number);
+            log.remove_state(&state_of(durable.number));
         }
         session
     }
@@ -118,7 +118,7 @@ impl SessionTable {
     pub(crate) fn insert(&mut self, session: Session) -> Key {
         let (hash, number) = (
             self.hasher.hash_bytes(&session.id),
-            session.kept.as_ref().map(|it| it.number),
+            session.durable.as_ref().map(|it| it.number),
         );
         let key = self.slab.insert(session);
         self.by_id.insert(hash, key);
@@ -141,13 +141,13 @@ impl SessionTable {
     /// Gives a session a place in the log. It must be saved.
     pub(crate) fn keep(&mut self, key: Key, is_transient: bool, io: &Io<'_>) {
         self.last_number += 1;
-        let kept = Kept {
+        let durable = Durable {
             number: self.last_number,
             is_transient,
             next: io.log.next_sequence(),
-            ..Kept::default()
+            ..Durable::default()
         };
-        let before = self[key].kept.replace(Box::new(kept));
+        let before = self[key].durable.replace(Box::new(durable));
         assert!(before.is_none(), "a session has one state");
         self.by_number.insert(self.last_number, key);
     }
@@ -160,8 +160,8 @@ impl SessionTable {
     pub(crate) fn note(&mut self, key: Key, note: Note<'_>) {
         let session = &mut self.slab[key];
         session.apply(&note);
-        if let Some(kept) = &session.kept {
-            note.write(self.notes.entry(kept.number).or_default());
+        if let Some(durable) = &session.durable {
+            note.write(self.notes.entry(durable.number).or_default());
         }
     }
 
@@ -177,9 +177,9 @@ impl SessionTable {
     /// Writes the state of a persistent session anew.
     pub(crate) fn save(&mut self, key: Key, log: &mut ServiceLog<'_>) {
         let session = &self.slab[key];
-        if let Some(kept) = &session.kept {
-            self.notes.remove(&kept.number);
-            log.put_state(&state_of(kept.number), &session.whole());
+        if let Some(durable) = &session.durable {
+            self.notes.remove(&durable.number);
+            log.put_state(&state_of(durable.number), &session.whole());
         }
     }
 
@@ -191,22 +191,24 @@ impl SessionTable {
 
     /// Whether a message belongs into the queue of a session.
     pub(crate) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
-        let kept = self[key].kept.as_ref();
-        kept.is_some_and(|kept| {
-            kept.next <= sequence && kept.wanting(subject, sequence).next().is_some()
+        let durable = self[key].durable.as_ref();
+        durable.is_some_and(|durable| {
+            durable.next <= sequence && durable.wanting(subject, sequence).next().is_some()
         })
     }
 
     pub(crate) fn is_lasting(&self, key: Key) -> bool {
-        let kept = self[key].kept.as_ref();
-        !kept.expect("only such sessions have patterns").is_transient
+        let durable = self[key].durable.as_ref();
+        !durable
+            .expect("only such sessions have patterns")
+            .is_transient
     }
 
     pub(crate) fn free_id(&mut self, key: Key, id: u16) -> Reason {
         if !self[key]
-            .kept
+            .durable
             .as_ref()
-            .is_some_and(|kept| kept.accepted.contains(&id))
+            .is_some_and(|durable| durable.accepted.contains(&id))
         {
             return Reason::ID_NOT_FOUND;
         }
@@ -224,9 +226,12 @@ impl SessionTable {
                 "a client id has one session"
             );
             connected += usize::from(session.address.is_some());
-            if let Some(kept) = &session.kept {
-                assert_eq!(self.by_number.get(&kept.number), Some(&key));
-                assert!(kept.number <= self.last_number, "no number is used twice");
+            if let Some(durable) = &session.durable {
+                assert_eq!(self.by_number.get(&durable.number), Some(&key));
+                assert!(
+                    durable.number <= self.last_number,
+                    "no number is used twice"
+                );
                 in_log += 1;
             }
             if session.due != 0 {

@@ -1,6 +1,6 @@
 //! How many messages a session may have in flight (MQTT 5 §4.9). *Hot path.*
 
-use super::{Flow, Session};
+use super::{Outgoing, Session};
 use crate::wire::layout::ids_of;
 
 /// Bytes of unacknowledged messages from which on a client gets no further one.
@@ -17,11 +17,11 @@ impl Session {
     pub(crate) fn has_window(&self) -> bool {
         let ids = ids_of(self.store);
         let max = self.terms.in_flight_max.clamp(1, ids.end() - ids.start());
-        let is_open = |flow: &Flow| {
-            flow.unsent == 0
-                && flow.in_flight.len() < max.into()
-                && flow.bytes < self.bytes_max(IN_FLIGHT_BYTES_MAX)
+        let is_open = |outgoing: &Outgoing| {
+            outgoing.unsent == 0
+                && outgoing.in_flight.len() < max.into()
+                && outgoing.bytes < self.bytes_max(IN_FLIGHT_BYTES_MAX)
         };
-        self.address.is_some() && self.flow.as_deref().is_none_or(is_open)
+        self.address.is_some() && self.outgoing.as_deref().is_none_or(is_open)
     }
 }

@@ -2,18 +2,18 @@
 //!
 //! 1. An agent wishes for more stores. If the account may have so many streams, the first store has
 //!    them created, and goes on serving until each has reported.
-//! 2. It writes the target, from which on there is no way back, and names one giver after the
+//! 2. It writes the target, from which on there is no way back, and names one sender after the
 //!    other.
-//! 3. When each new store has reported all givers, it writes the count.
+//! 3. When each new store has reported all senders, it writes the count.
 //!
 //! Invariant: the log has only the target and the count. All else comes again from the reports.
 
-use super::{NO_GIVER, REPEAT_EVERY, Spreading};
+use super::{NO_SENDER, REPEAT_EVERY, Spreading};
 use crate::connections::Connections;
 use crate::core::Core;
 use crate::io::Io;
 use crate::wire::layout::{Stores, before, each};
-use crate::wire::records::{Plan, Report, Sibling, Standing};
+use crate::wire::records::{PartitionState, Plan, Report, Sibling};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,11 +36,11 @@ const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(15);
 const NOT_AVAILABLE: u16 = 10_008;
 
 #[derive(Debug, Default)]
-pub(crate) struct Growth {
+pub(crate) struct SpreadLeader {
     wish: Option<Wish>,
     /// The last report of each store, and when it has come.
     reports: BTreeMap<u8, (Report, Now)>,
-    giver: Option<u8>,
+    sender: Option<u8>,
     may_create_at: Now,
     /// The streams that the service is to create.
     to_create: Stores,
@@ -60,7 +60,7 @@ struct Wish {
     is_allowed: bool,
 }
 
-impl Growth {
+impl SpreadLeader {
     pub(super) fn is_wished(&self) -> bool {
         self.wish.is_some()
     }
@@ -76,8 +76,8 @@ impl Growth {
         heard.fold(before(count) & !1, |rest, (index, _)| rest & !(1 << index))
     }
 
-    /// The givers that a new store lacks. `None` while one has not reported for this target.
-    fn lacking(&self, own: &Standing) -> Option<Stores> {
+    /// The senders that a new store lacks. `None` while one has not reported for this target.
+    fn lacking(&self, own: &PartitionState) -> Option<Stores> {
         (own.count..own.target).try_fold(0, |lacking, index| {
             let (report, _) = self.reports.get(&index)?;
             let is_current = report.family == own.family && report.target == own.target;
@@ -90,11 +90,11 @@ impl Spreading {
     /// The configuration of an agent's server asks for so many stores.
     pub(crate) fn take_wish(&mut self, core: &Core, agent: u64, count: u8, now: Now) {
         let place = &core.partition;
-        let is_higher = (place.standing.count + 1..=SESSION_STORES_MAX).contains(&count);
+        let is_higher = (place.state.count + 1..=SESSION_STORES_MAX).contains(&count);
         if place.index > 0 || !place.is_serving() || !is_higher {
             return;
         }
-        let wish = self.growth.wish.get_or_insert_with(|| Wish {
+        let wish = self.leader.wish.get_or_insert_with(|| Wish {
             count,
             heard_at: now,
             holds_until: match core.agents.by_id.contains_key(&agent) {
@@ -115,7 +115,7 @@ impl Spreading {
 
     /// The further streams that are to be created now.
     pub(crate) fn take_streams_to_create(&mut self) -> Stores {
-        std::mem::take(&mut self.growth.to_create)
+        std::mem::take(&mut self.leader.to_create)
     }
 
     /// Takes JetStream's answer about the account, or to the creation of a further stream.
@@ -132,7 +132,7 @@ impl Spreading {
             let tier = answer["tiers"].get(format!("R{replicas}"));
             self.take_limits(core, tier.unwrap_or(&answer), now);
         } else if answer["config"].is_object() || *code == errors::STREAM_NAME_IN_USE.err_code {
-            let wish = self.growth.wish.iter_mut();
+            let wish = self.leader.wish.iter_mut();
             wish.for_each(|wish| wish.is_allowed = true);
             self.has_news = true;
         } else if *code == errors::REQUIRED_API_LEVEL.err_code {
@@ -151,11 +151,11 @@ impl Spreading {
 
     /// Creates no stream unless all fit, because a part of them would only use up the limit.
     fn take_limits(&mut self, core: &mut Core, tier: &Value, now: Now) {
-        let (count, growth) = (core.partition.standing.count, &mut self.growth);
-        let Some(wish) = growth.wish.as_mut().filter(|it| it.creates_from.is_some()) else {
+        let (count, leader) = (core.partition.state.count, &mut self.leader);
+        let Some(wish) = leader.wish.as_mut().filter(|it| it.creates_from.is_some()) else {
             return;
         };
-        let missing = (count..wish.count).filter(|it| !growth.reports.contains_key(it));
+        let missing = (count..wish.count).filter(|it| !leader.reports.contains_key(it));
         let needed = tier["streams"].as_u64().unwrap_or(0) + missing.count() as u64;
         let max = tier["limits"]["max_streams"].as_u64();
         if max.is_some_and(|max| max > 0 && needed > max) {
@@ -166,7 +166,7 @@ impl Spreading {
     }
 
     fn put_wish_off(&mut self, core: &mut Core, why: &str, now: Now) {
-        let wish = self.growth.wish.as_mut();
+        let wish = self.leader.wish.as_mut();
         if let Some(wish) = wish.filter(|it| it.paused_until <= now) {
             (wish.holds_until, wish.paused_until) = (now, now.after(PAUSE_AFTER_REFUSAL));
             wish.creates_from = None;
@@ -181,7 +181,7 @@ impl Spreading {
         if !(1..SESSION_STORES_MAX).contains(&report.index) {
             return;
         }
-        (self.growth.reports).insert(report.index, (report, io.time.now));
+        (self.leader.reports).insert(report.index, (report, io.time.now));
         self.has_news = true;
         if report.wants_plan {
             self.send_plan(core, 1 << report.index, false, io);
@@ -189,12 +189,12 @@ impl Spreading {
     }
 
     fn plan(&self, core: &Core, wants_report: bool) -> Plan {
-        let standing = core.partition.standing;
+        let state = core.partition.state;
         Plan {
-            family: standing.family,
-            count: standing.count,
-            target: standing.target,
-            giver: self.growth.giver.unwrap_or(NO_GIVER),
+            family: state.family,
+            count: state.count,
+            target: state.target,
+            sender: self.leader.sender.unwrap_or(NO_SENDER),
             wants_report,
         }
     }
@@ -214,13 +214,13 @@ impl Spreading {
         plan: Plan,
         io: &mut Io<'_>,
     ) {
-        let (standing, count) = (core.partition.standing, plan.target);
-        if plan.target > standing.target {
+        let (state, count) = (core.partition.state, plan.target);
+        if plan.target > state.target {
             (core.output.notices).push_back(format!("is being spread over {count} session stores"));
-        } else if plan.count > standing.count {
+        } else if plan.count > state.count {
             (core.output.notices).push_back(format!("is now spread over {count} session stores"));
         }
-        self.growth.giver = Some(plan.giver).filter(|it| *it != NO_GIVER);
+        self.leader.sender = Some(plan.sender).filter(|it| *it != NO_SENDER);
         self.follow_plan(core, connections, &plan, io);
         self.send_plan(core, before(plan.target), plan.count < plan.target, io);
     }
@@ -233,33 +233,33 @@ impl Spreading {
         is_repeat: bool,
         io: &mut Io<'_>,
     ) -> Option<Duration> {
-        let (standing, now) = (core.partition.standing, io.time.now);
-        if standing.count == standing.target {
+        let (state, now) = (core.partition.state, io.time.now);
+        if state.count == state.target {
             return self.prepare(core, connections, is_repeat, io);
         }
-        let (plan, growth) = (self.plan(core, true), &self.growth);
-        match growth.lacking(&standing).map(|it| each(it).next()) {
+        let (plan, leader) = (self.plan(core, true), &self.leader);
+        match leader.lacking(&state).map(|it| each(it).next()) {
             Some(None) => {
-                let (count, giver) = (plan.target, NO_GIVER);
+                let (count, sender) = (plan.target, NO_SENDER);
                 self.decide(
                     core,
                     connections,
                     Plan {
                         count,
-                        giver,
+                        sender,
                         ..plan
                     },
                     io,
                 );
                 return None;
             }
-            Some(Some(giver)) if giver != plan.giver => {
-                self.decide(core, connections, Plan { giver, ..plan }, io)
+            Some(Some(sender)) if sender != plan.sender => {
+                self.decide(core, connections, Plan { sender, ..plan }, io)
             }
             _ if is_repeat => {
                 self.send_plan(core, before(plan.target), true, io);
                 // An operator may have deleted a stream whose server is gone for good.
-                self.create(self.growth.silent(plan.target, now), now);
+                self.create(self.leader.silent(plan.target, now), now);
             }
             _ => {}
         }
@@ -273,12 +273,12 @@ impl Spreading {
         is_repeat: bool,
         io: &mut Io<'_>,
     ) -> Option<Duration> {
-        let (growth, now) = (&mut self.growth, io.time.now);
-        growth
+        let (leader, now) = (&mut self.leader, io.time.now);
+        leader
             .wish
             .take_if(|it| now.since(it.heard_at) > WISH_LASTS);
-        let silent = growth.silent(growth.wish.as_ref()?.count, now);
-        let wish = growth.wish.as_mut()?;
+        let silent = leader.silent(leader.wish.as_ref()?.count, now);
+        let wish = leader.wish.as_mut()?;
         let (target, is_allowed) = (wish.count, wish.is_allowed);
         if now < wish.paused_until {
             return Some(WISH_LASTS);
@@ -286,7 +286,7 @@ impl Spreading {
             // For a while, the retained messages take their room twice.
             self.put_wish_off(core, "it has less room left than it uses", now);
         } else if is_allowed && silent == 0 {
-            growth.wish = None;
+            leader.wish = None;
             self.decide(
                 core,
                 connections,
@@ -297,7 +297,7 @@ impl Spreading {
                 io,
             );
         } else if wish.creates_from.is_none() {
-            (wish.creates_from, growth.wants_limits) = (Some(now.after(LIMITS_WAIT)), true);
+            (wish.creates_from, leader.wants_limits) = (Some(now.after(LIMITS_WAIT)), true);
             // Streams that exist already report, and need no further room.
             self.send_plan(core, before(target), true, io);
         } else {
@@ -312,9 +312,9 @@ impl Spreading {
     }
 
     fn create(&mut self, streams: Stores, now: Now) {
-        let growth = &mut self.growth;
-        if streams != 0 && growth.may_create_at <= now {
-            (growth.to_create, growth.may_create_at) = (streams, now.after(CREATE_EVERY));
+        let leader = &mut self.leader;
+        if streams != 0 && leader.may_create_at <= now {
+            (leader.to_create, leader.may_create_at) = (streams, now.after(CREATE_EVERY));
         }
     }
 }

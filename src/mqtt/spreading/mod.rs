@@ -20,21 +20,21 @@ use crate::inbound_copies::WaitingCopies;
 use crate::io::Io;
 use crate::partition::Partition;
 use crate::wire::channel::{Channel, Frame, Kind, agent_subject};
-use crate::wire::reassembly::Unfinished;
-use crate::wire::records::{Layout, Part, Plan, Record, Sibling, Standing};
-use leader::Growth;
+use crate::wire::reassembly::Reassembly;
+use crate::wire::records::{Layout, Part, PartitionState, Plan, Record, Sibling};
+use leader::SpreadLeader;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use transfer_receiver::send_report;
-use transfer_sender::Giving;
+use transfer_sender::Transfer;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::Sequence;
 
-/// In place of the index of a giver.
-const NO_GIVER: u8 = u8::MAX;
+/// In place of the index of a sender.
+const NO_SENDER: u8 = u8::MAX;
 /// While an account is being spread, its stores repeat their messages this often.
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
 const ASK_FOR_PLAN_EVERY: Duration = Duration::from_secs(1);
@@ -50,12 +50,12 @@ pub(crate) struct Spreading {
     /// Whether something has come that the next run must look at.
     has_news: bool,
     pub(crate) repeat_at: Now,
-    unfinished: Unfinished,
+    reassembly: Reassembly,
     /// The agents that were told the layout, each with the time of the next warning about it.
     unaware: BTreeMap<u64, Now>,
     /// Only the first store uses it.
-    pub(crate) growth: Growth,
-    giving: Option<Giving>,
+    pub(crate) leader: SpreadLeader,
+    transfer: Option<Transfer>,
     transfers_begun: u64,
     /// Where the removal of the retained messages that were transferred goes on.
     sweep_from: Option<Sequence>,
@@ -67,18 +67,18 @@ impl Spreading {
             plan: None,
             has_news: true,
             repeat_at: Now::NEVER,
-            unfinished: Unfinished::default(),
+            reassembly: Reassembly::default(),
             unaware: BTreeMap::new(),
-            growth: Growth::default(),
-            giving: None,
+            leader: SpreadLeader::default(),
+            transfer: None,
             transfers_begun: 0,
-            sweep_from: (partition.standing.since > 0).then_some(1),
+            sweep_from: (partition.state.since > 0).then_some(1),
         }
     }
 
     /// Whether the store must listen to other stores of its account.
     pub(crate) fn has_siblings(&self, partition: &Partition) -> bool {
-        partition.index > 0 || partition.standing.target > 1 || self.growth.is_wished()
+        partition.index > 0 || partition.state.target > 1 || self.leader.is_wished()
     }
 
     /// Whether an agent that asks for a channel may have it. The first store tells it the layout.
@@ -88,7 +88,7 @@ impl Spreading {
             Kind::Open => Some(Layout::ONE),
             _ => frame.record(),
         };
-        if !core.partition.is_serving() || self.growth.holds_agents(now) {
+        if !core.partition.is_serving() || self.leader.holds_agents(now) {
             return false;
         } else if known == Some(layout) {
             self.unaware.remove(&frame.agent);
@@ -126,7 +126,7 @@ impl Spreading {
         io: &mut Io<'_>,
     ) {
         let part = Part::read(&mut payload);
-        let Some(bytes) = part.and_then(|part| self.unfinished.add(&part)) else {
+        let Some(bytes) = part.and_then(|part| self.reassembly.add(&part)) else {
             return;
         };
         io.log
@@ -164,7 +164,7 @@ impl Spreading {
                 false => next.min(self.repeat_at),
             };
         }
-        match self.giving.is_some() {
+        match self.transfer.is_some() {
             true => self.send_some(core, is_repeat, io),
             false => Rest::Idle,
         }
@@ -189,7 +189,7 @@ impl Spreading {
         } else if !is_serving && (is_repeat || is_first_run) {
             send_report(core, true, io);
         }
-        match core.partition.index < core.partition.standing.target {
+        match core.partition.index < core.partition.state.target {
             true => (!is_serving).then_some(REPEAT_EVERY),
             false => Some(ASK_FOR_PLAN_EVERY),
         }
@@ -205,29 +205,29 @@ impl Spreading {
         let index = core.partition.index;
         if index >= plan.target || plan.count > plan.target || plan.target > SESSION_STORES_MAX {
             return;
-        } else if plan.family != core.partition.standing.family {
+        } else if plan.family != core.partition.state.family {
             self.change_family(core, connections, plan.family, io);
         }
-        let before = core.partition.standing;
+        let before = core.partition.state;
         if (plan.target, plan.count) > (before.target, before.count) {
             connections.lose_all_agents(core, io);
-            self.giving = None;
-            let standing = &mut core.partition.standing;
-            (standing.count, standing.target, standing.received) = (plan.count, plan.target, 0);
+            self.transfer = None;
+            let state = &mut core.partition.state;
+            (state.count, state.target, state.received) = (plan.count, plan.target, 0);
             if plan.count > before.count && index < before.count {
-                (standing.since, self.sweep_from) = (io.log.next_sequence(), Some(1));
+                (state.since, self.sweep_from) = (io.log.next_sequence(), Some(1));
             }
             core.partition.save(&mut io.log);
             if plan.count > before.count && index < plan.count {
                 settle(core, connections, io);
             }
         }
-        let Standing { count, target, .. } = core.partition.standing;
+        let PartitionState { count, target, .. } = core.partition.state;
         if (plan.count, plan.target) != (count, target) {
             // A later plan has overtaken it.
-        } else if plan.giver != index || index >= count || count == target {
-            self.giving = None;
-        } else if self.giving.is_none() {
+        } else if plan.sender != index || index >= count || count == target {
+            self.transfer = None;
+        } else if self.transfer.is_none() {
             self.begin_transfer(core, io);
         }
     }
@@ -251,17 +251,17 @@ impl Spreading {
                 connections.end(core, key, io);
             }
         }
-        core.partition.standing = Standing {
+        core.partition.state = PartitionState {
             family,
-            ..Standing::default()
+            ..PartitionState::default()
         };
-        (self.giving, self.sweep_from) = (None, None);
+        (self.transfer, self.sweep_from) = (None, None);
         core.partition.adopt_id();
     }
 
     pub(crate) fn check_invariants(&self, partition: &Partition) {
         assert!(
-            self.giving.is_none() || !partition.is_serving(),
+            self.transfer.is_none() || !partition.is_serving(),
             "a store pauses while it transfers"
         );
     }

@@ -7,7 +7,9 @@ use crate::io::Io;
 use crate::sessions::{Key, Session};
 use crate::subscriptions::Subscriptions;
 use crate::wire::layout::Stores;
-use crate::wire::records::{Addition, Content, Heir, Note, Record, Report, Sibling, packed};
+use crate::wire::records::{
+    Addition, Content, Note, Record, Report, Sibling, TransferredSession, packed,
+};
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -16,37 +18,45 @@ pub(crate) fn take_session(
     core: &mut Core,
     subscriptions: &mut Subscriptions,
     from: u8,
-    heir: &Heir<'_>,
+    transferred: &TransferredSession<'_>,
     io: &mut Io<'_>,
 ) {
-    if !core.partition.takes_transfer_from(from) || heir.id.is_empty() || heir.id.contains(&0) {
+    if !core.partition.takes_transfer_from(from)
+        || transferred.id.is_empty()
+        || transferred.id.contains(&0)
+    {
         return;
     }
     io.log.meter.count(price::SESSION);
     // A further store has no stamp of a clean session that has claimed its id there itself.
-    let is_it = |own: &Session| own.stamp.birth == heir.stamp.birth || own.token == heir.token;
-    let key = match core.sessions.with_id(heir.id) {
+    let is_it = |own: &Session| {
+        own.stamp.birth == transferred.stamp.birth || own.token == transferred.token
+    };
+    let key = match core.sessions.with_id(transferred.id) {
         Some(key) if is_it(&core.sessions[key]) => key,
-        None if from == 0 => begin_transferred(core, subscriptions, heir, io),
+        None if from == 0 => begin_transferred(core, subscriptions, transferred, io),
         _ => return,
     };
     let session = &mut core.sessions[key];
-    if from > 0 && session.token == heir.token && heir.will.is_some() {
-        session.will = heir.will.as_ref().map(packed);
-        // The store of the will knows whether the farewell has come.
-        if let (Some(kept), Some(at)) = (&mut session.kept, heir.left_at) {
-            kept.left_at = at;
+    if from > 0 && session.token == transferred.token && transferred.will.is_some() {
+        session.will = transferred.will.as_ref().map(packed);
+        // The store of the will knows whether the leave request has come.
+        if let (Some(durable), Some(at)) = (&mut session.durable, transferred.left_at) {
+            durable.left_at = at;
         }
         core.sessions.save(key, &mut io.log);
     }
-    let mut walks = heir.walks;
-    while let Some(Addition::WalkBegun { subscription, .. }) = Addition::read(&mut walks) {
-        let mut begun = core.sessions[key].flow.iter().flat_map(|flow| &flow.walks);
-        if !begun.any(|walk| *walk.pattern == *subscription.pattern) {
+    let mut scans = transferred.scans;
+    while let Some(Addition::ScanBegun { subscription, .. }) = Addition::read(&mut scans) {
+        let mut begun = core.sessions[key]
+            .outgoing
+            .iter()
+            .flat_map(|outgoing| &outgoing.scans);
+        if !begun.any(|scan| *scan.pattern == *subscription.pattern) {
             let (since, next) = (io.log.next_sequence(), 0);
             core.sessions.note_addition(
                 key,
-                &Addition::WalkBegun {
+                &Addition::ScanBegun {
                     subscription,
                     since,
                     next,
@@ -59,25 +69,27 @@ pub(crate) fn take_session(
 fn begin_transferred(
     core: &mut Core,
     subscriptions: &mut Subscriptions,
-    heir: &Heir<'_>,
+    transferred: &TransferredSession<'_>,
     io: &mut Io<'_>,
 ) -> Key {
-    let key = core.sessions.begin(heir.id, heir.left_at.is_some(), io);
+    let key = core
+        .sessions
+        .begin(transferred.id, transferred.left_at.is_some(), io);
     let session = &mut core.sessions[key];
     session.apply(&Note::Held {
-        id: heir.id,
-        token: heir.token,
-        terms: heir.terms,
-        left_at: heir.left_at.unwrap_or(0),
-        will: heir.will,
+        id: transferred.id,
+        token: transferred.token,
+        terms: transferred.terms,
+        left_at: transferred.left_at.unwrap_or(0),
+        will: transferred.will,
     });
-    session.stamp = heir.stamp;
+    session.stamp = transferred.stamp;
     core.sessions.save(key, &mut io.log);
-    subscriptions.set_subscriptions(core, key, heir.subscriptions, io);
+    subscriptions.set_subscriptions(core, key, transferred.subscriptions, io);
     key
 }
 
-/// No limit refuses it: the spreading cannot be called off, and the giver frees the same room.
+/// No limit refuses it: the spreading cannot be called off, and the sender frees the same room.
 pub(crate) fn take_retained(core: &mut Core, from: u8, content: Content<'_>, io: &mut Io<'_>) {
     let is_valid = Subject::new(content.subject).is_some() && !has_white_space(content.subject);
     if core.partition.takes_transfer_from(from) && is_valid {
@@ -93,21 +105,21 @@ pub(crate) fn take_retained(core: &mut Core, from: u8, content: Content<'_>, io:
 
 pub(crate) fn finish_transfer(core: &mut Core, from: u8, io: &mut Io<'_>) {
     if core.partition.takes_transfer_from(from) {
-        core.partition.standing.received |= 1 << from;
+        core.partition.state.received |= 1 << from;
         core.partition.save(&mut io.log);
         send_report(core, false, io);
     }
 }
 
 pub(super) fn send_report(core: &mut Core, wants_plan: bool, io: &Io<'_>) {
-    let (index, standing) = (core.partition.index, core.partition.standing);
+    let (index, state) = (core.partition.index, core.partition.state);
     let report = Report {
         index,
-        family: standing.family,
-        target: standing.target,
-        received: match index < standing.count {
+        family: state.family,
+        target: state.target,
+        received: match index < state.count {
             true => Stores::MAX,
-            false => standing.received,
+            false => state.received,
         },
         wants_plan,
     };

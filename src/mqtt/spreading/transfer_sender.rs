@@ -12,11 +12,11 @@ use crate::io::Io;
 use crate::messages::Removal;
 use crate::messages::loaded::Loaded;
 use crate::sessions::Key;
-use crate::sessions::retained_scan::Walk;
+use crate::sessions::retained_scan::RetainedScan;
 use crate::wire::channel::{
-    Channel, Frame, Kind, generation_of, gifts_subject, store_of_generation,
+    Channel, Frame, Kind, generation_of, store_of_generation, transfer_subject,
 };
-use crate::wire::records::{Content, Heir, Record, Request, Standing};
+use crate::wire::records::{Content, PartitionState, Record, Request, TransferredSession};
 use crate::wire::stream::RETAINED;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -25,11 +25,11 @@ use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Lookup, Sequence};
 
-/// The giver begins again if a new store is silent for so long.
+/// The sender begins again if a new store is silent for so long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
-pub(super) struct Giving {
+pub(super) struct Transfer {
     /// One for each new store, in their order.
     receivers: Vec<Receiver>,
     sessions: Vec<Key>,
@@ -46,7 +46,7 @@ struct Receiver {
     heard_at: Now,
 }
 
-impl Giving {
+impl Transfer {
     fn receiver(&mut self, index: u8) -> Option<&mut Receiver> {
         let mut all = self.receivers.iter_mut();
         all.find(|it| store_of_generation(it.channel.generation) == index)
@@ -55,7 +55,7 @@ impl Giving {
 
 impl Spreading {
     pub(super) fn begin_transfer(&mut self, core: &Core, io: &Io<'_>) {
-        let Standing { count, target, .. } = core.partition.standing;
+        let PartitionState { count, target, .. } = core.partition.state;
         self.transfers_begun += 1;
         let receiver = |index| Receiver {
             channel: Channel::new(
@@ -67,7 +67,7 @@ impl Spreading {
             heard_at: io.time.now,
         };
         io.log.meter.count(core.sessions.len());
-        self.giving = Some(Giving {
+        self.transfer = Some(Transfer {
             receivers: (count..target).map(receiver).collect(),
             sessions: core.sessions.keys(),
             next: Some(1),
@@ -77,15 +77,15 @@ impl Spreading {
 
     /// Takes the frame with which a new store answers. A run of the store must follow.
     pub(crate) fn take_from_receiver(&mut self, bytes: &[u8], now: Now) {
-        let (Some(giving), Some(frame)) = (&mut self.giving, Frame::read(bytes)) else {
+        let (Some(transfer), Some(frame)) = (&mut self.transfer, Frame::read(bytes)) else {
             return;
         };
-        let receiver = giving.receiver(store_of_generation(frame.generation));
+        let receiver = transfer.receiver(store_of_generation(frame.generation));
         let Some(own) = receiver.filter(|it| it.channel.generation == frame.generation) else {
             return;
         };
         if frame.kind != Kind::Data || !own.channel.receive(&frame) {
-            giving.has_failed = true;
+            transfer.has_failed = true;
             return;
         }
         (own.is_open, own.heard_at) = (true, now);
@@ -94,26 +94,29 @@ impl Spreading {
         own.channel.give_back(input);
     }
 
-    /// Does one slice of the giving. With `is_repeat`, each new store gets a frame.
+    /// Does one slice of the transfer. With `is_repeat`, each new store gets a frame.
     pub(super) fn send_some(&mut self, core: &mut Core, is_repeat: bool, io: &mut Io<'_>) -> Rest {
-        let mut giving = self.giving.take().expect("the caller has looked");
+        let mut transfer = self.transfer.take().expect("the caller has looked");
         let is_silent = |it: &Receiver| io.time.now.since(it.heard_at) > SILENCE_MAX;
-        if is_repeat && (giving.has_failed || giving.receivers.iter().any(is_silent)) {
+        if is_repeat && (transfer.has_failed || transfer.receivers.iter().any(is_silent)) {
             self.begin_transfer(core, io);
             return Rest::More;
         }
         let (slice, filter, mut rest) = (io.log.slice(), all_retained(), Rest::Idle);
-        while let Some(from) = giving.next
+        while let Some(from) = transfer.next
             && rest == Rest::Idle
-            && !giving.receivers.iter().any(|it| it.channel.is_congested())
+            && !transfer
+                .receivers
+                .iter()
+                .any(|it| it.channel.is_congested())
         {
             io.log.meter.count(price::STORED);
             if io.log.meter.has_reached(slice) {
                 rest = Rest::More;
-            } else if let Some(key) = giving.sessions.pop() {
-                transfer_session(core, key, &mut giving, io);
+            } else if let Some(key) = transfer.sessions.pop() {
+                transfer_session(core, key, &mut transfer, io);
             } else {
-                rest = transfer_retained(core, (from, &filter), &mut giving, io);
+                rest = transfer_retained(core, (from, &filter), &mut transfer, io);
             }
         }
         for Receiver {
@@ -121,9 +124,9 @@ impl Spreading {
             is_asked,
             is_open,
             ..
-        } in &mut giving.receivers
+        } in &mut transfer.receivers
         {
-            let to = gifts_subject(store_of_generation(channel.generation));
+            let to = transfer_subject(store_of_generation(channel.generation));
             let mut send = |frame: &[u8]| (io.say)(&io.log, [to.as_bytes(), b"", b"", frame]);
             if *is_open && (is_repeat || channel.has_news()) {
                 channel.flush(Kind::Beat, io.payload_max, send);
@@ -131,7 +134,7 @@ impl Spreading {
                 send(&channel.signal(Kind::Open));
             }
         }
-        self.giving = Some(giving);
+        self.transfer = Some(transfer);
         rest
     }
 
@@ -148,7 +151,7 @@ impl Spreading {
             }
             io.log.meter.count(price::STORED);
             self.sweep_from = match io.log.next(from, &filter) {
-                Found::Message(sequence) if sequence < core.partition.standing.since => {
+                Found::Message(sequence) if sequence < core.partition.state.since => {
                     let Some((_, subject, _)) = io.log.sizes(sequence).next() else {
                         return Rest::Reading;
                     };
@@ -160,7 +163,7 @@ impl Spreading {
                     }
                     Some(sequence + 1)
                 }
-                Found::More(from) if from < core.partition.standing.since => {
+                Found::More(from) if from < core.partition.state.since => {
                     self.sweep_from = Some(from);
                     return Rest::of_search(&io.log);
                 }
@@ -171,36 +174,36 @@ impl Spreading {
     }
 }
 
-fn transfer_session(core: &Core, key: Key, giving: &mut Giving, io: &Io<'_>) {
+fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>) {
     let (session, from) = (&core.sessions[key], core.partition.index);
-    let (mut subscriptions, mut walks) = (Vec::new(), Vec::new());
-    let kept = session.kept.iter().filter(|_| from == 0);
-    for (subscription, _) in kept.flat_map(|kept| kept.subscriptions()) {
+    let (mut subscriptions, mut scans) = (Vec::new(), Vec::new());
+    let durable = session.durable.iter().filter(|_| from == 0);
+    for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
         subscription.write(&mut subscriptions);
     }
-    let all = session.flow.iter().flat_map(|flow| &flow.walks);
-    all.filter_map(Walk::saved)
-        .for_each(|it| it.write(&mut walks));
-    for Receiver { channel, .. } in &mut giving.receivers {
+    let all = session.outgoing.iter().flat_map(|outgoing| &outgoing.scans);
+    all.filter_map(RetainedScan::saved)
+        .for_each(|it| it.write(&mut scans));
+    for Receiver { channel, .. } in &mut transfer.receivers {
         let index = store_of_generation(channel.generation);
         let will =
-            (session.will()).filter(|it| core.partition.heir_of(it.content.subject) == index);
+            (session.will()).filter(|it| core.partition.next_owner_of(it.content.subject) == index);
         // A shared subscription begins with its first member.
-        if session.as_group().is_some() || from > 0 && will.is_none() && walks.is_empty() {
+        if session.as_group().is_some() || from > 0 && will.is_none() && scans.is_empty() {
             continue;
         }
-        let heir = Heir {
+        let transferred = TransferredSession {
             id: &session.id,
             token: session.token,
             terms: session.terms,
-            left_at: session.kept.as_ref().map(|kept| kept.left_at),
+            left_at: session.durable.as_ref().map(|durable| durable.left_at),
             will,
             stamp: session.stamp,
             subscriptions: &subscriptions,
-            walks: &walks,
+            scans: &scans,
         };
         let before = channel.end();
-        channel.push(&Request::GiveSession { from, heir });
+        channel.push(&Request::GiveSession { from, transferred });
         let bytes = usize::try_from(channel.end() - before).expect("it is in memory");
         io.log.meter.count(price::LOOK_UP + bytes / price::COPIED);
     }
@@ -210,19 +213,19 @@ fn transfer_session(core: &Core, key: Key, giving: &mut Giving, io: &Io<'_>) {
 fn transfer_retained(
     core: &Core,
     (next, filter): (Sequence, &Filter),
-    giving: &mut Giving,
+    transfer: &mut Transfer,
     io: &mut Io<'_>,
 ) -> Rest {
     let (from, wall) = (core.partition.index, io.time.wall);
     let sequence = match io.log.next(next, filter) {
         Found::Message(sequence) => sequence,
         Found::More(next) => {
-            giving.next = Some(next);
+            transfer.next = Some(next);
             return Rest::of_search(&io.log);
         }
         Found::End => {
-            giving.next = None;
-            let channels = giving.receivers.iter_mut().map(|it| &mut it.channel);
+            transfer.next = None;
+            let channels = transfer.receivers.iter_mut().map(|it| &mut it.channel);
             channels.for_each(|it| it.push(&Request::Given { from }));
             return Rest::Idle;
         }
@@ -232,10 +235,10 @@ fn transfer_retained(
         Lookup::Ready(stored) => Loaded::of(&stored, wall),
         Lookup::Gone | Lookup::Damaged => None,
     };
-    giving.next = Some(sequence + 1);
+    transfer.next = Some(sequence + 1);
     let mut bytes = 0;
     if let Some(message) = message.filter(|it| core.partition.owns(it.content.subject))
-        && let Some(own) = giving.receiver(core.partition.heir_of(message.content.subject))
+        && let Some(own) = transfer.receiver(core.partition.next_owner_of(message.content.subject))
     {
         let content = Content {
             subject: message.content.subject,

@@ -14,7 +14,7 @@ use crate::inbound_copies::WaitingCopies;
 use crate::io::Io;
 use crate::sessions::Session;
 use crate::spreading::Spreading;
-use crate::wire::records::{Content, Standing};
+use crate::wire::records::{Content, PartitionState};
 use crate::wire::stream::{is_state, number_in};
 use trunkline_base::clock::Now;
 use trunkline_jetstream::consumer::Moment;
@@ -35,7 +35,7 @@ pub struct SessionStore {
 
 /// Whether a start could read such a state.
 pub fn is_readable(saved: &SavedState) -> bool {
-    Session::read(0, saved).is_some() || Standing::of_state(saved).is_some()
+    Session::read(0, saved).is_some() || PartitionState::of_state(saved).is_some()
 }
 
 impl SessionStore {
@@ -46,9 +46,9 @@ impl SessionStore {
 
     /// Creates any store of an account.
     pub fn with_index(index: u8, log: &Log, created: i64, seed: u64) -> SessionStore {
-        let standing = Standing::of_log(log).map(|_| 0);
+        let state = PartitionState::of_log(log).map(|_| 0);
         let states = log.states().keys();
-        let states = states.filter(|name| is_state(name) && number_in(name) != standing);
+        let states = states.filter(|name| is_state(name) && number_in(name) != state);
         let core = Core::new(index, log, created.unsigned_abs(), seed);
         SessionStore {
             connections: Connections::default(),
@@ -104,7 +104,7 @@ impl SessionStore {
                 ));
             rest = rest.or(self.spreading.sweep_some(&mut self.core, io));
         }
-        // A giver must not lose the empty message that says that a retained one is gone.
+        // A sender must not lose the empty message that says that a retained one is gone.
         if is_serving || self.core.partition.is_receiving() {
             rest = rest.or(self.core.messages.remove_some(&self.core.partition, io));
         }
@@ -148,7 +148,7 @@ impl SessionStore {
             + self.connections.subscriptions.count * 384;
         (
             self.core.messages.bytes(),
-            sessions + self.connections.subscriptions.guests.bytes(),
+            sessions + self.connections.subscriptions.unqueued.bytes(),
         )
     }
 

@@ -61,12 +61,12 @@ impl SessionStore {
                         queued until now";
             return self.core.output.warn(text.to_owned());
         };
-        let kept = session.kept.as_ref().expect("it was read");
+        let durable = session.durable.as_ref().expect("it was read");
         let sent = session
             .in_flight()
             .filter(|it| it.needs_message())
             .map(|it| it.sequence);
-        for sequence in sent.chain(kept.returned.iter().copied()) {
+        for sequence in sent.chain(durable.returned.iter().copied()) {
             self.core.messages.acquire(sequence);
         }
         for sent in session.in_flight() {
@@ -76,7 +76,7 @@ impl SessionStore {
                 self.core.messages.pin(sent.sequence);
             }
         }
-        self.connections.subscriptions.count += kept.subscriptions.len() as u64;
+        self.connections.subscriptions.count += durable.subscriptions.len() as u64;
         // Replaced subscriptions count only until the queues are made.
         let mut patterns = replaced_in(&session);
         patterns.extend(queued_in(&session, false).into_iter().map(|it| it.1));
@@ -153,13 +153,16 @@ impl SessionStore {
 }
 
 fn replaced_in(session: &Session) -> Vec<Text> {
-    let all = session.kept.iter().flat_map(|kept| &kept.replaced);
+    let all = session.durable.iter().flat_map(|durable| &durable.replaced);
     all.map(|(pattern, ..)| pattern.clone()).collect()
 }
 
 /// Group and pattern of the subscriptions that get a queue: the shared ones, or the others.
 fn queued_in(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
-    let all = session.kept.iter().flat_map(|kept| &kept.subscriptions);
+    let all = session
+        .durable
+        .iter()
+        .flat_map(|durable| &durable.subscriptions);
     let wanted =
         all.filter(|(group, _, own)| own.has_queue(group) && group.is_empty() != are_shared);
     wanted

@@ -118,12 +118,12 @@ impl SessionStore {
 
     fn follow(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
         let token = match request {
-            Request::GiveSession { from, heir } => {
+            Request::GiveSession { from, transferred } => {
                 return take_session(
                     &mut self.core,
                     &mut self.connections.subscriptions,
                     from,
-                    &heir,
+                    &transferred,
                     io,
                 );
             }

@@ -4,7 +4,7 @@ use super::{SessionStore, is_readable};
 use crate::federation::announcements::{PEERS, peer_subject};
 use crate::io::Io;
 use crate::wire::channel::{
-    agent_subject, answers_subject, gifts_subject, siblings_subject, subject_of_store,
+    agent_subject, answers_subject, siblings_subject, subject_of_store, transfer_subject,
     witness_subject,
 };
 use crate::wire::layout::{each, index_of, stream_of};
@@ -56,14 +56,14 @@ const AGENTS_OF_DOMAIN: StreamSubscription = subscription(1, Traffic::Frames);
 /// Messages of MQTT clients elsewhere: for queues, and retained ones.
 const QUEUED_COPIES: StreamSubscription = subscription(2, Traffic::Copies);
 const RETAINED_COPIES: StreamSubscription = subscription(3, Traffic::Copies);
-/// The words of other session stores: those to all, and those to this one.
+/// The messages of other session stores: those to all, and those to this one.
 const PEERS_TO_ALL: StreamSubscription = subscription(4, Traffic::Copies);
 const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
 /// It gets no messages. Agents see by it that this run of the session store lasts.
 const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
-/// The other stores of the account: their messages, their frames as givers and as receivers.
+/// The other stores of the account: their messages, their frames as senders and as receivers.
 const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
-const GIVERS: StreamSubscription = subscription(8, Traffic::Siblings);
+const SENDERS: StreamSubscription = subscription(8, Traffic::Siblings);
 const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
 /// JetStream's answers about the account's limits, and to the creation of their streams.
 const CREATIONS: StreamSubscription = subscription(10, Traffic::Answers);
@@ -147,12 +147,12 @@ impl Service for MqttService {
         {
             self.effects.extend([
                 StreamEffect::Listen(SIBLINGS, Some(siblings_subject(index))),
-                StreamEffect::Listen(GIVERS, (index > 0).then(|| gifts_subject(index))),
+                StreamEffect::Listen(SENDERS, (index > 0).then(|| transfer_subject(index))),
                 StreamEffect::Listen(RECEIVERS, Some(agent_subject(witness))),
                 StreamEffect::Listen(CREATIONS, (index == 0).then(|| answers_subject(witness))),
             ]);
         }
-        if std::mem::take(&mut store.spreading.growth.wants_limits) {
+        if std::mem::take(&mut store.spreading.leader.wants_limits) {
             self.effects.push_back(request_for_limits(witness));
         }
         let missing = each(store.spreading.take_streams_to_create());
@@ -175,7 +175,7 @@ impl Service for MqttService {
         match StreamSubscription::Service(subscription) {
             _ if subscription.traffic == Traffic::Frames => return store.take(message.payload, io),
             SIBLINGS => return store.take_from_sibling(message.payload, io),
-            GIVERS => return store.take_transfer(message.payload, io),
+            SENDERS => return store.take_transfer(message.payload, io),
             RECEIVERS => {
                 return store
                     .spreading
@@ -211,7 +211,7 @@ impl Service for MqttService {
             PEERS_TO_OWN,
             WITNESS,
             SIBLINGS,
-            GIVERS,
+            SENDERS,
             RECEIVERS,
             CREATIONS,
         ];

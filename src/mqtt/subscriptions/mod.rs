@@ -16,20 +16,20 @@ use crate::sessions::shared::QUESTIONS_MAX;
 use crate::sessions::table::SessionTable;
 use crate::sessions::{Key, Subscribed, group_id};
 use crate::wire::records::{NEVER, Note, Record, Subscription};
-use retained_scans::begin_walk;
+use retained_scans::begin_scan;
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::Reason;
-use unqueued_members::Guests;
+use unqueued_members::UnqueuedMembers;
 
 /// Subscriptions of one connection whose retained messages are still to come.
-const WALKS_MAX: usize = 16_384;
+const SCANS_MAX: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     pub(crate) count: u64,
-    pub(crate) guests: Guests,
+    pub(crate) unqueued: UnqueuedMembers,
 }
 
 impl Subscriptions {
@@ -45,16 +45,16 @@ impl Subscriptions {
         let wanted = Subscribed::of(&subscription, io.log.next_sequence());
         io.log.meter.count(price::SUBSCRIPTION + pattern.len());
         let session = &core.sessions[key];
-        let kept = session.kept.as_ref();
-        let before =
-            kept.and_then(|kept| Some(kept.subscriptions[kept.find(group, pattern).ok()?].2));
-        let is_kept = kept.is_some() || wanted.options.asks_for_queue();
+        let durable = session.durable.as_ref();
+        let before = durable
+            .and_then(|durable| Some(durable.subscriptions[durable.find(group, pattern).ok()?].2));
+        let is_kept = durable.is_some() || wanted.options.asks_for_queue();
         if Pattern::new(pattern).is_none() {
             return Reason::INVALID_FILTER;
         } else if session
-            .flow
+            .outgoing
             .as_ref()
-            .is_some_and(|flow| flow.walks.len() >= WALKS_MAX)
+            .is_some_and(|outgoing| outgoing.scans.len() >= SCANS_MAX)
         {
             return Reason::QUOTA_EXCEEDED;
         } else if is_kept && before.is_none() && !io.may_grow {
@@ -62,13 +62,13 @@ impl Subscriptions {
                 .warn("has no room for a new subscription of an MQTT session".to_owned());
             return Reason::QUOTA_EXCEEDED;
         }
-        if is_kept && kept.is_none() {
+        if is_kept && durable.is_none() {
             core.sessions.keep(key, true, io);
             core.sessions.save(key, &mut io.log);
         }
         let is_queued = is_kept && wanted.has_queue(group);
         if is_queued {
-            self.guests.remove(key, group, pattern);
+            self.unqueued.remove(key, group, pattern);
         }
         if is_kept {
             self.change_subscription(core, key, subscription, before, io);
@@ -76,10 +76,10 @@ impl Subscriptions {
         if is_queued {
             core.leases.await_agents(key, io);
         } else if !group.is_empty() {
-            self.guests.add(core, key, group, pattern, io);
+            self.unqueued.add(core, key, group, pattern, io);
         }
         if wants_retained {
-            begin_walk(core, key, subscription, io);
+            begin_scan(core, key, subscription, io);
         }
         Reason::SUCCESS
     }
@@ -100,8 +100,8 @@ impl Subscriptions {
         let next = io.log.next_sequence();
         let was_queued = before.is_some_and(|own| own.has_queue(group));
         let is_queued = Subscribed::of(&subscription, next).has_queue(group);
-        let kept = core.sessions[key].kept.as_ref();
-        if was_queued && !is_queued && kept.is_some_and(|kept| kept.queue.is_empty()) {
+        let durable = core.sessions[key].durable.as_ref();
+        if was_queued && !is_queued && durable.is_some_and(|durable| durable.queue.is_empty()) {
             // The replaced subscription has no messages that must be kept.
             core.sessions.note(key, Note::Passed { next });
         }
@@ -131,9 +131,10 @@ impl Subscriptions {
         io: &mut Io<'_>,
     ) -> Reason {
         io.log.meter.count(price::SUBSCRIPTION + pattern.len());
-        self.guests.remove(key, group, pattern);
-        let kept = core.sessions[key].kept.as_ref();
-        let own = kept.and_then(|kept| Some(kept.subscriptions[kept.find(group, pattern).ok()?].2));
+        self.unqueued.remove(key, group, pattern);
+        let durable = core.sessions[key].durable.as_ref();
+        let own = durable
+            .and_then(|durable| Some(durable.subscriptions[durable.find(group, pattern).ok()?].2));
         if let Some(own) = own {
             core.sessions
                 .note(key, Note::Unsubscribed { group, pattern });
@@ -155,21 +156,21 @@ impl Subscriptions {
         io: &mut Io<'_>,
     ) {
         let mut wanted = BTreeSet::new();
-        while let Some(kept) = &core.sessions[key].kept
+        while let Some(durable) = &core.sessions[key].durable
             && let Some(one) = Subscription::read(&mut all)
         {
             io.log.meter.count(price::SUBSCRIPTION + one.pattern.len());
-            let place = kept.find(one.group, one.pattern).ok();
-            let before = place.map(|at| kept.subscriptions[at].2);
+            let place = durable.find(one.group, one.pattern).ok();
+            let before = place.map(|at| durable.subscriptions[at].2);
             if Pattern::new(one.pattern).is_some() {
                 wanted.insert((one.group, one.pattern));
                 self.change_subscription(core, key, one, before, io);
             }
         }
         let own = core.sessions[key]
-            .kept
+            .durable
             .iter()
-            .flat_map(|kept| &kept.subscriptions);
+            .flat_map(|durable| &durable.subscriptions);
         let unwanted = own.filter(|(group, pattern, _)| !wanted.contains(&(&**group, &**pattern)));
         for (group, pattern, _) in unwanted.cloned().collect::<Vec<_>>() {
             self.unsubscribe(core, key, &group, &pattern, io);
@@ -179,9 +180,9 @@ impl Subscriptions {
     /// Removes all subscriptions of a session that ends.
     pub(crate) fn unsubscribe_all(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         let all = core.sessions[key]
-            .kept
+            .durable
             .as_mut()
-            .map(|kept| std::mem::take(&mut kept.subscriptions));
+            .map(|durable| std::mem::take(&mut durable.subscriptions));
         for (group, pattern, own) in all.into_iter().flatten() {
             io.log.meter.count(price::SUBSCRIPTION);
             self.count -= 1;
@@ -220,14 +221,14 @@ impl Subscriptions {
             self.count += 1;
             core.sessions.save(shared, &mut io.log);
             self.begin_queueing(core, shared, b"", pattern, io);
-            self.guests.invite_all(core, group, pattern, io);
+            self.unqueued.invite_all(core, group, pattern, io);
             shared
         });
         for (own, other) in [(key, shared), (shared, key)] {
             core.sessions[own]
-                .kept
+                .durable
                 .iter_mut()
-                .for_each(|kept| kept.partners.push_back(other));
+                .for_each(|durable| durable.partners.push_back(other));
         }
         core.sessions.wake(shared);
         if core.sessions[key].address.is_some() {
@@ -250,9 +251,9 @@ impl Subscriptions {
             return;
         };
         for (own, other) in [(key, shared), (shared, key)] {
-            if let Some(kept) = &mut core.sessions[own].kept {
-                io.log.meter.count(kept.partners.len() / 8);
-                kept.partners.retain(|it| *it != other);
+            if let Some(durable) = &mut core.sessions[own].durable {
+                io.log.meter.count(durable.partners.len() / 8);
+                durable.partners.retain(|it| *it != other);
             }
         }
         if core.sessions.partners(shared).next().is_none() {
@@ -264,12 +265,12 @@ impl Subscriptions {
     fn desert(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let has_messages =
             core.sessions.is_deserted(shared) && core.sessions.waiting(shared).next().is_some();
-        let relief = core.sessions.relief(shared);
-        if !has_messages || !relief.is_shared {
+        let handover = core.sessions.handover(shared);
+        if !has_messages || !handover.is_shared {
             return self.end_shared(core, shared, io);
         }
-        relief.questions = 0;
-        if !relief.awaits_receipt {
+        handover.questions = 0;
+        if !handover.awaits_receipt {
             core.sessions.set_due(shared, None);
         }
         core.sessions.wake(shared);
@@ -278,10 +279,10 @@ impl Subscriptions {
     /// The time for an answer or a receipt has passed.
     pub(crate) fn review_handover(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let is_empty = core.sessions.waiting(shared).next().is_none();
-        let relief = core.sessions.relief(shared);
-        (relief.awaits_receipt, relief.taker) = (false, None);
-        relief.silences = relief.silences.saturating_add(1);
-        let is_over = is_empty || relief.questions == QUESTIONS_MAX;
+        let handover = core.sessions.handover(shared);
+        (handover.awaits_receipt, handover.taker) = (false, None);
+        handover.silences = handover.silences.saturating_add(1);
+        let is_over = is_empty || handover.questions == QUESTIONS_MAX;
         if !is_over || !core.sessions.is_deserted(shared) {
             return core.sessions.wake(shared);
         } else if !is_empty {
@@ -301,11 +302,11 @@ impl Subscriptions {
     }
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
-        let in_log = sessions.iter().flat_map(|(_, it)| &it.kept);
+        let in_log = sessions.iter().flat_map(|(_, it)| &it.durable);
         assert_eq!(
             self.count,
             in_log.map(|it| it.subscriptions.len() as u64).sum::<u64>()
         );
-        self.guests.check_invariants(sessions);
+        self.unqueued.check_invariants(sessions);
     }
 }

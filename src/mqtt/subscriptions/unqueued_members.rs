@@ -12,7 +12,7 @@ use crate::federation::announcements::{ALL, send_to_peer};
 use crate::io::Io;
 use crate::sessions::table::SessionTable;
 use crate::sessions::{Key, Text, group_id};
-use crate::wire::records::{News, Word, packed};
+use crate::wire::records::{News, PeerMessage, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 
@@ -20,14 +20,14 @@ use trunkline_base::budget::price;
 const ENTRY_BYTES: u64 = 128;
 
 #[derive(Debug, Default)]
-pub(crate) struct Guests {
+pub(crate) struct UnqueuedMembers {
     /// By the ids of the shared subscriptions.
     by_group: BTreeMap<Text, BTreeSet<Key>>,
     by_session: BTreeMap<Key, BTreeSet<Text>>,
     bytes: u64,
 }
 
-impl Guests {
+impl UnqueuedMembers {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -74,7 +74,12 @@ impl Guests {
         if core.sessions.with_id(&id).is_some() {
             return invite(core, key, group, pattern);
         } else if core.partition.has_peers() && !self.by_group.contains_key(&id[..]) {
-            send_to_peer(core, ALL, &packed(&Word::Guests { group, pattern }), io);
+            send_to_peer(
+                core,
+                ALL,
+                &packed(&PeerMessage::UnqueuedMembers { group, pattern }),
+                io,
+            );
         }
         self.insert(key, id.into());
     }

@@ -93,8 +93,8 @@ pub(crate) fn siblings_subject(index: u8) -> String {
     format!("{}.{index}.siblings", store_subject(""))
 }
 
-/// Where a new store gets the frames of its givers.
-pub(crate) fn gifts_subject(index: u8) -> String {
+/// Where a new store gets the frames of its senders.
+pub(crate) fn transfer_subject(index: u8) -> String {
     format!("{}.{index}.gifts", store_subject(""))
 }
 

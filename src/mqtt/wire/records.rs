@@ -214,7 +214,8 @@ record! {
 }
 
 record! {
-    /// A message from one session store to another. It has a [`Word`], or a piece of a long one.
+    /// A message from one session store to another. It has a [`PeerMessage`], or a piece of a long
+    /// one.
     struct Part<'a> {
         from: u64,
         offset: u64,
@@ -239,10 +240,10 @@ record! {
 
 record! {
     /// Session stores of different JetStreams tell each other of their shared subscriptions in
-    /// words.
-    enum Word {
+    /// peer messages.
+    enum PeerMessage {
         /// The sender has members without a queue. A session store with a queue answers.
-        Guests = 1 { group: &'a [u8], pattern: &'a [u8] },
+        UnqueuedMembers = 1 { group: &'a [u8], pattern: &'a [u8] },
         /// The sender has a queue. `is_served`: one of its members is connected.
         Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
         Offer = 3 { offer: Offer<'a> },
@@ -351,7 +352,7 @@ record! {
 
 record! {
     /// A session as a new store gets it.
-    struct Heir<'a> {
+    struct TransferredSession<'a> {
         id: &'a [u8],
         token: u64,
         terms: SessionSettings,
@@ -360,19 +361,19 @@ record! {
         will: Option<Will<'a>>,
         stamp: Stamp,
         subscriptions: &'a [u8],
-        /// One [`Addition::WalkBegun`] after the other.
-        walks: &'a [u8],
+        /// One [`Addition::ScanBegun`] after the other.
+        scans: &'a [u8],
     }
 }
 
 record! {
     /// The log's record of a store's place among those of its account.
-    struct Standing {
+    struct PartitionState {
         family: u64,
         count: u8,
         /// Above `count` while the account is being spread.
         target: u8,
-        /// The givers that have finished, one bit each.
+        /// The senders that have finished, one bit each.
         received: u32,
         /// The messages before this one are older than the last spreading.
         since: u64,
@@ -382,18 +383,18 @@ record! {
 }
 
 record! {
-    /// The first store's [`Standing`], and the index of the store that is to give now.
+    /// The first store's [`PartitionState`], and the index of the store that is to give now.
     struct Plan {
         family: u64,
         count: u8,
         target: u8,
-        giver: u8,
+        sender: u8,
         wants_report: bool,
     }
 }
 
 record! {
-    /// The [`Standing`] of a further store.
+    /// The [`PartitionState`] of a further store.
     struct Report {
         index: u8,
         family: u64,
@@ -432,7 +433,7 @@ record! {
             token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]>, made_at: Added<u64>
         },
         Release = 3 { token: u64, id: u16 },
-        /// With `wants_retained`, [`News::Walked`] follows those messages.
+        /// With `wants_retained`, [`News::Scanned`] follows those messages.
         Subscribe = 4 { token: u64, subscription: Subscription<'a>, wants_retained: bool },
         Unsubscribe = 5 { token: u64, group: &'a [u8], pattern: &'a [u8] },
         /// `PUBREC` has come for a delivery.
@@ -455,7 +456,7 @@ record! {
         /// A retained message of QoS 0 that has waited while the layout has changed.
         Retain = 13 { content: Content<'a>, made_at: Added<u64> },
         /// The requests of the store with the index `from`, which gives to a new one.
-        GiveSession = 14 { from: u8, heir: Heir<'a> },
+        GiveSession = 14 { from: u8, transferred: TransferredSession<'a> },
         GiveRetained = 15 { from: u8, content: Content<'a> },
         Given = 16 { from: u8 },
     }
@@ -499,12 +500,12 @@ record! {
 record! {
     /// A message from the session store to a connection.
     enum News {
-        /// `subscriptions` has one [`Subscription`] after the other. So many `walks` of an earlier
-        /// connection go on, and each ends with [`News::Walked`]. `can_queue`: the session store
+        /// `subscriptions` has one [`Subscription`] after the other. So many `scans` of an earlier
+        /// connection go on, and each ends with [`News::Scanned`]. `can_queue`: the session store
         /// knows the option of a subscription that asks for a queue. Each of several stores has a
         /// `grant`.
         Granted = 0 {
-            handle: u64, store_id: u64, has_session: bool, walks: u32, subscriptions: &'a [u8],
+            handle: u64, store_id: u64, has_session: bool, scans: u32, subscriptions: &'a [u8],
             can_queue: Added<bool>, grant: Added<Option<Grant<'a>>>
         },
         /// The connection does not hold its session. With a reason code of MQTT 5.
@@ -515,7 +516,7 @@ record! {
         Release = 4 { handle: u64, id: u16 },
         /// Retained and repeated messages go on when the client has taken those so far.
         Mark = 5 { handle: u64 },
-        Walked = 6 { handle: u64 },
+        Scanned = 6 { handle: u64 },
         /// A shared subscription of the connection has a queue, which it must ask for too.
         Join = 7 { handle: u64, group: &'a [u8], pattern: &'a [u8] },
         /// A further store lacks the session that is to be resumed.
@@ -559,11 +560,11 @@ record! {
     enum Addition {
         /// The session is to get the retained messages from `next` on, for a subscription that was
         /// made at the sequence `since`.
-        WalkBegun = 0 { subscription: Subscription<'a>, since: u64, next: u64 },
-        /// The first of these walks has sent the messages before `next`.
-        WalkPassed = 1 { next: u64 },
-        /// The first walk for this pattern is over.
-        WalkEnded = 2 { pattern: &'a [u8] },
+        ScanBegun = 0 { subscription: Subscription<'a>, since: u64, next: u64 },
+        /// The first of these scans has sent the messages before `next`.
+        ScanPassed = 1 { next: u64 },
+        /// The first scan for this pattern is over.
+        ScanEnded = 2 { pattern: &'a [u8] },
         Stamped = 3 { stamp: Stamp },
     }
 }
@@ -585,7 +586,7 @@ impl News<'_> {
         | News::Mark { handle }
         | News::Missing { handle }
         | News::CaughtUp { handle }
-        | News::Walked { handle }) = *self;
+        | News::Scanned { handle }) = *self;
         handle
     }
 }

@@ -7,7 +7,7 @@ use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, QUEUED_PREFIX, RETAI
 
 pub const STREAM: &str = "$MQTT_keeper";
 /// The prefix of the name of a session's state in the log. The session's number follows. The state
-/// with the number 0 has the [`Standing`] of the store.
+/// with the number 0 has the [`PartitionState`] of the store.
 const STATE: &str = ".mqtt";
 /// The prefix of the subjects of queued messages, as in nats-server.
 pub const QUEUED: &[u8] = QUEUED_PREFIX.as_bytes();

@@ -29,9 +29,9 @@ pub struct Message<'a> {
 
 /// Consecutive messages of one publisher that differ only in their payloads. They have the same
 /// subject and lengths, and no reply subject. So the server checks and routes only the first one,
-/// and delivers all. Most runs have one message.
+/// and delivers all. Most uniform batches have one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run<'a> {
+pub struct UniformBatch<'a> {
     pub first: Message<'a>,
     pub count: usize,
     /// All bytes from the first tail to the last.
@@ -40,16 +40,16 @@ pub struct Run<'a> {
     stride: usize,
 }
 
-/// [`Run::write_behind`] may write this many bytes too many before it truncates them. A buffer with
-/// room for them does not grow.
+/// [`UniformBatch::write_behind`] may write this many bytes too many before it truncates them. A
+/// buffer with room for them does not grow.
 pub const COPIED_BEYOND_MAX: usize = 64;
 
 const CRLF: &[u8] = b"\r\n";
 
-impl<'a> Run<'a> {
+impl<'a> UniformBatch<'a> {
     #[inline]
-    pub fn of_one(message: Message<'a>) -> Run<'a> {
-        Run {
+    pub fn of_one(message: Message<'a>) -> UniformBatch<'a> {
+        UniformBatch {
             first: message,
             count: 1,
             tails: message.tail,
@@ -57,11 +57,16 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// A run with its tails in `tails`, every `stride` bytes.
+    /// A uniform batch with its tails in `tails`, every `stride` bytes.
     #[inline]
-    pub fn new(first: Message<'a>, count: usize, tails: &'a [u8], stride: usize) -> Run<'a> {
+    pub fn new(
+        first: Message<'a>,
+        count: usize,
+        tails: &'a [u8],
+        stride: usize,
+    ) -> UniformBatch<'a> {
         debug_assert_eq!(tails.len(), (count - 1) * stride + first.tail.len());
-        Run {
+        UniformBatch {
             first,
             count,
             tails,
@@ -113,11 +118,11 @@ impl<'a> Run<'a> {
     }
 
     /// The same messages with another subject. `first` is the first message with that subject.
-    pub fn with_first<'b>(&self, first: Message<'b>) -> Run<'b>
+    pub fn with_first<'b>(&self, first: Message<'b>) -> UniformBatch<'b>
     where
         'a: 'b,
     {
-        Run {
+        UniformBatch {
             first,
             count: self.count,
             tails: self.tails,
@@ -125,38 +130,38 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The same messages in runs of at most `count`.
-    pub fn parts(&self, count: usize) -> impl Iterator<Item = Run<'a>> + use<'a> {
-        let Run { first, stride, .. } = *self;
+    /// The same messages in uniform batches of at most `count`.
+    pub fn parts(&self, count: usize) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
+        let UniformBatch { first, stride, .. } = *self;
         let len = first.tail.len();
         self.tails.chunks(stride * count).map(move |tails| {
             // The last tail of a part ends the part.
             let count = tails.len().div_ceil(stride);
             let tails = &tails[..(count - 1) * stride + len];
             let tail = &tails[..len];
-            Run::new(Message { tail, ..first }, count, tails, stride)
+            UniformBatch::new(Message { tail, ..first }, count, tails, stride)
         })
     }
 
     /// The first `count` messages. `count` is at least 1, and at most the number of all.
-    pub fn beginning(&self, count: usize) -> Run<'a> {
+    pub fn beginning(&self, count: usize) -> UniformBatch<'a> {
         let len = (count - 1) * self.stride + self.first.tail.len();
-        Run::new(self.first, count, &self.tails[..len], self.stride)
+        UniformBatch::new(self.first, count, &self.tails[..len], self.stride)
     }
 
     /// The messages after the first `count`. There must be at least one.
-    pub fn behind(&self, count: usize) -> Run<'a> {
+    pub fn behind(&self, count: usize) -> UniformBatch<'a> {
         let tails = &self.tails[count * self.stride..];
         let tail = &tails[..self.first.tail.len()];
         let first = Message { tail, ..self.first };
-        Run::new(first, self.count - count, tails, self.stride)
+        UniformBatch::new(first, self.count - count, tails, self.stride)
     }
 
-    /// Each message as a run of its own.
-    pub fn singly(&self) -> impl Iterator<Item = Run<'a>> + use<'a> {
+    /// Each message as a uniform batch of its own.
+    pub fn singly(&self) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
         let first = self.first;
         self.tails()
-            .map(move |tail| Run::of_one(Message { tail, ..first }))
+            .map(move |tail| UniformBatch::of_one(Message { tail, ..first }))
     }
 }
 
@@ -328,11 +333,11 @@ mod tests {
                 reply_len: 0,
                 header_len: None,
             };
-            let run = Run::new(first, count, &tails, stride);
+            let uniform = UniformBatch::new(first, count, &tails, stride);
             let head = vec![b'h'; head_len];
-            let expected: Vec<u8> = run.tails().flat_map(|tail| [&head, tail].concat()).collect();
+            let expected: Vec<u8> = uniform.tails().flat_map(|tail| [&head, tail].concat()).collect();
             let mut written = b"before".to_vec();
-            run.write_behind(&head, &mut written);
+            uniform.write_behind(&head, &mut written);
             prop_assert_eq!(written, [b"before", &expected[..]].concat());
         }
     }

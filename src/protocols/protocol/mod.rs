@@ -32,3 +32,7 @@ pub mod reply;
 pub mod route;
 pub mod sender;
 pub mod tail;
+
+// Another path to the module, for code outside this repository.
+#[doc(hidden)]
+pub use publish_batch as train;

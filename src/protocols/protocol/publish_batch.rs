@@ -1,18 +1,19 @@
-//! A train: consecutive messages of one connection that stay in the bytes in which they came.
-//! *Hot path* of streams.
+//! A publish batch: consecutive messages of one connection that stay in the bytes in which they
+//! came. *Hot path* of streams.
 //!
-//! Unlike the messages of a run, they may differ in subject, reply subject, headers and size. Their
-//! bytes are copied in one piece, with a [`Place`] for each message.
+//! Unlike the messages of a uniform batch, they may differ in subject, reply subject, headers and
+//! size. Their bytes are copied in one piece, with a [`Place`] for each message.
 
 use super::message::{Message, narrow};
 use super::parser::{Limits, Line};
 use trunkline_base::bytes::same;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
-/// The most bytes of a train. Each offset in it fits two bytes.
-pub const TRAIN_BYTES_MAX: usize = 32 << 10;
+/// The most bytes of a batch. Each offset in it fits two bytes.
+pub const PUBLISH_BATCH_BYTES_MAX: usize = 32 << 10;
 
-/// Six offsets in the bytes of a train ([`offsets`]). They are bytes, so parcels can carry them.
+/// Six offsets in the bytes of a batch ([`offsets`]). They are bytes, so parcels can carry
+/// them.
 pub type Place = [u8; 12];
 
 /// Where the subject and the tail begin, where the reply subject ends, where the headers and the
@@ -25,22 +26,22 @@ pub fn offsets(place: &Place) -> [u32; 6] {
 
 /// Some messages, in their order.
 #[derive(Clone, Copy, Debug)]
-pub struct Train<'a> {
+pub struct PublishBatch<'a> {
     pub bytes: &'a [u8],
     pub places: &'a [Place],
 }
 
-impl<'a> Train<'a> {
+impl<'a> PublishBatch<'a> {
     /// The messages after the first `count`.
-    pub fn behind(self, count: usize) -> Train<'a> {
+    pub fn behind(self, count: usize) -> PublishBatch<'a> {
         let places = &self.places[count..];
-        Train { places, ..self }
+        PublishBatch { places, ..self }
     }
 
     /// The first `count` messages.
-    pub fn beginning(self, count: usize) -> Train<'a> {
+    pub fn beginning(self, count: usize) -> PublishBatch<'a> {
         let places = &self.places[..count];
-        Train { places, ..self }
+        PublishBatch { places, ..self }
     }
 
     /// The subject and the size of each message.
@@ -113,35 +114,35 @@ impl Verbs for OfRoute<'_> {
 /// Reads messages up to the first operation that is something else, is not in the usual form, is
 /// not allowed, or is large enough to be shared. The parser of the connection judges that one.
 #[derive(Debug)]
-pub struct TrainReader<'a, V> {
+pub struct PublishBatchReader<'a, V> {
     bytes: &'a [u8],
     at: usize,
     verbs: V,
     limits: Limits,
 }
 
-impl<'a, V: Verbs> TrainReader<'a, V> {
-    pub fn new(bytes: &'a [u8], verbs: V, limits: Limits) -> TrainReader<'a, V> {
-        TrainReader {
-            bytes: &bytes[..bytes.len().min(TRAIN_BYTES_MAX)],
+impl<'a, V: Verbs> PublishBatchReader<'a, V> {
+    pub fn new(bytes: &'a [u8], verbs: V, limits: Limits) -> PublishBatchReader<'a, V> {
+        PublishBatchReader {
+            bytes: &bytes[..bytes.len().min(PUBLISH_BATCH_BYTES_MAX)],
             at: 0,
             verbs,
             limits,
         }
     }
 
-    /// The train of the first messages that were read. It has only their bytes.
-    pub fn train<'p>(&self, places: &'p [Place]) -> Train<'p>
+    /// The batch of the first messages that were read. It has only their bytes.
+    pub fn batch<'p>(&self, places: &'p [Place]) -> PublishBatch<'p>
     where
         'a: 'p,
     {
         let end = places.last().map_or(0, |last| offsets(last)[5] + 2);
         let bytes = &self.bytes[..end as usize];
-        Train { bytes, places }
+        PublishBatch { bytes, places }
     }
 }
 
-impl<'a, V: Verbs> Iterator for TrainReader<'a, V> {
+impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
     type Item = (Message<'a>, Place);
 
     #[inline(always)]
@@ -220,19 +221,19 @@ mod tests {
         for seed in 0..600 {
             let is_damaged = seed % 4 > 0;
             let bytes = wire(&mut Rng::from_seed(seed), words, is_damaged);
-            let mut reader = TrainReader::new(&bytes, verbs, LIMITS);
+            let mut reader = PublishBatchReader::new(&bytes, verbs, LIMITS);
             let (read, places): (Vec<_>, Vec<_>) = reader.by_ref().unzip();
-            let (train, mut at) = (reader.train(&places), 0);
+            let (batch, mut at) = (reader.batch(&places), 0);
             for message in &read {
                 let (expected, len) = parse(&bytes[at..]).expect("it is in the usual form");
                 assert_eq!(*message, expected, "seed {seed}");
                 at += len;
             }
-            assert_eq!(train.bytes.len(), at);
+            assert_eq!(batch.bytes.len(), at);
             assert!(is_damaged || at == bytes.len());
-            assert!(train.messages().eq(read.iter().copied()));
+            assert!(batch.messages().eq(read.iter().copied()));
             let subjects = read.iter().map(|one| (one.subject, one.size()));
-            assert!(train.subjects().eq(subjects));
+            assert!(batch.subjects().eq(subjects));
         }
     }
 
@@ -249,12 +250,12 @@ mod tests {
             let limits = RouteLimits {
                 names_accounts: !name.is_empty(),
                 payload: LIMITS.payload,
-                takes_runs: false,
+                takes_uniform_batches: false,
             };
             compare(OfRoute(name.as_bytes()), words, |bytes| {
                 match parse(bytes, &limits) {
-                    Ok(RouteStep::Op(RouteOp::Messages { account, run }, len)) => {
-                        (account == name.as_bytes()).then_some((run.first, len))
+                    Ok(RouteStep::Op(RouteOp::Messages { account, uniform }, len)) => {
+                        (account == name.as_bytes()).then_some((uniform.first, len))
                     }
                     _ => None,
                 }
@@ -265,9 +266,10 @@ mod tests {
     #[test]
     fn it_ends_before_a_large_message_and_at_its_limit() {
         let one = |size: usize| format!("PUB a r {size}\r\n{}\r\n", "x".repeat(size));
-        let count = |text: String| TrainReader::new(text.as_bytes(), OfClient, LIMITS).count();
+        let count =
+            |text: String| PublishBatchReader::new(text.as_bytes(), OfClient, LIMITS).count();
         assert_eq!(count(one(1) + &one(SHARED_TAIL_BYTES) + &one(1)), 1);
-        let fitting = TRAIN_BYTES_MAX / one(100).len();
+        let fitting = PUBLISH_BATCH_BYTES_MAX / one(100).len();
         assert_eq!(count(one(100).repeat(1000)), fitting);
     }
 }

@@ -99,7 +99,7 @@ impl ListenerPolicy {
 
     /// How to greet a client that is refused at once because there are too many. `None`: without
     /// `INFO`, because something else comes first.
-    pub fn farewell_greeting(&self) -> Option<Greeting> {
+    pub fn refusal_greeting(&self) -> Option<Greeting> {
         if self.websocket.is_some() {
             return None;
         }

@@ -7,7 +7,7 @@
 //!
 //! | import of | what happens | where |
 //! |---|---|---|
-//! | a stream | a subscription gets a shadow in the exporting account | `interest` |
+//! | a stream | a subscription gets an import subscription in the exporting account | `interest` |
 //! | a service | a request goes to the exporting account, its response comes back | `services` |
 //!
 //! | file | what it has |

@@ -11,13 +11,13 @@ use trunkline_base::limits::CACHED_SUBJECTS_MAX;
 const MARKS: usize = CACHED_SUBJECTS_MAX;
 
 #[derive(Debug, Default)]
-pub(super) struct Sketch {
+pub(super) struct AdmissionFilter {
     /// Empty until it is needed.
     marks: Box<[u16]>,
     coin: u64,
 }
 
-impl Sketch {
+impl AdmissionFilter {
     /// Notes that a subject is looked up. Returns whether it has been lately, too.
     pub(super) fn note_lookup(&mut self, tag: Tag) -> bool {
         if self.marks.is_empty() {

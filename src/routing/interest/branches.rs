@@ -1,5 +1,5 @@
 //! Branches: subjects that share their first tokens, and so all their recipients. *Hot path:
-//! [`Branch::covers`].* A branch is found once for a train of messages.
+//! [`Branch::covers`].* A branch is found once for a batch of messages.
 //!
 //! The subjects of a stream, and those of a consumer's acks, differ in tokens that no pattern
 //! names. A walk of the trie shows which these are. Patterns that are found by hash cannot be
@@ -47,10 +47,10 @@ pub(super) struct Depth {
 #[derive(Debug)]
 pub(super) struct HashedDepths(Box<[[u16; 2]]>);
 
-/// Whether messages of a subject may be in a train. The server acts on other subjects with `$` and
-/// `_`, and no branch covers both kinds.
+/// Whether messages of a subject may be in a publish batch. The server acts on other subjects with
+/// `$` and `_`, and no branch covers both kinds.
 #[inline]
-pub fn is_for_train(subject: &[u8]) -> bool {
+pub fn is_for_publish_batch(subject: &[u8]) -> bool {
     match subject.first() {
         None | Some(b'_') => false,
         Some(b'$') => {
@@ -92,7 +92,7 @@ impl HashedDepths {
     #[inline]
     pub(super) fn note(&mut self, key: Key<'_>, hasher: &Keyed) {
         let text = key.bytes();
-        if !is_for_train(text) {
+        if !is_for_publish_batch(text) {
             return;
         }
         let count = text.iter().filter(|byte| **byte == b'.').count() + 1;
@@ -129,8 +129,9 @@ fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
 }
 
 impl Interest {
-    /// The branch of a subject that [`is_for_train`]. `None` if its last token may matter. Denied
-    /// subjects are not considered, so the branch is of no use for an answer that is filtered.
+    /// The branch of a subject that [`is_for_publish_batch`]. `None` if its last token may matter.
+    /// Denied subjects are not considered, so the branch is of no use for an answer that is
+    /// filtered.
     pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
         let (account, checked) = (scope.account(), Subject::new(subject)?);
         let mut depth = self.hashed_depths.of(account, subject, &self.hasher);
@@ -146,7 +147,7 @@ impl Interest {
             .charge(price::LOOK_UP + price::LOOK_UP_EACH * visited);
         let mut dots = memchr::memchr_iter(b'.', subject);
         let prefix = &subject[..=dots.nth(depth.named - 1)?];
-        if self.ways.has_any(account) || self.may_import(account, prefix) {
+        if self.routed_replies.has_any(account) || self.may_import(account, prefix) {
             return None;
         }
         let (own, open_from) = (

@@ -13,13 +13,13 @@
 //!   (CLOCK). All accounts share that room.
 //! - Subjects that are used once, such as those of replies, do not fill the cache. When it holds
 //!   some thousand answers, it takes a new one only when the subject is looked up again
-//!   ([`Sketch`]). It takes none for long subjects.
+//!   ([`AdmissionFilter`]). It takes none for long subjects.
 //! - An answer that has not been used for a minute is dropped ([`Cache::age`]), and its memory
 //!   given back.
 //! - No step takes long. The search for room ends after some entries, and then the new answer is
 //!   not remembered.
 
-use super::admission_filter::Sketch;
+use super::admission_filter::AdmissionFilter;
 use super::epochs::{Epochs, Stamp};
 use super::fanout::Answer;
 use super::space::{Audience, Scope};
@@ -47,7 +47,7 @@ pub(super) struct Cache {
     /// The memory of all entries with what belongs to them.
     bytes: usize,
     pub(super) bytes_max: usize,
-    sketch: Sketch,
+    admission_filter: AdmissionFilter,
     /// How many subscriptions and groups the answers name, and the most that one ever named.
     named: usize,
     widest: usize,
@@ -105,7 +105,7 @@ impl Cache {
             due: 0,
             bytes: 0,
             bytes_max: CACHED_BYTES_MAX,
-            sketch: Sketch::default(),
+            admission_filter: AdmissionFilter::default(),
             named: 0,
             widest: 0,
             audiences: vec![Audience::ALL],
@@ -193,7 +193,7 @@ impl Cache {
     /// the subject.
     pub(super) fn admits(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         subject.len() <= CACHED_SUBJECT_BYTES_MAX
-            && (!self.is_selective() || self.sketch.note_lookup(Tag::new(scope, hash)))
+            && (!self.is_selective() || self.admission_filter.note_lookup(Tag::new(scope, hash)))
     }
 
     /// Whether it takes only subjects that are looked up again.
@@ -323,7 +323,7 @@ impl Cache {
             self.table = HashTable::new();
         }
         if len < CACHED_AT_ONCE / 2 {
-            self.sketch.forget();
+            self.admission_filter.forget();
         }
     }
 

@@ -1,11 +1,11 @@
 //! Subscriptions that begin and end, here and on other shards. *Off the hot path.*
 //!
 //! Invariants
-//! - [`Wants`] is announced for the first plain subscription of a pattern, when the last one has
-//!   ended, when the number of many has doubled or halved, and for every change in the number of a
-//!   queue group's members. So the other shards always know what they need.
-//! - A subscription that a stream import concerns has *shadows* in the exporting accounts:
-//!   subscriptions of the same connection with the same sid, which end with it.
+//! - [`InterestUpdate`] is announced for the first plain subscription of a pattern, when the last
+//!   one has ended, when the number of many has doubled or halved, and for every change in the
+//!   number of a queue group's members. So the other shards always know what they need.
+//! - A subscription that a stream import concerns has *import subscriptions* in the exporting
+//!   accounts: subscriptions of the same connection with the same sid, which end with it.
 
 use super::cache::Cache;
 use super::epochs::Epochs;
@@ -27,7 +27,7 @@ use trunkline_base::subject::{Pattern, user_inbox};
 
 /// A change that the other shards must know: this shard now has `weight` such subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wants<'a> {
+pub struct InterestUpdate<'a> {
     pub layer: Layer,
     pub pattern: &'a [u8],
     /// Empty for plain subscriptions. Their weight is 0 or 1, or their rough number if they are
@@ -39,10 +39,15 @@ pub struct Wants<'a> {
     pub is_first: bool,
 }
 
-impl<'a> Wants<'a> {
+impl<'a> InterestUpdate<'a> {
     /// Subscriptions that begin, or with a weight of 0, that end.
-    pub fn new(layer: Layer, pattern: &'a [u8], queue: &'a [u8], weight: u32) -> Wants<'a> {
-        Wants {
+    pub fn new(
+        layer: Layer,
+        pattern: &'a [u8],
+        queue: &'a [u8],
+        weight: u32,
+    ) -> InterestUpdate<'a> {
+        InterestUpdate {
             layer,
             pattern,
             queue,
@@ -54,7 +59,7 @@ impl<'a> Wants<'a> {
 
 /// What a connection of this shard subscribes to.
 #[derive(Clone, Copy, Debug)]
-pub struct Wish<'a> {
+pub struct NewSubscription<'a> {
     pub account: AccountId,
     /// Of the connection.
     pub slot: Slot,
@@ -66,7 +71,7 @@ pub struct Wish<'a> {
 
 /// Why a subscription is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TooMuch {
+pub enum LimitExceeded {
     /// The pattern has [`QUEUE_GROUPS_MAX`] queue groups.
     Groups,
     /// The connection has [`TWINS_MAX`] subscriptions whose pattern another one of its
@@ -81,9 +86,9 @@ impl Interest {
     /// know.
     pub fn subscribe(
         &mut self,
-        wish: &Wish<'_>,
-        announce: &mut impl FnMut(&Wants<'_>),
-    ) -> Result<SubscriptionId, TooMuch> {
+        wish: &NewSubscription<'_>,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
+    ) -> Result<SubscriptionId, LimitExceeded> {
         let key = self.patterns.key(Layer::own(wish.account), wish.pattern);
         self.check(wish, key)?;
         Ok(self.subscribe_checked(key, wish, announce))
@@ -93,8 +98,8 @@ impl Interest {
     /// that shard has checked it, and still announces the same pattern.
     pub fn subscribe_moved(
         &mut self,
-        wish: &Wish<'_>,
-        announce: &mut impl FnMut(&Wants<'_>),
+        wish: &NewSubscription<'_>,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
         let key = self.patterns.key(Layer::own(wish.account), wish.pattern);
         self.subscribe_checked(key, wish, announce)
@@ -103,28 +108,32 @@ impl Interest {
     fn subscribe_checked(
         &mut self,
         key: Key<'_>,
-        wish: &Wish<'_>,
-        announce: &mut impl FnMut(&Wants<'_>),
+        wish: &NewSubscription<'_>,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
         let id = self.add(key, wish, announce);
-        if self.imports_streams(wish.account) || self.tallies.is_user_inbox(id) {
-            self.add_shadows(id, wish, announce);
+        if self.imports_streams(wish.account) || self.delivery_counts.is_user_inbox(id) {
+            self.add_imported(id, wish, announce);
         }
         self.count_subscribed(wish.account);
         id
     }
 
-    /// Ends a subscription of this shard, and its shadows.
-    pub fn unsubscribe(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
-        for shadow in self.own.shadows.take_of(id) {
-            self.remove(shadow, announce);
+    /// Ends a subscription of this shard, and its import subscriptions.
+    pub fn unsubscribe(
+        &mut self,
+        id: SubscriptionId,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
+    ) {
+        for import_subscription in self.own.imported.take_of(id) {
+            self.remove(import_subscription, announce);
         }
         self.count_unsubscribed(id);
         self.remove(id, announce);
     }
 
     /// Notes what another shard wants from now on.
-    pub fn peer_wants(&mut self, peer: ShardId, wants: &Wants<'_>) {
+    pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let (layer, queue, weight) = (wants.layer, wants.queue, wants.weight);
         if layer.is_links() && !queue.is_empty() {
             return self.peer_link_wants(peer, wants);
@@ -142,8 +151,7 @@ impl Interest {
         }
         let found = self.patterns.find(key);
         let is_named = |id: PatternId| self.patterns[id].shards.contains(peer);
-        if queue.is_empty() && !found.is_some_and(is_named) && self.keeps_nameless(peer, key, wants)
-        {
+        if queue.is_empty() && !found.is_some_and(is_named) && self.keeps_hashed(peer, key, wants) {
             return;
         }
         let id = match found {
@@ -158,7 +166,7 @@ impl Interest {
             } else {
                 shards.remove(peer);
             }
-            self.popularity.set_elsewhere(id, peer, weight);
+            self.subscription_counts.set_elsewhere(id, peer, weight);
         } else {
             self.own.groups.set_elsewhere(id, queue, peer, weight);
         }
@@ -179,21 +187,21 @@ impl Interest {
 
     /// Notes plain subscriptions of another shard that has no entry in `patterns` for them. Returns
     /// whether it needs none.
-    fn keeps_nameless(&mut self, peer: ShardId, key: Key<'_>, wants: &Wants<'_>) -> bool {
-        let Some(nameless) = &mut self.nameless else {
+    fn keeps_hashed(&mut self, peer: ShardId, key: Key<'_>, wants: &InterestUpdate<'_>) -> bool {
+        let Some(hashed) = &mut self.hashed else {
             return false;
         };
         let is_kept = match (wants.is_first, wants.weight) {
-            (true, _) if nameless.is_ending => false,
-            (false, weight) if nameless.is_ending => {
-                nameless.remove(key, peer);
+            (true, _) if hashed.is_ending => false,
+            (false, weight) if hashed.is_ending => {
+                hashed.remove(key, peer);
                 weight == 0
             }
             (true, 0) | (false, 1) => return true,
-            (true, 1) => nameless.add(key, peer),
+            (true, 1) => hashed.add(key, peer),
             (true, _) => false,
             (false, weight) => {
-                nameless.remove(key, peer);
+                hashed.remove(key, peer);
                 weight == 0
             }
         };
@@ -215,8 +223,8 @@ impl Interest {
     pub(super) fn add(
         &mut self,
         key: Key<'_>,
-        wish: &Wish<'_>,
-        announce: &mut impl FnMut(&Wants<'_>),
+        wish: &NewSubscription<'_>,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> SubscriptionId {
         self.budget.charge(price_of_change(key));
         let pattern = match self.patterns.find(key) {
@@ -232,7 +240,7 @@ impl Interest {
             if next != NONE {
                 subscriptions[next].position.set_previous(id);
                 let others = slots(subscriptions, next);
-                before = self.popularity.join(pattern, wish.slot, others) - 1;
+                before = self.subscription_counts.join(pattern, wish.slot, others) - 1;
             }
             let previous = NONE;
             let position = ListPosition::Plain { next, previous };
@@ -241,7 +249,7 @@ impl Interest {
             let (group, index) = self.own.groups.join(pattern, wish.queue, id);
             let weight = self.own.groups.get(group).weight();
             if matches!(key.text, Text::Wildcard(_)) {
-                self.popularity.join_group(pattern, wish.slot);
+                self.subscription_counts.join_group(pattern, wish.slot);
             }
             (ListPosition::Member { group, index }, Some(weight))
         };
@@ -252,14 +260,14 @@ impl Interest {
             position: position.pack(),
         });
         debug_assert_eq!(given, id, "the slab has foretold it");
-        self.tallies.begin(id);
+        self.delivery_counts.begin(id);
         if user_inbox::is_qualified(wish.pattern.as_bytes()) {
-            self.tallies.mark_user_inbox(id);
+            self.delivery_counts.mark_user_inbox(id);
         }
         self.watches.note(key.layer.account());
         outdate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
-            announce(&Wants {
+            announce(&InterestUpdate {
                 layer: key.layer,
                 pattern: key.bytes(),
                 queue: wish.queue,
@@ -271,11 +279,15 @@ impl Interest {
     }
 
     /// Ends a subscription of a layer.
-    pub(super) fn remove(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
+    pub(super) fn remove(
+        &mut self,
+        id: SubscriptionId,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
+    ) {
         let Some(gone) = self.own.subscriptions.remove(id) else {
             return;
         };
-        self.tallies.end(id);
+        self.delivery_counts.end(id);
         let subscriptions = &mut self.own.subscriptions;
         match gone.position.unpack() {
             ListPosition::Member { group, index } => {
@@ -286,7 +298,8 @@ impl Interest {
                 let queue = groups.get(group).name.clone();
                 let weight = groups.get(group).weight();
                 groups.drop_if_empty(group);
-                self.popularity.leave_group(gone.pattern, gone.slot);
+                self.subscription_counts
+                    .leave_group(gone.pattern, gone.slot);
                 self.changed(gone.pattern, &queue, Some(weight), announce);
             }
             ListPosition::Plain { next, previous } => {
@@ -301,7 +314,9 @@ impl Interest {
                 let mut left = 0;
                 if *first != NONE {
                     let others = slots(subscriptions, *first);
-                    left = self.popularity.leave(gone.pattern, gone.slot, others);
+                    left = self
+                        .subscription_counts
+                        .leave(gone.pattern, gone.slot, others);
                 }
                 self.changed(gone.pattern, b"", change_of(left + 1, left), announce);
             }
@@ -309,31 +324,31 @@ impl Interest {
     }
 
     /// Gives a subscription its alias, and what the stream imports of its account bring.
-    pub(super) fn add_shadows(
+    pub(super) fn add_imported(
         &mut self,
         id: SubscriptionId,
-        wish: &Wish<'_>,
-        announce: &mut impl FnMut(&Wants<'_>),
+        wish: &NewSubscription<'_>,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let accounts = Arc::clone(&self.own.accounts);
-        for (import, layer, theirs) in shadows_of(&accounts, wish, &mut self.budget) {
+        for (import, layer, theirs) in imported_of(&accounts, wish, &mut self.budget) {
             let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
-            let shadow = self.add(self.patterns.key(layer, pattern), wish, announce);
+            let import_subscription = self.add(self.patterns.key(layer, pattern), wish, announce);
             let import = Arc::clone(import);
             self.own
-                .shadows
-                .add(id, shadow, Some((wish.account, import)));
+                .imported
+                .add(id, import_subscription, Some((wish.account, import)));
         }
         if let Some(alias) = user_inbox::unqualified(wish.pattern.as_bytes())
             && let Some(pattern) = Pattern::new(&alias).filter(|it| it.is_literal())
-            && self.own.sights.may_share_consumers(wish.slot)
+            && self.own.delivery_permissions.may_share_consumers(wish.slot)
         {
-            let shadow = self.add(
+            let import_subscription = self.add(
                 self.patterns.key(Layer::own(wish.account), pattern),
                 wish,
                 announce,
             );
-            self.own.shadows.add(id, shadow, None);
+            self.own.imported.add(id, import_subscription, None);
         }
     }
 
@@ -342,21 +357,21 @@ impl Interest {
         account.is_some_and(|account| !account.streams.is_empty())
     }
 
-    /// Whether a subscription may be added, and its shadows. `key` is its own pattern.
+    /// Whether a subscription may be added, and its import subscriptions. `key` is its own pattern.
     ///
     /// What other shards announce is never refused, nor is what a new configuration brings. Several
     /// shards may take in patterns at the same time that they do not know of each other. So for a
     /// moment there may be as many times more patterns than the limits allow.
-    fn check(&mut self, wish: &Wish<'_>, key: Key<'_>) -> Result<(), TooMuch> {
-        if self.popularity.twins_of(wish.slot) >= TWINS_MAX && self.has_twin(wish, key) {
-            return Err(TooMuch::Twins);
+    fn check(&mut self, wish: &NewSubscription<'_>, key: Key<'_>) -> Result<(), LimitExceeded> {
+        if self.subscription_counts.twins_of(wish.slot) >= TWINS_MAX && self.has_twin(wish, key) {
+            return Err(LimitExceeded::Twins);
         }
         self.check_one(key, wish.queue)?;
         if !self.imports_streams(wish.account) {
             return Ok(());
         }
         let accounts = Arc::clone(&self.own.accounts);
-        for (_, layer, theirs) in shadows_of(&accounts, wish, &mut self.budget) {
+        for (_, layer, theirs) in imported_of(&accounts, wish, &mut self.budget) {
             let pattern = Pattern::new(&theirs).expect("it was checked when it was made");
             self.check_one(self.patterns.key(layer, pattern), wish.queue)?;
         }
@@ -364,19 +379,19 @@ impl Interest {
     }
 
     /// Whether the connection has another subscription with the same pattern.
-    fn has_twin(&self, wish: &Wish<'_>, key: Key<'_>) -> bool {
+    fn has_twin(&self, wish: &NewSubscription<'_>, key: Key<'_>) -> bool {
         let Some(id) = self.patterns.find(key) else {
             return false;
         };
         if wish.queue.is_empty() {
             let all = slots(&self.own.subscriptions, self.patterns[id].plain);
-            self.popularity.has(id, wish.slot, all)
+            self.subscription_counts.has(id, wish.slot, all)
         } else {
-            self.popularity.is_in_group(id, wish.slot)
+            self.subscription_counts.is_in_group(id, wish.slot)
         }
     }
 
-    pub(super) fn check_one(&mut self, key: Key<'_>, queue: &[u8]) -> Result<(), TooMuch> {
+    pub(super) fn check_one(&mut self, key: Key<'_>, queue: &[u8]) -> Result<(), LimitExceeded> {
         if !queue.is_empty() {
             self.check_groups(key, queue)?;
         }
@@ -392,23 +407,23 @@ impl Interest {
         self.budget.charge(2 * price_of_change(key));
         let (before, after) = self.patterns.visits_with(key.layer, pattern);
         if after > WALK_NODES_MAX && after > before {
-            return Err(TooMuch::Wildcards);
+            return Err(LimitExceeded::Wildcards);
         }
         Ok(())
     }
 
-    fn check_groups(&self, key: Key<'_>, queue: &[u8]) -> Result<(), TooMuch> {
+    fn check_groups(&self, key: Key<'_>, queue: &[u8]) -> Result<(), LimitExceeded> {
         let groups = &self.own.groups;
         match self.patterns.find(key) {
             Some(id) if groups.count(id) < QUEUE_GROUPS_MAX => Ok(()),
-            Some(id) if groups.find(id, queue).is_none() => Err(TooMuch::Groups),
+            Some(id) if groups.find(id, queue).is_none() => Err(LimitExceeded::Groups),
             Some(_) | None => Ok(()),
         }
     }
 
     pub(super) fn add_pattern(&mut self, key: Key<'_>) -> PatternId {
         if key.layer.is_importers() {
-            self.own.shadows.pattern_added(key.layer.account());
+            self.own.imported.pattern_added(key.layer.account());
         }
         self.remote.count_added(key.layer);
         self.hashed_depths.note(key, &self.hasher);
@@ -422,14 +437,14 @@ impl Interest {
         id: PatternId,
         queue: &[u8],
         weight: Option<u32>,
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let key = self.patterns.key_of(id);
         self.budget.charge(price_of_change(key));
         self.watches.note(key.layer.account());
         outdate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
-            announce(&Wants {
+            announce(&InterestUpdate {
                 layer: key.layer,
                 pattern: key.bytes(),
                 queue,
@@ -443,7 +458,7 @@ impl Interest {
             return;
         }
         if key.layer.is_importers() {
-            self.own.shadows.pattern_removed(key.layer.account());
+            self.own.imported.pattern_removed(key.layer.account());
         }
         self.remote.count_removed(key.layer);
         let hash = key.hash();
@@ -490,11 +505,11 @@ fn change_of(before: u32, now: u32) -> Option<u32> {
     (told != announced(before)).then_some(told)
 }
 
-/// The shadows of a subscription: for each stream import that concerns it, the layer and the
-/// pattern in the exporting account. Pays for the search.
-fn shadows_of<'a, 'w>(
+/// The import subscriptions of a subscription: for each stream import that concerns it, the layer
+/// and the pattern in the exporting account. Pays for the search.
+fn imported_of<'a, 'w>(
     accounts: &'a Accounts,
-    wish: &Wish<'w>,
+    wish: &NewSubscription<'w>,
     budget: &mut Budget,
 ) -> impl Iterator<Item = (&'a Arc<StreamImport>, Layer, Vec<u8>)> + use<'a, 'w> {
     let streams = accounts.get(wish.account).map(|account| &account.streams);

@@ -8,7 +8,7 @@ use trunkline_base::key_map::KeyMap;
 
 /// Deliveries per subscription of a shard.
 #[derive(Debug, Default)]
-pub struct Tallies {
+pub struct DeliveryCounts {
     counts: Vec<u64>,
     /// The last delivery of subscriptions that are marked with [`LIMITED`].
     limits: KeyMap<SubscriptionId, u64>,
@@ -19,7 +19,7 @@ const LIMITED: u64 = 1 << 63;
 /// Set in the count of a subscription to the inbox of a user with grants, and in that of its alias.
 const USER_INBOX: u64 = 1 << 62;
 
-impl Tallies {
+impl DeliveryCounts {
     /// Counts from 0 for a new subscription.
     pub(super) fn begin(&mut self, id: SubscriptionId) {
         let index = id as usize;
@@ -68,7 +68,7 @@ impl Tallies {
 
     /// Whether a subscription takes messages without a look at each.
     #[inline]
-    pub fn takes_runs(&self, id: SubscriptionId) -> bool {
+    pub fn takes_uniform_batches(&self, id: SubscriptionId) -> bool {
         self.counts[id as usize] & (LIMITED | USER_INBOX) == 0
     }
 
@@ -111,7 +111,7 @@ impl Tallies {
 
     /// Counts several deliveries to a subscription that is not limited.
     #[inline]
-    pub fn count_run(&mut self, id: SubscriptionId, deliveries: usize) {
+    pub fn count_many(&mut self, id: SubscriptionId, deliveries: usize) {
         debug_assert!(!self.is_limited(id));
         self.counts[id as usize] += deliveries as u64;
     }
@@ -130,26 +130,32 @@ mod tests {
 
     #[test]
     fn a_limited_subscription_is_spent_with_its_last_delivery_and_not_before() {
-        let mut tallies = Tallies::default();
-        tallies.begin(3);
-        assert!(!tallies.count(3));
-        tallies.limit(3, 3);
-        assert_eq!((tallies.delivered(3), tallies.is_spent(3)), (1, false));
-        assert!(!tallies.count(3));
-        assert!(tallies.count(3));
-        assert_eq!((tallies.delivered(3), tallies.is_spent(3)), (3, true));
+        let mut delivery_counts = DeliveryCounts::default();
+        delivery_counts.begin(3);
+        assert!(!delivery_counts.count(3));
+        delivery_counts.limit(3, 3);
+        assert_eq!(
+            (delivery_counts.delivered(3), delivery_counts.is_spent(3)),
+            (1, false)
+        );
+        assert!(!delivery_counts.count(3));
+        assert!(delivery_counts.count(3));
+        assert_eq!(
+            (delivery_counts.delivered(3), delivery_counts.is_spent(3)),
+            (3, true)
+        );
     }
 
     #[test]
     fn the_next_subscription_of_that_name_begins_without_count_and_limit() {
-        let mut tallies = Tallies::default();
-        tallies.begin(0);
-        tallies.limit(0, 1);
-        assert!(tallies.count(0));
-        tallies.end(0);
-        tallies.begin(0);
-        assert!(!tallies.is_spent(0));
-        assert!(!tallies.count(0));
-        assert_eq!(tallies.delivered(0), 1);
+        let mut delivery_counts = DeliveryCounts::default();
+        delivery_counts.begin(0);
+        delivery_counts.limit(0, 1);
+        assert!(delivery_counts.count(0));
+        delivery_counts.end(0);
+        delivery_counts.begin(0);
+        assert!(!delivery_counts.is_spent(0));
+        assert!(!delivery_counts.count(0));
+        assert_eq!(delivery_counts.delivered(0), 1);
     }
 }

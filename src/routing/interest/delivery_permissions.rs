@@ -14,19 +14,19 @@ const REMEMBERED_MAX: usize = 8;
 
 /// By slot. It is empty on a shard without such clients.
 #[derive(Debug, Default)]
-pub(super) struct Sights(Vec<Option<Box<Sight>>>);
+pub(super) struct DeliveryPermissions(Vec<Option<Box<GrantedStreams>>>);
 
 #[derive(Debug)]
-struct Sight {
+struct GrantedStreams {
     permissions: Arc<Permissions>,
     remembered: RefCell<Vec<(AckStem, Scope)>>,
 }
 
-impl Sights {
+impl DeliveryPermissions {
     /// Whether a client may use any consumer that another user has made.
     pub(super) fn may_share_consumers(&self, slot: Slot) -> bool {
-        let sight = self.0.get(slot.index()).and_then(Option::as_deref);
-        let grants = sight.and_then(|it| it.permissions.grants());
+        let granted = self.0.get(slot.index()).and_then(Option::as_deref);
+        let grants = granted.and_then(|it| it.permissions.grants());
         grants.is_none_or(|all| all.entries.iter().any(|it| it.right == Right::Consume))
     }
 
@@ -42,7 +42,7 @@ impl Sights {
         }
         if let Some(place) = self.0.get_mut(slot.index()) {
             *place = permissions.map(|permissions| {
-                Box::new(Sight {
+                Box::new(GrantedStreams {
                     permissions,
                     remembered: RefCell::default(),
                 })
@@ -54,17 +54,17 @@ impl Sights {
     /// Whether a connection must not get the delivery with this subject and this reply subject.
     #[inline]
     pub(super) fn withholds(&self, slot: Slot, shown: &[u8], reply: &[u8]) -> bool {
-        let Some(Some(sight)) = self.0.get(slot.index()) else {
+        let Some(Some(granted)) = self.0.get(slot.index()) else {
             return false;
         };
-        let verdict = (sight.remembered.borrow().iter())
+        let verdict = (granted.remembered.borrow().iter())
             .find(|(stem, _)| stem.begins(reply))
             .map(|(_, scope)| scope.covers(shown));
-        !verdict.unwrap_or_else(|| sight.learn(shown, reply))
+        !verdict.unwrap_or_else(|| granted.learn(shown, reply))
     }
 }
 
-impl Sight {
+impl GrantedStreams {
     #[cold]
     fn learn(&self, shown: &[u8], reply: &[u8]) -> bool {
         let (Some(grants), Some((stem, stream, _))) =

@@ -13,7 +13,7 @@
 
 use super::epochs::Area;
 use super::groups::GroupId;
-use super::stream_leaders::FarStream;
+use super::stream_leaders::RemoteStream;
 use super::subscription_counts::FEW;
 use super::{LinkPlace, SubscriptionId};
 use std::ops::Range;
@@ -83,7 +83,7 @@ pub struct Fanout {
     /// Whether a link of this shard has plain subscriptions or members of a group behind it.
     pub has_links: bool,
     /// The stream behind a link of this shard that answers requests.
-    pub far_stream: FarStream,
+    pub remote_stream: RemoteStream,
     /// The subject is hidden from a member of a queue group on this shard, or may be.
     pub hides_from_members: bool,
     /// Ways into other accounts. Few subjects have any.
@@ -359,7 +359,7 @@ impl Fanout {
             shards: self.shards,
             links: self.links.clone(),
             has_links: true,
-            far_stream: self.far_stream,
+            remote_stream: self.remote_stream,
             price_of_heads: self.price_of_heads,
             load: self.load,
             price_of_load: self.price_of_load,

@@ -19,14 +19,14 @@ use super::digest::Hashes;
 use super::patterns::{Key, Text};
 use super::space::Layer;
 use super::subscription_counts::FEW;
-use super::{Interest, NONE, PatternId, Wants};
+use super::{Interest, InterestUpdate, NONE, PatternId};
 use trunkline_base::budget::price;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::INBOX_PREFIX;
 
 #[derive(Debug)]
-pub(super) struct Nameless {
+pub(super) struct HashedPatterns {
     literals: Hashes,
     /// By the tokens before the `*`.
     inboxes: Hashes,
@@ -38,14 +38,14 @@ pub(super) struct Nameless {
 impl Interest {
     /// From now on, the patterns that other shards announce are kept by name.
     pub fn begin_naming(&mut self) {
-        if let Some(nameless) = &mut self.nameless {
-            nameless.is_ending = true;
+        if let Some(hashed) = &mut self.hashed {
+            hashed.is_ending = true;
         }
     }
 
     /// All other shards have announced their patterns again since [`Interest::begin_naming`].
     pub fn end_naming(&mut self) {
-        let left = self.nameless.take().map_or(0, |nameless| nameless.len());
+        let left = self.hashed.take().map_or(0, |hashed| hashed.len());
         debug_assert_eq!(left, 0, "each hash has got its name, or has ended");
     }
 
@@ -54,27 +54,27 @@ impl Interest {
     pub fn announce_again(
         &mut self,
         id: PatternId,
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> Option<PatternId> {
         self.budget.charge(price::NODE);
         let own = self.patterns.get(id).filter(|wanted| {
             let layer = wanted.layer();
             layer == Layer::own(layer.account()) && wanted.plain != NONE
         });
-        if let Some(wanted) = own.filter(|_| self.popularity.count_here(id) <= FEW) {
+        if let Some(wanted) = own.filter(|_| self.subscription_counts.count_here(id) <= FEW) {
             self.budget.charge(price::SUBSCRIPTION);
-            announce(&Wants {
+            announce(&InterestUpdate {
                 is_first: false,
-                ..Wants::new(wanted.layer(), wanted.text(), b"", 1)
+                ..InterestUpdate::new(wanted.layer(), wanted.text(), b"", 1)
             });
         }
         Some(id + 1).filter(|next| *next < self.patterns.bound())
     }
 }
 
-impl Nameless {
-    pub(super) fn new(hasher: Keyed) -> Nameless {
-        Nameless {
+impl HashedPatterns {
+    pub(super) fn new(hasher: Keyed) -> HashedPatterns {
+        HashedPatterns {
             literals: Hashes::default(),
             inboxes: Hashes::default(),
             hasher,

@@ -1,12 +1,15 @@
 //! Subscriptions that a stream import makes in the exporting account. *Off the hot path*: needed
 //! when an answer is made.
 //!
-//! A literal inbox of a user with grants has a shadow without an import, its *alias*: the name that
-//! its client has given. A push consumer that another user has made delivers there.
+//! nats-server calls them shadow subscriptions.
+//!
+//! A literal inbox of a user with grants has an import subscription without an import, its *alias*:
+//! the name that its client has given. A push consumer that another user has made delivers there.
 //!
 //! Invariants
-//! - A shadow ends with its parent, the subscription for which it was made.
-//! - [`Shadows::has_importers`] is true as long as any shard has a shadow in the account.
+//! - An import subscription ends with its parent, the subscription for which it was made.
+//! - [`ImportSubscriptions::has_importers`] is true as long as any shard has an import subscription
+//!   in the account.
 
 use super::SubscriptionId;
 use crate::account::StreamImport;
@@ -16,20 +19,20 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::keyed::Keyed;
 
-/// The shadows of one shard.
+/// The import subscriptions of one shard.
 #[derive(Debug)]
-pub(super) struct Shadows {
+pub(super) struct ImportSubscriptions {
     /// The importing account, and the import. `None` for an alias.
     made_by: KeyMap<SubscriptionId, Option<(AccountId, Arc<StreamImport>)>>,
-    /// Shadows by parent.
+    /// Import subscriptions by parent.
     children: KeyMap<SubscriptionId, Vec<SubscriptionId>>,
-    /// How many patterns have shadows, on any shard, by exporting account.
+    /// How many patterns have import subscriptions, on any shard, by exporting account.
     patterns: HashMap<AccountId, usize, Keyed>,
 }
 
-impl Shadows {
-    pub(super) fn new(seed: u64) -> Shadows {
-        Shadows {
+impl ImportSubscriptions {
+    pub(super) fn new(seed: u64) -> ImportSubscriptions {
+        ImportSubscriptions {
             made_by: KeyMap::new(),
             children: KeyMap::new(),
             patterns: HashMap::with_hasher(Keyed::with_seed(seed)),
@@ -48,26 +51,28 @@ impl Shadows {
     pub(super) fn add(
         &mut self,
         parent: SubscriptionId,
-        shadow: SubscriptionId,
+        import_subscription: SubscriptionId,
         import: Option<(AccountId, Arc<StreamImport>)>,
     ) {
-        self.made_by.insert(shadow, import);
-        self.children.get_or_default(parent).push(shadow);
+        self.made_by.insert(import_subscription, import);
+        self.children
+            .get_or_default(parent)
+            .push(import_subscription);
     }
 
-    /// The shadows of a subscription.
+    /// The import subscriptions of a subscription.
     pub(super) fn of(&self, parent: SubscriptionId) -> &[SubscriptionId] {
         self.children.get(parent).map_or(&[], Vec::as_slice)
     }
 
-    /// Forgets the shadows of a subscription that ends. The caller ends them.
+    /// Forgets the import subscriptions of a subscription that ends. The caller ends them.
     pub(super) fn take_of(&mut self, parent: SubscriptionId) -> Vec<SubscriptionId> {
         if self.children.is_empty() {
             return Vec::new();
         }
         let children = self.children.remove(parent).unwrap_or_default();
-        for shadow in &children {
-            self.made_by.remove(*shadow);
+        for import_subscription in &children {
+            self.made_by.remove(*import_subscription);
         }
         children
     }
@@ -76,7 +81,8 @@ impl Shadows {
         self.made_by.contains(id)
     }
 
-    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    /// The importing account and the import that has made an import subscription. `None` for other
+    /// subscriptions.
     pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         let (importer, import) = self.made_by.get(id)?.as_ref()?;
         Some((*importer, import))
@@ -86,12 +92,12 @@ impl Shadows {
         matches!(self.made_by.get(id), Some(None))
     }
 
-    /// A pattern has its first shadow.
+    /// A pattern has its first import subscription.
     pub(super) fn pattern_added(&mut self, exporter: AccountId) {
         *self.patterns.entry(exporter).or_default() += 1;
     }
 
-    /// A pattern has no shadow any more.
+    /// A pattern has no import subscription any more.
     pub(super) fn pattern_removed(&mut self, exporter: AccountId) {
         if let Some(count) = self.patterns.get_mut(&exporter) {
             *count -= 1;

@@ -4,7 +4,7 @@
 //! publisher's shard must pick a shard whose link takes the message, and not every link takes every
 //! message. For queue groups, each shard therefore knows the weight of each link.
 
-use super::{Interest, Layer, LinkLayer, OwnedWish, Wants};
+use super::{Interest, InterestUpdate, Layer, LinkLayer, OwnedSubscription};
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::subject::Pattern;
 
@@ -24,7 +24,7 @@ pub(super) fn group_of_link(queue: &[u8], link: Slot) -> Vec<u8> {
 impl Interest {
     /// Notes an announcement with a [`group_of_link`].
     #[inline(never)]
-    pub(super) fn peer_link_wants(&mut self, shard: ShardId, wants: &Wants<'_>) {
+    pub(super) fn peer_link_wants(&mut self, shard: ShardId, wants: &InterestUpdate<'_>) {
         let parts = wants.queue.split_last_chunk();
         let (queue, slot) = parts.expect("the slot follows the name");
         let slot = Slot(u32::from_le_bytes(*slot));
@@ -35,22 +35,35 @@ impl Interest {
     /// Announces to the new shard of a link that this group is behind its old `link` no more. That
     /// shard may have got the link before the last announcements about it.
     pub fn announce_moved_group(
-        wish: &OwnedWish,
+        wish: &OwnedSubscription,
         (link, to): (Slot, ShardId),
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let layer = Layer::moved_groups(wish.layer.account());
         let group = group_of_link(&wish.queue, link);
-        announce(&Wants::new(layer, &wish.pattern, &group, to.0.into()));
+        announce(&InterestUpdate::new(
+            layer,
+            &wish.pattern,
+            &group,
+            to.0.into(),
+        ));
     }
 
     /// Notes what [`Interest::announce_moved_group`] has said, if it is for `this_shard`.
-    pub fn note_moved_group(&mut self, peer: ShardId, this_shard: ShardId, wants: &Wants<'_>) {
+    pub fn note_moved_group(
+        &mut self,
+        peer: ShardId,
+        this_shard: ShardId,
+        wants: &InterestUpdate<'_>,
+    ) {
         if wants.weight != u32::from(this_shard.0) {
             return;
         }
         for layer in LinkLayer::ALL.map(|layer| layer.of(wants.layer.account())) {
-            self.peer_link_wants(peer, &Wants::new(layer, wants.pattern, wants.queue, 0));
+            self.peer_link_wants(
+                peer,
+                &InterestUpdate::new(layer, wants.pattern, wants.queue, 0),
+            );
         }
     }
 

@@ -44,19 +44,22 @@ impl Interest {
         self.own.subscriptions.bound()
     }
 
-    /// The subscriptions in `range` with the slots of their connections, without shadows.
+    /// The subscriptions in `range` with the slots of their connections, without import
+    /// subscriptions.
     pub fn subscriptions_in(
         &self,
         range: Range<SubscriptionId>,
     ) -> impl Iterator<Item = (SubscriptionId, Slot)> {
         let all = range.filter_map(|id| Some((id, self.own.subscriptions.get(id)?.slot)));
-        all.filter(|(id, _)| !self.own.shadows.contains(*id))
+        all.filter(|(id, _)| !self.own.imported.contains(*id))
     }
 
     /// Bytes of the subject, the queue group and the identifier of a subscription.
     pub fn text_bytes(&self, id: SubscriptionId) -> usize {
         let sid = &self.own.subscriptions[id].sid;
-        self.wish_of(id).1.len() + self.own.queue_of(id).len() + sid.as_slice().len()
+        self.pattern_of_subscription(id).1.len()
+            + self.own.queue_of(id).len()
+            + sid.as_slice().len()
     }
 
     /// How many subscriptions the clients of an account have.
@@ -102,9 +105,9 @@ impl Interest {
                 subject: self.patterns[subscription.pattern].text(),
                 queue: self.own.queue_of(id),
                 sid: subscription.sid.as_slice(),
-                delivered: self.tallies.delivered(id),
+                delivered: self.delivery_counts.delivered(id),
                 imported: self.imported(id),
-                limit: self.tallies.limit_of(id),
+                limit: self.delivery_counts.limit_of(id),
             }
         });
         listed.collect()
@@ -112,8 +115,10 @@ impl Interest {
 
     /// How many messages stream imports have brought since the imports were last configured.
     fn imported(&self, id: SubscriptionId) -> u64 {
-        let shadows = self.own.shadows.of(id).iter();
-        shadows.map(|shadow| self.tallies.delivered(*shadow)).sum()
+        let imported = self.own.imported.of(id).iter();
+        imported
+            .map(|import_subscription| self.delivery_counts.delivered(*import_subscription))
+            .sum()
     }
 
     pub fn usage(&self) -> Usage {

@@ -75,7 +75,7 @@ impl Lookahead {
         for memo in &self.memos[..self.count] {
             if let Recipients::One { subscription, .. } = interest.cache.answer(*memo).recipients()
             {
-                std::hint::black_box(interest.tallies.is_spent(*subscription));
+                std::hint::black_box(interest.delivery_counts.is_spent(*subscription));
             }
         }
     }

@@ -1,17 +1,17 @@
 //! From a subject to its recipients. *Hot path: [`Interest::answer`] when the answer is
 //! remembered.*
 //!
-//! Invariant: an answer is made from patterns, and names the subscriptions and shadows of its
-//! account that are in the audience, and nothing else.
+//! Invariant: an answer is made from patterns, and names the subscriptions and import subscriptions
+//! of its account that are in the audience, and nothing else.
 
 use super::cache::Found;
-use super::delivery_counts::Tallies;
+use super::delivery_counts::DeliveryCounts;
 use super::fanout::{Answer, AnswerKind, GroupFanout, Hop, Recipients};
 use super::patterns::Patterns;
 use super::space::{Layer, LinkLayer, Scope};
-use super::stream_leaders::{FarStream, is_for_replicas};
+use super::stream_leaders::{RemoteStream, is_for_replicas};
 use super::subscribers::Subscribers;
-use super::subscription_counts::{FEW, Popularity};
+use super::subscription_counts::{FEW, SubscriptionCounts};
 use super::trie::Walk;
 use super::{Interest, Memo, NONE, PatternId, SYSTEM_QUEUE, SubscriptionId};
 use crate::account::Accounts;
@@ -27,7 +27,7 @@ use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 pub struct Known<'a> {
     pub answer: &'a Answer,
     /// To count the deliveries.
-    pub tallies: &'a mut Tallies,
+    pub delivery_counts: &'a mut DeliveryCounts,
     pub subscribers: &'a Subscribers,
     /// To pay for the deliveries.
     pub budget: &'a mut Budget,
@@ -72,7 +72,7 @@ impl Interest {
         }
         Some(Known {
             answer: self.cache.answer(*memo),
-            tallies: &mut self.tallies,
+            delivery_counts: &mut self.delivery_counts,
             subscribers: &self.own,
             budget: &mut self.budget,
         })
@@ -94,7 +94,7 @@ impl Interest {
         &mut self,
         scope: Scope,
         subject: &[u8],
-    ) -> (Vec<SubscriptionId>, &mut Tallies, &Subscribers) {
+    ) -> (Vec<SubscriptionId>, &mut DeliveryCounts, &Subscribers) {
         let mut left_out = Vec::new();
         if let Some(subject) = Subject::new(subject) {
             let hash = self.hasher.hash_bytes(subject.as_bytes());
@@ -103,13 +103,13 @@ impl Interest {
             }
         }
         self.budget.charge(left_out.len() * price::DELIVERY);
-        (left_out, &mut self.tallies, &self.own)
+        (left_out, &mut self.delivery_counts, &self.own)
     }
 
     fn known_once(&mut self) -> Known<'_> {
         Known {
             answer: &self.once,
-            tallies: &mut self.tallies,
+            delivery_counts: &mut self.delivery_counts,
             subscribers: &self.own,
             budget: &mut self.budget,
         }
@@ -164,8 +164,8 @@ impl Interest {
             patterns,
             own,
             remote,
-            ways,
-            popularity,
+            routed_replies,
+            subscription_counts,
             scratch,
             ..
         } = self;
@@ -177,11 +177,11 @@ impl Interest {
         scratch.plain.clear();
         scratch.links.clear();
         scratch.match_layer(patterns, Layer::own(account), subject, hash);
-        if scope.audience().has_importers() && own.shadows.has_importers(account) {
+        if scope.audience().has_importers() && own.imported.has_importers(account) {
             scratch.match_layer(patterns, Layer::importers(account), subject, hash);
         }
-        let mut shards = match &self.nameless {
-            Some(nameless) => nameless.shards_for(Layer::own(account), bytes, hash),
+        let mut shards = match &self.hashed {
+            Some(hashed) => hashed.shards_for(Layer::own(account), bytes, hash),
             None => ShardSet::EMPTY,
         };
         if remote.has_patterns() {
@@ -201,16 +201,16 @@ impl Interest {
                 .patterns
                 .retain(|id| patterns[*id].text().starts_with(b"$"));
         }
-        if let Some(way) = ways.of(scope, bytes) {
-            if way.is_detour {
+        if let Some(route) = routed_replies.of(scope, bytes) {
+            if route.is_detour {
                 scratch.patterns.clear();
                 shards = ShardSet::EMPTY;
             }
-            scratch.links.extend(&way.links);
-            shards = shards.union(way.shards);
+            scratch.links.extend(&route.links);
+            shards = shards.union(route.shards);
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
-        let (mut has_groups, mut far_stream) = (false, FarStream::None);
+        let (mut has_groups, mut remote_stream) = (false, RemoteStream::None);
         for id in &scratch.patterns {
             let wanted = &patterns[*id];
             shards = shards.union(remote.counting(wanted.layer(), wanted.shards));
@@ -220,7 +220,8 @@ impl Interest {
                 remote.add_links(wanted.plain, &mut scratch.links);
                 let links = &scratch.links[first..];
                 if !links.is_empty() {
-                    far_stream = (remote.leaders).find(account, wanted.text(), links, far_stream);
+                    remote_stream =
+                        (remote.leaders).find(account, wanted.text(), links, remote_stream);
                 }
                 continue;
             }
@@ -250,7 +251,7 @@ impl Interest {
                 kind = AnswerKind::Filtered;
             }
         }
-        let load = load_elsewhere(patterns, popularity, &scratch.patterns);
+        let load = load_elsewhere(patterns, subscription_counts, &scratch.patterns);
         let hops = hops(&own.accounts, &self.responses, scope, bytes);
         let needs_fanout = has_groups || !scratch.links.is_empty();
         let is_here_only = shards.is_empty() && !needs_fanout;
@@ -262,7 +263,7 @@ impl Interest {
                 (Recipients::Many(Box::new(fanout)), &b""[..])
             }
             [] if is_here_only => (Recipients::None, &b""[..]),
-            [only] if is_here_only && !own.shadows.contains(*only) => {
+            [only] if is_here_only && !own.imported.contains(*only) => {
                 let subscription = &own.subscriptions[*only];
                 let one = Recipients::One {
                     slot: subscription.slot,
@@ -279,10 +280,10 @@ impl Interest {
         };
         if let Recipients::Many(fanout) = &mut recipients {
             let is_read = has_groups && fanout.has_links && is_for_replicas(bytes, SYSTEM_QUEUE);
-            fanout.far_stream = if is_read {
-                FarStream::Reads
+            fanout.remote_stream = if is_read {
+                RemoteStream::Reads
             } else {
-                far_stream
+                remote_stream
             };
             scratch.walk.visited += fanout.groups.iter().map(parts_of).sum::<u64>();
         }
@@ -329,9 +330,13 @@ fn parts_of(group: &GroupFanout) -> u64 {
 
 /// Roughly how many plain subscriptions the busiest other shard has of these patterns. 0 when they
 /// are few.
-fn load_elsewhere(patterns: &Patterns, popularity: &Popularity, found: &[PatternId]) -> usize {
+fn load_elsewhere(
+    patterns: &Patterns,
+    subscription_counts: &SubscriptionCounts,
+    found: &[PatternId],
+) -> usize {
     let few = FEW as usize;
-    if popularity.is_here_only() && found.len() <= few {
+    if subscription_counts.is_here_only() && found.len() <= few {
         return 0;
     }
     let mut loads = [0; SHARDS_MAX];
@@ -339,7 +344,7 @@ fn load_elsewhere(patterns: &Patterns, popularity: &Popularity, found: &[Pattern
         for shard in patterns[*id].shards.iter() {
             loads[shard.index()] += 1;
         }
-        for (shard, count) in popularity.elsewhere(*id) {
+        for (shard, count) in subscription_counts.elsewhere(*id) {
             loads[shard.index()] += *count as usize;
         }
     }

@@ -19,6 +19,7 @@
 //! | `delivery_counts`, `subscription_counts` | counts of deliveries and of equal subscriptions |
 //! | `matching`, `fanout` | from a subject to its recipients |
 //! | `cache`, `epochs`, `admission_filter`, `lookahead`, `one_off_subjects`, `stems` | answers that are used again |
+//! | `queries` | questions about recipients, without a message |
 //! | `branches` | subjects that have the same recipients |
 //! | `delivery_permissions` | the stored messages that clients with grants may get |
 //! | `listing` | descriptions for the monitor |
@@ -65,35 +66,35 @@ use crate::account::{Accounts, StreamImport};
 use branches::HashedDepths;
 use cache::Cache;
 use epochs::Epochs;
-use hashed_patterns::Nameless;
+use hashed_patterns::HashedPatterns;
 use matching::Scratch;
 use patterns::Patterns;
 use remote::Remote;
-use reply_routes::Ways;
+use reply_routes::RoutedReplies;
 use std::sync::Arc;
-use subscription_counts::Popularity;
+use subscription_counts::SubscriptionCounts;
 use trunkline_base::budget::Budget;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::PatternSet;
 
-pub use branches::{Branch, is_for_train};
+pub use branches::{Branch, is_for_publish_batch};
 pub use cache::Memo;
-pub use changes::{TooMuch, Wants, Wish};
-pub use delivery_counts::Tallies;
+pub use changes::{InterestUpdate, LimitExceeded, NewSubscription};
+pub use delivery_counts::DeliveryCounts;
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
 pub(crate) use groups::sum as sum_of_weights;
 pub use linked_groups::LinkPlace;
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;
 pub use matching::Known;
-pub use remote::{FAR, LinkInterest, OwnedWish, RemoteWish};
-pub use reply_routes::WayBack;
+pub use remote::{FAR, LinkInterest, OwnedSubscription, RemoteSubscription};
+pub use reply_routes::ReplyRoute;
 pub use server_interest::{Cursor, Entry};
 pub use space::{Audience, Layer, LinkLayer, Scope};
 pub(crate) use stream_leaders::is_for_replicas;
-pub use stream_leaders::{FarStream, led_subject};
+pub use stream_leaders::{RemoteStream, led_subject};
 pub use subscribers::{Subscribers, Subscription};
 pub use watches::Watches;
 
@@ -111,13 +112,13 @@ pub const SYSTEM_QUEUE: &[u8] = b"_sys_";
 pub struct Interest {
     patterns: Patterns,
     /// Until the shard prepares for its first link.
-    nameless: Option<Nameless>,
+    hashed: Option<HashedPatterns>,
     hashed_depths: HashedDepths,
     own: Subscribers,
     remote: Remote,
-    ways: Ways,
-    popularity: Popularity,
-    tallies: Tallies,
+    routed_replies: RoutedReplies,
+    subscription_counts: SubscriptionCounts,
+    delivery_counts: DeliveryCounts,
     epochs: Epochs,
     cache: Cache,
     /// The last answer that was not remembered.
@@ -142,13 +143,13 @@ impl Interest {
         let hasher = Keyed::with_seed(seed);
         Interest {
             patterns: Patterns::new(hasher.clone(), seed),
-            nameless: None,
+            hashed: None,
             hashed_depths: HashedDepths::new(),
             own: Subscribers::new(accounts, seed),
             remote: Remote::new(hasher.clone()),
-            ways: Ways::default(),
-            popularity: Popularity::default(),
-            tallies: Tallies::default(),
+            routed_replies: RoutedReplies::default(),
+            subscription_counts: SubscriptionCounts::default(),
+            delivery_counts: DeliveryCounts::default(),
             epochs: Epochs::new(seed),
             cache: Cache::new(hasher.clone()),
             once: Answer::empty(),
@@ -166,14 +167,14 @@ impl Interest {
     /// Lets a new shard know most patterns of other shards by a hash only. It has no ledger then,
     /// and gets no link before [`Interest::end_naming`].
     pub fn do_without_names(&mut self) {
-        self.nameless = Some(Nameless::new(self.hasher.clone()));
+        self.hashed = Some(HashedPatterns::new(self.hasher.clone()));
     }
 
     /// Whether another shard wants the literal pattern with this hash, and it has no name here.
     #[inline]
-    fn has_nameless(&self, account: AccountId, hash: u64) -> bool {
-        let has_it = |all: &Nameless| !all.of_literal(Layer::own(account), hash).is_empty();
-        self.nameless.as_ref().is_some_and(has_it)
+    fn has_hashed(&self, account: AccountId, hash: u64) -> bool {
+        let has_it = |all: &HashedPatterns| !all.of_literal(Layer::own(account), hash).is_empty();
+        self.hashed.as_ref().is_some_and(has_it)
     }
 
     /// Sets the memory for cached answers.
@@ -189,13 +190,14 @@ impl Interest {
         self.cache.age();
         self.once = Answer::empty();
         self.scratch.give_back();
-        self.tallies.give_back(self.own.subscriptions.bound());
+        self.delivery_counts
+            .give_back(self.own.subscriptions.bound());
         self.own.give_back();
     }
 
     /// Whether it holds answers, or memory, that may not be needed later.
     pub fn has_to_give_back(&self) -> bool {
-        let has_old_tallies = self.own.subscriptions.is_empty() && self.tallies.len() > 0;
+        let has_old_tallies = self.own.subscriptions.is_empty() && self.delivery_counts.len() > 0;
         let has_answers = self.cache.len() > 0 || self.once.heap_bytes() > 0;
         has_answers || self.scratch.is_large() || has_old_tallies
     }
@@ -237,13 +239,17 @@ impl Interest {
 
     /// From now on, a connection gets only the stored messages that the grants in these permissions
     /// cover. `None` for a connection without grants.
-    pub fn limit_sight(&mut self, slot: Slot, permissions: Option<Arc<crate::auth::Permissions>>) {
-        self.own.sights.set(slot, permissions);
+    pub fn set_delivery_permissions(
+        &mut self,
+        slot: Slot,
+        permissions: Option<Arc<crate::auth::Permissions>>,
+    ) {
+        self.own.delivery_permissions.set(slot, permissions);
     }
 
     /// Whether the literal inboxes of a client with grants get aliases.
     pub fn gives_aliases(&self, slot: Slot) -> bool {
-        self.own.sights.may_share_consumers(slot)
+        self.own.delivery_permissions.may_share_consumers(slot)
     }
 
     /// Charges the work of [`Subscribers::is_shown_hidden`].
@@ -263,7 +269,7 @@ impl Interest {
     }
 
     /// The account and the pattern of a subscription.
-    pub fn wish_of(&self, id: SubscriptionId) -> (AccountId, &[u8]) {
+    pub fn pattern_of_subscription(&self, id: SubscriptionId) -> (AccountId, &[u8]) {
         let wanted = &self.patterns[self.own.subscriptions[id].pattern];
         (wanted.layer().account(), wanted.text())
     }
@@ -275,10 +281,11 @@ impl Interest {
 
     /// Whether a client of another account subscribes to this account's streams.
     pub fn has_importers(&self, exporter: AccountId) -> bool {
-        self.own.shadows.has_importers(exporter)
+        self.own.imported.has_importers(exporter)
     }
 
-    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    /// The importing account and the import that has made an import subscription. `None` for other
+    /// subscriptions.
     pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         self.own.import_of(id)
     }
@@ -297,13 +304,13 @@ impl Interest {
     /// Counts deliveries to a subscription that has no last one.
     #[inline]
     pub fn count_deliveries(&mut self, id: SubscriptionId, count: usize) {
-        self.tallies.count_run(id, count);
+        self.delivery_counts.count_many(id, count);
     }
 
     /// How many messages a subscription has got. Those that stream imports bring are not counted,
-    /// as in nats-server, where each shadow has its own count.
+    /// as in nats-server, where each import subscription has its own count.
     pub fn delivered(&self, id: SubscriptionId) -> u64 {
-        self.tallies.delivered(id)
+        self.delivery_counts.delivered(id)
     }
 
     /// Counts messages that a subscription of a connection got on another shard. Does nothing if
@@ -311,29 +318,29 @@ impl Interest {
     pub fn count_earlier(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
         let subscription = self.own.subscriptions.get(id);
         if subscription.is_some_and(|subscription| subscription.slot == slot) {
-            self.tallies.count_earlier(id, deliveries);
+            self.delivery_counts.count_earlier(id, deliveries);
         }
     }
 
     /// Whether a subscription has had its last delivery. `false` for one that has ended.
     pub fn is_spent(&self, id: SubscriptionId) -> bool {
-        self.tallies.is_spent(id)
+        self.delivery_counts.is_spent(id)
     }
 
     /// Whether a subscription is to the inbox of a user with grants.
     pub fn is_user_inbox(&self, id: SubscriptionId) -> bool {
-        self.tallies.is_user_inbox(id)
+        self.delivery_counts.is_user_inbox(id)
     }
 
     /// Whether a subscription ends by itself after some deliveries.
     pub fn is_limited(&self, id: SubscriptionId) -> bool {
-        self.tallies.is_limited(id)
+        self.delivery_counts.is_limited(id)
     }
 
     /// How many more messages a subscription with a limit gets.
     pub fn deliveries_left(&self, id: SubscriptionId) -> Option<u64> {
         Some(
-            self.tallies
+            self.delivery_counts
                 .limit_of(id)?
                 .saturating_sub(self.delivered(id)),
         )
@@ -341,7 +348,7 @@ impl Interest {
 
     /// Lets a subscription end with its `max`-th delivery. It has had fewer.
     pub fn limit_deliveries(&mut self, id: SubscriptionId, max: u64) {
-        self.tallies.limit(id, max);
+        self.delivery_counts.limit(id, max);
     }
 
     /// The work of look-ups since the last call: nodes visited and recipients found. One takes some
@@ -350,16 +357,16 @@ impl Interest {
         std::mem::take(&mut self.scratch.walk.visited)
     }
 
-    /// How many subscriptions this shard has, without shadows.
+    /// How many subscriptions this shard has, without import subscriptions.
     pub fn subscription_count(&self) -> usize {
-        self.own.subscriptions.len() - self.own.shadows.len()
+        self.own.subscriptions.len() - self.own.imported.len()
     }
 
     /// How many patterns have subscriptions, here or on other shards.
     #[inline]
     pub fn pattern_count(&self) -> usize {
-        let nameless = self.nameless.as_ref().map_or(0, Nameless::len);
-        self.patterns.len() + nameless + self.remote.digest.len()
+        let hashed = self.hashed.as_ref().map_or(0, HashedPatterns::len);
+        self.patterns.len() + hashed + self.remote.digest.len()
     }
 
     /// How many answers are remembered.

@@ -145,17 +145,17 @@ impl Interest {
         })
     }
 
-    /// Whether a literal pattern or a way back names a subject.
+    /// Whether a literal pattern or a reply route names a subject.
     pub(super) fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         let account = scope.account();
         let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
         is_in(Layer::own(account))
-            || self.has_nameless(account, hash)
-            || self.own.shadows.has_importers(account) && is_in(Layer::importers(account))
+            || self.has_hashed(account, hash)
+            || self.own.imported.has_importers(account) && is_in(Layer::importers(account))
             || self.remote.has_patterns()
                 && (self.remote.layers().map(|layer| layer.of(account)))
                     .any(|layer| is_in(layer) || self.remote.digest.has_literal(layer, subject))
-            || self.ways.of(scope, subject).is_some()
+            || self.routed_replies.of(scope, subject).is_some()
     }
 
     /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.

@@ -20,7 +20,7 @@ use trunkline_base::subject::{Pattern, Subject};
 /// The patterns of all accounts.
 #[derive(Debug)]
 pub(super) struct Patterns {
-    all: Slab<Wanted>,
+    all: Slab<PatternEntry>,
     literals: KeyTable,
     wildcards: Trie,
     /// The wildcard patterns of links that need no trie. This takes a third of the memory.
@@ -31,7 +31,7 @@ pub(super) struct Patterns {
 
 /// A pattern with its plain subscriptions. Its queue groups are in [`super::groups`].
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct PatternEntry {
     text: SmallBytes<22>,
     /// The other shards that have plain subscriptions.
     pub(super) shards: ShardSet,
@@ -43,7 +43,7 @@ pub(super) struct Wanted {
 }
 
 // There may be millions, and as many on every shard.
-const _: () = assert!(size_of::<Wanted>() <= 40);
+const _: () = assert!(size_of::<PatternEntry>() <= 40);
 
 /// Marks a pattern that is not literal.
 const WILDCARD: u32 = 1 << 31;
@@ -61,7 +61,7 @@ pub(super) enum Text<'a> {
     Wildcard(Pattern<'a>),
 }
 
-impl Wanted {
+impl PatternEntry {
     pub(super) fn text(&self) -> &[u8] {
         self.text.as_slice()
     }
@@ -117,7 +117,7 @@ impl Patterns {
         self.all.bound()
     }
 
-    pub(super) fn get(&self, id: PatternId) -> Option<&Wanted> {
+    pub(super) fn get(&self, id: PatternId) -> Option<&PatternEntry> {
         self.all.get(id)
     }
 
@@ -175,7 +175,7 @@ impl Patterns {
             Text::Literal { .. } => 0,
             Text::Wildcard(_) => WILDCARD,
         };
-        let id = self.all.insert(Wanted {
+        let id = self.all.insert(PatternEntry {
             text: SmallBytes::new(key.bytes()),
             shards: ShardSet::EMPTY,
             plain: NONE,
@@ -271,17 +271,17 @@ fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<Prefixed<'_>> {
 }
 
 impl Index<PatternId> for Patterns {
-    type Output = Wanted;
+    type Output = PatternEntry;
 
     #[inline]
-    fn index(&self, id: PatternId) -> &Wanted {
+    fn index(&self, id: PatternId) -> &PatternEntry {
         &self.all[id]
     }
 }
 
 impl IndexMut<PatternId> for Patterns {
     #[inline]
-    fn index_mut(&mut self, id: PatternId) -> &mut Wanted {
+    fn index_mut(&mut self, id: PatternId) -> &mut PatternEntry {
         &mut self.all[id]
     }
 }

@@ -1,13 +1,13 @@
 //! New accounts for subscriptions that stay. *Off the hot path.*
 //!
 //! Invariants
-//! - An import that both configurations have is not interrupted. New shadows begin before old ones
-//!   end, and nothing is announced for a pattern that both have.
-//! - A subscription has the shadows of one configuration: those of the old one until
+//! - An import that both configurations have is not interrupted. New import subscriptions begin
+//!   before old ones end, and nothing is announced for a pattern that both have.
+//! - A subscription has the import subscriptions of one configuration: those of the old one until
 //!   [`Interest::renew`], and those of the new one then.
 //! - All answers from before are outdated that the new accounts could change.
 
-use super::{Interest, SubscriptionId, Wants, Wish};
+use super::{Interest, InterestUpdate, NewSubscription, SubscriptionId};
 use crate::account::Accounts;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,11 +34,12 @@ impl Interest {
             .collect()
     }
 
-    /// Gives a subscription the shadows of the new accounts, unless the subscription has ended.
-    pub fn renew(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
+    /// Gives a subscription the import subscriptions of the new accounts, unless the subscription
+    /// has ended.
+    pub fn renew(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&InterestUpdate<'_>)) {
         self.budget.charge(price::SUBSCRIPTION);
-        if self.own.subscriptions.get(id).is_some() && !self.own.shadows.contains(id) {
-            self.remake_shadows(id, announce);
+        if self.own.subscriptions.get(id).is_some() && !self.own.imported.contains(id) {
+            self.remake_imported(id, announce);
         }
     }
 
@@ -52,23 +53,27 @@ impl Interest {
         self.own.queue_of(id)
     }
 
-    fn remake_shadows(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&Wants<'_>)) {
-        let (account, pattern) = self.wish_of(id);
+    fn remake_imported(
+        &mut self,
+        id: SubscriptionId,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
+    ) {
+        let (account, pattern) = self.pattern_of_subscription(id);
         let pattern = pattern.to_vec();
         let queue = self.queue_of(id).to_vec();
         let subscription = self.subscription(id);
         let (slot, sid) = (subscription.slot, subscription.sid.clone());
-        let wish = Wish {
+        let wish = NewSubscription {
             account,
             slot,
             pattern: Pattern::new(&pattern).expect("patterns are checked when they come in"),
             queue: &queue,
             sid: sid.as_slice(),
         };
-        let old = self.own.shadows.take_of(id);
-        self.add_shadows(id, &wish, announce);
-        for shadow in old {
-            self.remove(shadow, announce);
+        let old = self.own.imported.take_of(id);
+        self.add_imported(id, &wish, announce);
+        for import_subscription in old {
+            self.remove(import_subscription, announce);
         }
     }
 }

@@ -15,7 +15,7 @@ use super::groups::{Group, GroupId};
 use super::linked_groups::group_of_link;
 use super::patterns::Key;
 use super::stream_leaders::Leaders;
-use super::{Interest, Layer, LinkLayer, NONE, PatternId, TooMuch, Wants};
+use super::{Interest, InterestUpdate, Layer, LimitExceeded, LinkLayer, NONE, PatternId};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
@@ -73,16 +73,16 @@ const SWEPT_PART: usize = 8;
 
 /// Subscriptions of one kind on another server.
 #[derive(Clone, Copy, Debug)]
-pub struct RemoteWish<'a> {
+pub struct RemoteSubscription<'a> {
     pub account: AccountId,
     pub pattern: Pattern<'a>,
     /// Empty for plain subscriptions.
     pub queue: &'a [u8],
 }
 
-/// A [`RemoteWish`] with its weight, on its way to another shard.
+/// A [`RemoteSubscription`] with its weight, on its way to another shard.
 #[derive(Clone, Debug)]
-pub struct OwnedWish {
+pub struct OwnedSubscription {
     pub layer: Layer,
     pub pattern: Box<[u8]>,
     pub queue: Box<[u8]>,
@@ -214,7 +214,7 @@ impl LinkInterest {
     }
 
     /// The weight that the link has announced last. 0 if it has none.
-    pub fn weight(&self, interest: &Interest, wish: &RemoteWish<'_>) -> u32 {
+    pub fn weight(&self, interest: &Interest, wish: &RemoteSubscription<'_>) -> u32 {
         let Some(pattern) = interest.patterns.find(self.key_of(interest, wish)) else {
             return 0;
         };
@@ -233,10 +233,10 @@ impl LinkInterest {
     pub fn set(
         &mut self,
         interest: &mut Interest,
-        wish: &RemoteWish<'_>,
+        wish: &RemoteSubscription<'_>,
         weight: u32,
-        announce: &mut impl FnMut(&Wants<'_>),
-    ) -> Result<bool, TooMuch> {
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
+    ) -> Result<bool, LimitExceeded> {
         let key = self.key_of(interest, wish);
         if weight > 0 {
             interest.check_one(key, wish.queue)?;
@@ -245,8 +245,8 @@ impl LinkInterest {
     }
 
     /// All that it has, for [`LinkInterest::adopt`] on another shard.
-    pub fn wishes(&self, interest: &Interest) -> Vec<OwnedWish> {
-        let wish = |pattern: PatternId, queue: &[u8], weight| OwnedWish {
+    pub fn wishes(&self, interest: &Interest) -> Vec<OwnedSubscription> {
+        let wish = |pattern: PatternId, queue: &[u8], weight| OwnedSubscription {
             layer: interest.patterns[pattern].layer(),
             pattern: interest.patterns[pattern].text().into(),
             queue: queue.into(),
@@ -265,8 +265,8 @@ impl LinkInterest {
     pub fn adopt(
         &mut self,
         interest: &mut Interest,
-        wish: &OwnedWish,
-        announce: &mut impl FnMut(&Wants<'_>),
+        wish: &OwnedSubscription,
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let pattern = Pattern::new(&wish.pattern).expect("the old shard had it");
         let key = interest.patterns.key(wish.layer, pattern);
@@ -277,7 +277,7 @@ impl LinkInterest {
         self.layer
     }
 
-    fn key_of<'w>(&self, interest: &Interest, wish: &RemoteWish<'w>) -> Key<'w> {
+    fn key_of<'w>(&self, interest: &Interest, wish: &RemoteSubscription<'w>) -> Key<'w> {
         let layer = self.layer.of(wish.account);
         interest.patterns.key(layer, wish.pattern)
     }
@@ -287,7 +287,7 @@ impl LinkInterest {
         interest: &mut Interest,
         (key, queue): (Key<'_>, &[u8]),
         weight: u32,
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> bool {
         let pattern = match interest.patterns.find(key) {
             Some(pattern) => pattern,
@@ -323,7 +323,7 @@ impl LinkInterest {
     pub fn end_one(
         &mut self,
         interest: &mut Interest,
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) -> bool {
         let count = |interest: &mut Interest, pattern: PatternId| {
             let account = interest.patterns[pattern].layer().account();
@@ -411,7 +411,7 @@ impl LinkInterest {
         interest: &mut Interest,
         pattern: PatternId,
         is_wanted: bool,
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let before = interest.patterns[pattern].plain;
         let after = match is_wanted {
@@ -429,7 +429,7 @@ impl LinkInterest {
         interest: &mut Interest,
         group: GroupId,
         weight: u32,
-        announce: &mut impl FnMut(&Wants<'_>),
+        announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let groups = &mut interest.own.groups;
         groups.set_linked(group, self.link, weight);

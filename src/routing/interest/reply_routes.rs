@@ -12,7 +12,7 @@ use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 /// The links that get the messages of a subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WayBack {
+pub struct ReplyRoute {
     /// Those of this shard.
     pub links: Vec<Slot>,
     /// The shards that have the others.
@@ -23,33 +23,38 @@ pub struct WayBack {
 
 /// The router limits their number.
 #[derive(Debug, Default)]
-pub(super) struct Ways(BTreeMap<AccountId, BTreeMap<Box<[u8]>, WayBack>>);
+pub(super) struct RoutedReplies(BTreeMap<AccountId, BTreeMap<Box<[u8]>, ReplyRoute>>);
 
-impl Ways {
+impl RoutedReplies {
     pub(super) fn has_any(&self, account: AccountId) -> bool {
         self.0.contains_key(&account)
     }
 
     #[inline]
-    pub(super) fn of(&self, scope: Scope, subject: &[u8]) -> Option<&WayBack> {
-        let way = self.0.get(&scope.account())?.get(subject)?;
+    pub(super) fn of(&self, scope: Scope, subject: &[u8]) -> Option<&ReplyRoute> {
+        let route = self.0.get(&scope.account())?.get(subject)?;
         let audience = scope.audience();
-        let is_left_out = audience == Audience::CLIENTS || way.is_detour && audience.is_of_peer();
-        (!is_left_out).then_some(way)
+        let is_left_out = audience == Audience::CLIENTS || route.is_detour && audience.is_of_peer();
+        (!is_left_out).then_some(route)
     }
 }
 
 impl Interest {
-    /// Sets the way back of a subject, or with `None`, ends it.
-    pub fn set_way_back(&mut self, account: AccountId, subject: &[u8], way: Option<WayBack>) {
+    /// Sets the reply route of a subject, or with `None`, ends it.
+    pub fn set_reply_route(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        route: Option<ReplyRoute>,
+    ) {
         self.budget.charge(price::SUBSCRIPTION);
-        let own = self.ways.0.entry(account).or_default();
-        match way {
-            Some(way) => own.insert(subject.into(), way),
+        let own = self.routed_replies.0.entry(account).or_default();
+        match route {
+            Some(route) => own.insert(subject.into(), route),
             None => own.remove(subject),
         };
         if own.is_empty() {
-            self.ways.0.remove(&account);
+            self.routed_replies.0.remove(&account);
         }
         self.watches.note(account);
         let hash = self.hasher.hash_bytes(subject);

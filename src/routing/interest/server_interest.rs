@@ -64,10 +64,7 @@ impl Interest {
     /// Calls `found` with the next entries, which are of one pattern, and their weights. Returns
     /// `false` at the end.
     pub fn walk_ledger(&self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
-        debug_assert!(
-            self.nameless.is_none(),
-            "a shard with links keeps all names"
-        );
+        debug_assert!(self.hashed.is_none(), "a shard with links keeps all names");
         if let Some(account) = self.responding.get(cursor.responding) {
             cursor.responding += 1;
             let entry = Entry {

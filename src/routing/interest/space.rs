@@ -54,7 +54,7 @@ const IMPORTERS: u8 = 1;
 const LINKS: u8 = 2;
 // These name announcements only. They have no patterns, and so are not among the `LAYERS`.
 const PULLS: u8 = 5;
-const WAYS_BACK: u8 = 6;
+const REPLY_ROUTES: u8 = 6;
 const BOOK: u8 = 7;
 const MOVED_GROUPS: u8 = 8;
 /// A bit of an [`Audience`] that names no layer.
@@ -92,13 +92,13 @@ impl Layer {
         Layer(account.0 | (PULLS as u32) << ACCOUNT_BITS)
     }
 
-    /// For announcements of the subjects of an account that take a [`super::WayBack`].
-    pub const fn ways_back(account: AccountId) -> Layer {
-        Layer(account.0 | (WAYS_BACK as u32) << ACCOUNT_BITS)
+    /// For announcements of the subjects of an account that take a [`super::ReplyRoute`].
+    pub const fn reply_routes(account: AccountId) -> Layer {
+        Layer(account.0 | (REPLY_ROUTES as u32) << ACCOUNT_BITS)
     }
 
-    /// For announcements of what a link has put into the book of an account.
-    pub const fn book(account: AccountId) -> Layer {
+    /// For announcements of what a link has put into the interest table of an account.
+    pub const fn interest_table(account: AccountId) -> Layer {
         Layer(account.0 | (BOOK as u32) << ACCOUNT_BITS)
     }
 

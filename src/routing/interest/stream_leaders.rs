@@ -14,7 +14,7 @@ use trunkline_base::subject::{Pattern, leaders};
 
 /// The stream on another server that answers the requests to a subject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum FarStream {
+pub enum RemoteStream {
     #[default]
     None,
     /// It stores them, and its leader is behind this link.
@@ -45,19 +45,23 @@ impl Leaders {
         account: AccountId,
         pattern: &[u8],
         links: &[Slot],
-        mut found: FarStream,
-    ) -> FarStream {
-        let mut add = |one: FarStream| {
-            let is_alone = found == FarStream::None || found == one;
-            found = if is_alone { one } else { FarStream::Disputed };
+        mut found: RemoteStream,
+    ) -> RemoteStream {
+        let mut add = |one: RemoteStream| {
+            let is_alone = found == RemoteStream::None || found == one;
+            found = if is_alone {
+                one
+            } else {
+                RemoteStream::Disputed
+            };
         };
         if is_for_acks(pattern) {
             for link in links {
-                add(FarStream::TakesAcks(*link));
+                add(RemoteStream::TakesAcks(*link));
             }
         } else if let Some(leading) = self.0.get(account).and_then(|all| all.get(pattern)) {
             for link in leading.iter().filter(|link| links.contains(link)) {
-                add(FarStream::Stores(*link));
+                add(RemoteStream::Stores(*link));
             }
         }
         found
@@ -119,14 +123,14 @@ mod tests {
         badges.insert(b"a.>"[..].into(), vec![one]);
         badges.insert(b"b"[..].into(), vec![one, other]);
         let find = |pattern: &str, links: &[Slot]| {
-            all.find(account, pattern.as_bytes(), links, FarStream::None)
+            all.find(account, pattern.as_bytes(), links, RemoteStream::None)
         };
-        assert_eq!(find("a.>", &[one, other]), FarStream::Stores(one));
-        assert_eq!(find("a.>", &[other]), FarStream::None);
-        assert_eq!(find("a.*", &[one]), FarStream::None);
-        assert_eq!(find("b", &[one, other]), FarStream::Disputed);
-        assert_eq!(find("$JS.ACK.S.>", &[one]), FarStream::TakesAcks(one));
-        assert_eq!(find("$JS.ACK.>", &[one]), FarStream::None);
-        assert_eq!(find("$JS.ACK.*.>", &[one]), FarStream::None);
+        assert_eq!(find("a.>", &[one, other]), RemoteStream::Stores(one));
+        assert_eq!(find("a.>", &[other]), RemoteStream::None);
+        assert_eq!(find("a.*", &[one]), RemoteStream::None);
+        assert_eq!(find("b", &[one, other]), RemoteStream::Disputed);
+        assert_eq!(find("$JS.ACK.S.>", &[one]), RemoteStream::TakesAcks(one));
+        assert_eq!(find("$JS.ACK.>", &[one]), RemoteStream::None);
+        assert_eq!(find("$JS.ACK.*.>", &[one]), RemoteStream::None);
     }
 }

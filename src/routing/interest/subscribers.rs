@@ -2,10 +2,10 @@
 //! runs when an answer is made.*
 
 use super::FAR;
-use super::delivery_permissions::Sights;
+use super::delivery_permissions::DeliveryPermissions;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
 use super::groups::{GroupId, Groups, add_up, merge, sum};
-use super::import_subscriptions::Shadows;
+use super::import_subscriptions::ImportSubscriptions;
 use super::{NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;
@@ -27,11 +27,11 @@ use trunkline_protocols::protocol::dialect::client;
 pub struct Subscribers {
     pub(super) subscriptions: Slab<Subscription>,
     pub(super) groups: Groups,
-    pub(super) shadows: Shadows,
+    pub(super) imported: ImportSubscriptions,
     pub(super) accounts: Arc<Accounts>,
     /// Subjects whose messages a connection must not get. Few connections have any.
     pub(super) hidden: HashMap<Slot, Hidden, Keyed>,
-    pub(super) sights: Sights,
+    pub(super) delivery_permissions: DeliveryPermissions,
     /// The work of making answers, beyond that for each recipient.
     pub(super) meter: Meter,
 }
@@ -116,10 +116,10 @@ impl Subscribers {
         Subscribers {
             subscriptions: Slab::new(),
             groups: Groups::new(seed),
-            shadows: Shadows::new(seed),
+            imported: ImportSubscriptions::new(seed),
             accounts,
             hidden: HashMap::with_hasher(Keyed::with_seed(seed)),
-            sights: Sights::default(),
+            delivery_permissions: DeliveryPermissions::default(),
             meter: Meter::default(),
         }
     }
@@ -193,9 +193,10 @@ impl Subscribers {
         }
     }
 
-    /// The importing account and the import that has made a shadow. `None` for other subscriptions.
+    /// The importing account and the import that has made an import subscription. `None` for other
+    /// subscriptions.
     pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
-        self.shadows.import_of(id)
+        self.imported.import_of(id)
     }
 
     /// Whether a subscription must not get messages of a subject. The client's permissions name
@@ -222,14 +223,16 @@ impl Subscribers {
     /// Whether no grant of a subscription's user covers a delivery.
     #[inline]
     pub fn is_beyond_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
-        !self.sights.is_empty()
-            && (self.sights.withholds(self.slot_of(id), shown, reply)
+        !self.delivery_permissions.is_empty()
+            && (self
+                .delivery_permissions
+                .withholds(self.slot_of(id), shown, reply)
                 || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id))
     }
 
     /// Whether a subscription stands for the name that a client with grants has given its inbox.
     pub fn is_alias(&self, id: SubscriptionId) -> bool {
-        self.shadows.is_alias(id)
+        self.imported.is_alias(id)
     }
 
     pub fn slot_of(&self, id: SubscriptionId) -> Slot {

@@ -27,7 +27,7 @@ pub(super) const FEW: u32 = 16;
 
 /// The numbers of subscriptions by pattern.
 #[derive(Debug, Default)]
-pub(super) struct Popularity {
+pub(super) struct SubscriptionCounts {
     /// Plain subscriptions on this shard.
     here: KeyMap<PatternId, u32>,
     /// Of those, the ones of a connection.
@@ -40,7 +40,7 @@ pub(super) struct Popularity {
     twins: Vec<u32>,
 }
 
-impl Popularity {
+impl SubscriptionCounts {
     /// The plain subscriptions of a pattern on this shard. It may be 0 if they are few.
     pub(super) fn count_here(&self, pattern: PatternId) -> u32 {
         self.here.get(pattern).copied().unwrap_or(0)

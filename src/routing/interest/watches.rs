@@ -51,7 +51,7 @@ impl Interest {
         let hash = self.hash(subject);
         let of_links = || self.remote.layers().map(|layer| layer.of(account));
         let is_digested = |layer| self.remote.digest.has_literal(layer, subject);
-        if of_links().any(is_digested) || self.has_nameless(account, hash) {
+        if of_links().any(is_digested) || self.has_hashed(account, hash) {
             return true;
         }
         let of_clients = [Layer::own(account), Layer::importers(account)];

@@ -6,7 +6,7 @@
 //! number of pushes and patterns, not on the number of operations.
 
 use super::Parcel;
-use crate::interest::Wants;
+use crate::interest::InterestUpdate;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ impl Announced {
 }
 
 impl Announcements {
-    pub(super) fn put(&mut self, wants: &Wants<'_>) {
+    pub(super) fn put(&mut self, wants: &InterestUpdate<'_>) {
         let Announcements {
             parcel,
             places,
@@ -64,7 +64,7 @@ impl Announcements {
     }
 
     /// Adds one that replaces no other, and is never replaced.
-    pub(super) fn append(&mut self, wants: &Wants<'_>) {
+    pub(super) fn append(&mut self, wants: &InterestUpdate<'_>) {
         self.parcel.put_wants(wants);
     }
 

@@ -74,7 +74,7 @@ mod parcel;
 mod push;
 mod sender;
 
-use crate::interest::Wants;
+use crate::interest::InterestUpdate;
 use announcements::{Announced, Announcements};
 use board::Board;
 use bytes::Bytes;
@@ -87,13 +87,13 @@ use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
 use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
-use trunkline_protocols::protocol::message::Run;
-use trunkline_protocols::protocol::publish_batch::Train;
+use trunkline_protocols::protocol::message::UniformBatch;
+use trunkline_protocols::protocol::publish_batch::PublishBatch;
 use trunkline_protocols::protocol::tail::Tail;
 
 pub use drain::Fed;
 pub use parcel::{
-    Carried, CarriedTrain, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket,
+    Carried, CarriedPublishBatch, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket,
 };
 pub use sender::{Origin, Sender};
 
@@ -284,14 +284,14 @@ impl Lanes {
 
     /// Announces to every other shard what this one wants. For one pattern and group, only the last
     /// state before a push is sent.
-    pub fn announce(&mut self, wants: &Wants<'_>) {
+    pub fn announce(&mut self, wants: &InterestUpdate<'_>) {
         if self.peers.0.len() > 1 {
             self.announcements.put(wants);
         }
     }
 
     /// Announces a change. It is not merged with others, and keeps its order among them.
-    pub fn announce_change(&mut self, wants: &Wants<'_>) {
+    pub fn announce_change(&mut self, wants: &InterestUpdate<'_>) {
         if self.peers.0.len() > 1 {
             self.announcements.append(wants);
         }
@@ -310,17 +310,17 @@ impl Lanes {
     pub fn send<'p>(
         &mut self,
         to: ShardId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        self.open(to).put_messages(run, shared, routing, picks);
+        self.open(to).put_messages(uniform, shared, routing, picks);
     }
 
-    /// Packs a train for the plain subscriptions of one other shard.
-    pub fn send_train(&mut self, to: ShardId, train: Train<'_>, routing: Routing) {
-        self.open(to).put_train(train, routing);
+    /// Packs a publish batch for the plain subscriptions of one other shard.
+    pub fn send_publish_batch(&mut self, to: ShardId, batch: PublishBatch<'_>, routing: Routing) {
+        self.open(to).put_publish_batch(batch, routing);
     }
 
     /// Notes how much work a message causes on another shard, if that is much for its size.
@@ -336,13 +336,13 @@ impl Lanes {
         &mut self,
         to: ShardId,
         ticket: Ticket,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
         self.open(to)
-            .put_traced(ticket, run, shared, routing, picks);
+            .put_traced(ticket, uniform, shared, routing, picks);
     }
 
     /// Packs a message that shows the subject `shown`.
@@ -350,24 +350,25 @@ impl Lanes {
         &mut self,
         to: ShardId,
         shown: &[u8],
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        self.open(to).put_shown(shown, run, shared, routing, picks);
+        self.open(to)
+            .put_shown(shown, uniform, shared, routing, picks);
     }
 
-    /// Packs a message of a series, with its subject and the one that it shows.
+    /// Packs a message of a delivery batch, with its subject and the one that it shows.
     #[inline]
-    pub fn send_in_series(
+    pub fn send_in_delivery_batch(
         &mut self,
         to: ShardId,
         subjects: (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         routing: Routing,
     ) {
-        self.open(to).put_in_series(subjects, tail, routing);
+        self.open(to).put_in_delivery_batch(subjects, tail, routing);
     }
 
     /// Reports to the publisher's shard what became of a traced message here.

@@ -13,9 +13,9 @@ fn at(nanos: u64) -> Now {
     Now::ZERO.after(Duration::from_nanos(nanos))
 }
 
-fn wants_of(pattern: &u8, weight: u32) -> Wants<'_> {
+fn wants_of(pattern: &u8, weight: u32) -> InterestUpdate<'_> {
     let layer = Layer::own(AccountId::GLOBAL);
-    Wants::new(layer, std::slice::from_ref(pattern), b"q", weight)
+    InterestUpdate::new(layer, std::slice::from_ref(pattern), b"q", weight)
 }
 
 fn send(lanes: &mut Lanes, to: ShardId, text: &[u8]) {
@@ -37,7 +37,13 @@ fn send(lanes: &mut Lanes, to: ShardId, text: &[u8]) {
         echo: true,
         hops: 0,
     };
-    lanes.send(to, &Run::of_one(message), None, routing, std::iter::empty());
+    lanes.send(
+        to,
+        &UniformBatch::of_one(message),
+        None,
+        routing,
+        std::iter::empty(),
+    );
 }
 
 /// Drains once, and returns the payloads of the messages.
@@ -47,7 +53,7 @@ fn drain(lanes: &mut Lanes, now: u64) -> Vec<Vec<u8>> {
     while let Some((from, parcel)) = lanes.next_arrival() {
         for item in parcel.items() {
             if let Item::Messages(carried) = item {
-                texts.push(carried.run.first.tail.to_vec());
+                texts.push(carried.uniform.first.tail.to_vec());
             }
         }
         lanes.recycle(from, parcel);
@@ -114,12 +120,12 @@ proptest! {
                     while let Some((from, parcel)) = right.next_arrival() {
                         for item in parcel.items() {
                             match item {
-                                Item::Wants(Wants { pattern, weight, .. }) => {
+                                Item::InterestUpdate(InterestUpdate { pattern, weight, .. }) => {
                                     let earlier = heard.insert(pattern[0], weight);
                                     prop_assert!(earlier < Some(weight));
                                 }
                                 Item::Messages(carried) => {
-                                    prop_assert_eq!(carried.run.first.tail, received.to_le_bytes());
+                                    prop_assert_eq!(carried.uniform.first.tail, received.to_le_bytes());
                                     let known = &before[received as usize];
                                     let is_heard = |(pattern, word): (&u8, &u32)| heard.get(pattern) >= Some(word);
                                     prop_assert!(known.iter().all(is_heard), "a message overtook an announcement");
@@ -148,7 +154,7 @@ fn a_push_has_only_the_latest_announcement_for_a_pattern() {
         let mut told = Vec::new();
         while let Some((_, parcel)) = right.next_arrival() {
             told.extend(parcel.items().map(|item| match item {
-                Item::Wants(wants) => (wants.pattern[0], wants.weight),
+                Item::InterestUpdate(wants) => (wants.pattern[0], wants.weight),
                 other => panic!("never sent: {other:?}"),
             }));
         }
@@ -212,7 +218,10 @@ fn announcements_overtake_messages_that_wait() {
     assert!(left.is_congested() && !left.announcements_wait());
     right.begin_drain(|| at(5));
     let (_, first) = right.next_arrival().expect("there are two");
-    assert!(matches!(first.items().next(), Some(Item::Wants(_))));
+    assert!(matches!(
+        first.items().next(),
+        Some(Item::InterestUpdate(_))
+    ));
 }
 
 #[test]
@@ -356,7 +365,7 @@ fn large_announcements_wake_their_reader_and_fill_their_lane_as_messages_do() {
     let mut left = build_for_server(2).remove(0);
     let pattern = vec![b'a'; PARCEL_BYTES];
     for pushes in 1..=LANE_PARCELS + 1 {
-        left.announce(&Wants {
+        left.announce(&InterestUpdate {
             pattern: &pattern,
             ..wants_of(&b'a', 1)
         });
@@ -433,7 +442,7 @@ fn drains_and_pushes_may_interleave_anywhere() {
                     let Item::Messages(carried) = item else {
                         panic!("never sent: {item:?}")
                     };
-                    let tail = carried.run.first.tail.try_into().expect("eight bytes");
+                    let tail = carried.uniform.first.tail.try_into().expect("eight bytes");
                     let round = u64::from_le_bytes(tail);
                     if from == ShardId(0) {
                         assert_eq!(round, causes + 1, "a cause is missing");

@@ -11,7 +11,7 @@
 use super::links::{Change, Links};
 use super::{LinkTerms, Outboxes, Router};
 use crate::interest::Interest;
-use crate::interest::{Cursor, Entry, Wants};
+use crate::interest::{Cursor, Entry, InterestUpdate};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
@@ -116,7 +116,7 @@ impl Announcer<'_> {
     /// The weight of the server, before it notes an announcement of another shard. `None` if that
     /// concerns no link.
     #[inline]
-    pub(super) fn weight_before(&mut self, wants: &Wants<'_>) -> Option<u32> {
+    pub(super) fn weight_before(&mut self, wants: &InterestUpdate<'_>) -> Option<u32> {
         let entry = Entry {
             account: wants.layer.account(),
             pattern: wants.pattern,
@@ -128,7 +128,7 @@ impl Announcer<'_> {
 
     /// Tells the links what another shard has announced. `before` is [`Router::weight_before`].
     #[inline(never)]
-    pub(super) fn tell_links_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
+    pub(super) fn tell_links_of_peer(&mut self, wants: &InterestUpdate<'_>, before: u32) {
         let change = Change::of(wants);
         self.links.moving.note_of_clients(change.entry());
         let weight = self.weight_on_links(change.entry());

@@ -7,7 +7,7 @@ use super::delivery::{Copy, Delivering};
 use super::delivery_hooks::Watch;
 use crate::interest::{Answer, Fanout, Recipients};
 use trunkline_base::budget::{Budget, price};
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 
 impl Router {
     pub fn grant(&mut self, budget: Budget) {
@@ -29,17 +29,17 @@ impl Router {
         self.interest.budget.is_spent()
     }
 
-    /// Whether the rest of a run must wait, of which `done` messages have been published.
-    pub fn holds_back(&mut self, run: &Run<'_>, done: usize) -> bool {
-        let holds = done < run.count && self.is_spent();
+    /// Whether the rest of a uniform batch must wait, of which `done` messages have been published.
+    pub fn holds_back(&mut self, uniform: &UniformBatch<'_>, done: usize) -> bool {
+        let holds = done < uniform.count && self.is_spent();
         if holds {
-            self.held_back = run.count - done;
+            self.held_back = uniform.count - done;
         }
         holds
     }
 
-    /// How many messages at the end of the last run have not been published. 0 unless the budget is
-    /// spent.
+    /// How many messages at the end of the last uniform batch have not been published. 0 unless the
+    /// budget is spent.
     pub fn take_held_back(&mut self) -> usize {
         std::mem::take(&mut self.held_back)
     }
@@ -59,14 +59,17 @@ impl<W: Watch> Delivering<'_, W> {
             && let Some(group) = fanout.only_group()
             && !copy.may_be_refused(group)
         {
-            let each = fanout.price(copy.run.first.tail.len()) + self.price_of_refusals(fanout);
-            if copy.run.count == 1 {
+            let each = fanout.price(copy.uniform.first.tail.len()) + self.price_of_refusals(fanout);
+            if copy.uniform.count == 1 {
                 budget.charge(each);
                 let reached = self.deliver_drawn(copy, fanout, group, group.weight);
                 return (usize::from(reached), 1);
             }
-            let part = &paid_part(copy.run, each, budget);
-            let copy = Copy { run: part, ..*copy };
+            let part = &paid_part(copy.uniform, each, budget);
+            let copy = Copy {
+                uniform: part,
+                ..*copy
+            };
             let reached = self.share_out(&copy, fanout, group, group.weight);
             return (reached, part.count);
         }
@@ -106,9 +109,9 @@ impl<W: Watch> Delivering<'_, W> {
         price_of_many: impl Fn(&Fanout, usize) -> usize,
         deliver: impl Fn(&mut Self, &Copy<'_>, &Answer) -> bool,
     ) -> (usize, usize) {
-        let run = copy.run;
-        let tail_len = run.first.tail.len();
-        if run.count == 1 {
+        let uniform = copy.uniform;
+        let tail_len = uniform.first.tail.len();
+        if uniform.count == 1 {
             if let Recipients::Many(fanout) = answer.recipients() {
                 budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
             }
@@ -121,18 +124,28 @@ impl<W: Watch> Delivering<'_, W> {
             Recipients::One { .. } => answer.price_of_one(),
             Recipients::None | Recipients::Shards(_) => 0,
         };
-        let count = budget.affords(run.count, each);
-        if self.takes_whole(&run.beginning(count), answer) {
-            let part = &paid_part(run, each, budget);
-            let reached = deliver(self, &Copy { run: part, ..*copy }, answer);
+        let count = budget.affords(uniform.count, each);
+        if self.takes_whole(&uniform.beginning(count), answer) {
+            let part = &paid_part(uniform, each, budget);
+            let reached = deliver(
+                self,
+                &Copy {
+                    uniform: part,
+                    ..*copy
+                },
+                answer,
+            );
             return (usize::from(reached) * count, count);
         }
         let (mut reached, mut done) = (0, 0);
-        for one in run.singly() {
+        for one in uniform.singly() {
             if let Recipients::Many(fanout) = answer.recipients() {
                 budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));
             }
-            let copy = Copy { run: &one, ..*copy };
+            let copy = Copy {
+                uniform: &one,
+                ..*copy
+            };
             reached += usize::from(deliver(self, &copy, answer));
             done += 1;
             budget.charge(price::OPERATION);
@@ -144,14 +157,19 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The beginning of a run that the budget suffices for, at `each` steps a message. Pays for it.
+/// The beginning of a uniform batch that the budget suffices for, at `each` steps a message. Pays
+/// for it.
 #[inline]
-pub(super) fn paid_part<'r>(run: &Run<'r>, each: usize, budget: &mut Budget) -> Run<'r> {
-    let count = budget.affords(run.count, each);
+pub(super) fn paid_part<'r>(
+    uniform: &UniformBatch<'r>,
+    each: usize,
+    budget: &mut Budget,
+) -> UniformBatch<'r> {
+    let count = budget.affords(uniform.count, each);
     budget.charge(each * count);
-    if count == run.count {
-        return *run;
+    if count == uniform.count {
+        return *uniform;
     }
     budget.exhaust();
-    run.beginning(count)
+    uniform.beginning(count)
 }

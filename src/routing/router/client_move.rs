@@ -2,13 +2,13 @@
 //! message.*
 
 use super::outbox::Passage;
-use super::{MovedOutbox, Outboxes, Router, SubscriptionId, Wish};
+use super::{MovedOutbox, NewSubscription, Outboxes, Router, SubscriptionId};
 use crate::interest::{Answer, Recipients};
 use trunkline_base::ids::Slot;
 
 impl Router {
     /// Adds a subscription that comes with its connection from another shard.
-    pub fn subscribe_moved(&mut self, wish: &Wish<'_>) -> SubscriptionId {
+    pub fn subscribe_moved(&mut self, wish: &NewSubscription<'_>) -> SubscriptionId {
         self.change(|interest, mut announce| interest.subscribe_moved(wish, &mut announce))
     }
 

@@ -10,11 +10,12 @@ use super::delivery_hooks::{Miss, Watch};
 use super::observed_deliveries::{Asked, Observed};
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
 use super::queue_batch::Shares;
-use super::queue_choice::{Among, Far};
+use super::queue_choice::{LinkScope, RemoteMember};
 use super::relay::{NotedTail, imports_copy};
 use super::{Counters, Links, Outboxes};
 use crate::interest::{
-    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
+    Answer, Audience, DeliveryCounts, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId,
+    Target,
 };
 use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
@@ -24,15 +25,15 @@ use trunkline_base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
 use trunkline_base::rng::Rng;
 use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::mqtt::window::Taken;
 use trunkline_protocols::protocol::route::delivery;
 
 /// Messages with what recipients, and other shards, must know of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Copy<'a> {
-    pub run: &'a Run<'a>,
-    /// The tail as a shared buffer, if it is in one. The run has one message then.
+    pub uniform: &'a UniformBatch<'a>,
+    /// The tail as a shared buffer, if it is in one. The uniform batch has one message then.
     pub shared: Option<&'a Bytes>,
     pub routing: Routing,
 }
@@ -55,7 +56,7 @@ pub(super) struct Delivering<'a, W> {
     pub(super) observed: Option<&'a mut Observed>,
     pub(super) rng: &'a mut Rng,
     pub(super) scratch: &'a mut Scratch,
-    pub(super) tallies: &'a mut Tallies,
+    pub(super) delivery_counts: &'a mut DeliveryCounts,
     pub(super) subscribers: &'a Subscribers,
     /// The connection that must not get its own messages.
     pub(super) no_echo: Option<Slot>,
@@ -65,7 +66,7 @@ pub(super) struct Delivering<'a, W> {
 /// Makes a [`Delivering`] of a router. It is no function, because an answer borrows the router's
 /// interest meanwhile.
 macro_rules! delivering {
-    ($router:ident, $tallies:expr, $subscribers:expr, $no_echo:expr, $watch:expr) => {
+    ($router:ident, $delivery_counts:expr, $subscribers:expr, $no_echo:expr, $watch:expr) => {
         $crate::router::delivery::Delivering {
             no_echo: $no_echo,
             outboxes: &mut $router.outboxes,
@@ -76,7 +77,7 @@ macro_rules! delivering {
             observed: $router.observed.as_mut(),
             rng: &mut $router.rng,
             scratch: &mut $router.scratch,
-            tallies: $tallies,
+            delivery_counts: $delivery_counts,
             subscribers: $subscribers,
             watch: $watch,
         }
@@ -116,7 +117,7 @@ pub(super) struct Scratch {
     /// Tracked deliveries of which their sessions have yet to hear.
     pub(super) tracked: Vec<Asked>,
     pub(super) shares: Shares,
-    /// A run as several recipients get it.
+    /// A uniform batch as several recipients get it.
     text: Vec<u8>,
 }
 
@@ -167,7 +168,9 @@ impl<W: Watch> Delivering<'_, W> {
             Recipients::One { slot, subscription } => {
                 self.deliver(copy, *slot, *subscription, answer.head_of_one())
             }
-            Recipients::Many(fanout) if copy.run.count > 1 => self.deliver_run_to_all(copy, fanout),
+            Recipients::Many(fanout) if copy.uniform.count > 1 => {
+                self.deliver_uniform_to_all(copy, fanout)
+            }
             Recipients::Many(fanout) if fanout.has_all_heads() => {
                 let mut reached = false;
                 for target in &fanout.targets {
@@ -180,24 +183,25 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Delivers a run. Targets with the same head get the same bytes, which are written once.
-    fn deliver_run_to_all(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
+    /// Delivers a uniform batch. Targets with the same head get the same bytes, which are written
+    /// once.
+    fn deliver_uniform_to_all(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
         let mut text = std::mem::take(&mut self.scratch.text);
         let mut reached = false;
         for alike in fanout.targets.chunk_by(Target::shares_head) {
             let is_shared = alike.len() > 1;
             if is_shared {
-                let head = client::head_for(fanout.head(&alike[0]), &copy.run.first);
+                let head = client::head_for(fanout.head(&alike[0]), &copy.uniform.first);
                 text.clear();
-                copy.run.write_behind(head, &mut text);
+                copy.uniform.write_behind(head, &mut text);
             }
             let rendered = is_shared.then_some(&text[..]);
             for target in alike {
                 let (slot, id, head) = (target.slot, target.subscription, fanout.head(target));
-                reached |= self.deliver_run(copy, slot, id, head, rendered);
+                reached |= self.deliver_uniform(copy, slot, id, head, rendered);
             }
         }
-        // Long heads can make a text many times as large as its run.
+        // Long heads can make a text many times as large as its uniform batch.
         if text.capacity() <= BATCH_BYTES * 2 {
             self.scratch.text = text;
         }
@@ -207,7 +211,7 @@ impl<W: Watch> Delivering<'_, W> {
     #[cold]
     #[inline(never)]
     fn deliver_without_heads(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
-        let subject = copy.run.first.subject;
+        let subject = copy.uniform.first.subject;
         let mut head = std::mem::take(&mut self.scratch.head);
         let mut reached = false;
         for target in &fanout.targets {
@@ -219,43 +223,43 @@ impl<W: Watch> Delivering<'_, W> {
         reached
     }
 
-    /// Whether a run can be delivered as a whole. It cannot if a recipient may reach a limit, does
-    /// not get the messages as they are, or is picked anew for each message.
-    pub(super) fn takes_whole(&self, run: &Run<'_>, answer: &Answer) -> bool {
+    /// Whether a uniform batch can be delivered as a whole. It cannot if a recipient may reach a
+    /// limit, does not get the messages as they are, or is picked anew for each message.
+    pub(super) fn takes_whole(&self, uniform: &UniformBatch<'_>, answer: &Answer) -> bool {
         match answer.recipients() {
             Recipients::None | Recipients::Shards(_) => true,
             Recipients::One { slot, subscription } => {
-                self.takes_all(run, *slot, *subscription, answer.head_of_one())
+                self.takes_all(uniform, *slot, *subscription, answer.head_of_one())
             }
             Recipients::Many(fanout) => {
                 fanout.groups.is_empty()
                     && fanout.has_all_heads()
                     && fanout.targets.iter().all(|target| {
                         let head = fanout.head(target);
-                        self.takes_all(run, target.slot, target.subscription, head)
+                        self.takes_all(uniform, target.slot, target.subscription, head)
                     })
             }
         }
     }
 
-    /// Whether a subscription takes a run as a whole.
+    /// Whether a subscription takes a uniform batch as a whole.
     pub(super) fn takes_all(
         &self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         slot: Slot,
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let bytes = run.count * (head.len() + run.first.tail.len());
+        let bytes = uniform.count * (head.len() + uniform.first.tail.len());
         self.no_echo != Some(slot)
-            && self.tallies.takes_runs(id)
+            && self.delivery_counts.takes_uniform_batches(id)
             && self.outboxes.has_room(slot, bytes)
-            && self.outboxes.dialect(slot).keeps_tail(&run.first)
+            && self.outboxes.dialect(slot).keeps_tail(&uniform.first)
     }
 
-    /// Delivers to one subscription. Returns whether it has taken the messages. A run is taken as a
-    /// whole ([`Delivering::takes_whole`]), unless other subscriptions of the connection have
-    /// filled its outbox.
+    /// Delivers to one subscription. Returns whether it has taken the messages. A uniform batch is
+    /// taken as a whole ([`Delivering::takes_whole`]), unless other subscriptions of the connection
+    /// have filled its outbox.
     pub(super) fn deliver(
         &mut self,
         copy: &Copy<'_>,
@@ -263,8 +267,8 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        if copy.run.count > 1 {
-            self.deliver_run(copy, slot, id, head, None)
+        if copy.uniform.count > 1 {
+            self.deliver_uniform(copy, slot, id, head, None)
         } else {
             self.deliver_one(copy, slot, id, head)
         }
@@ -285,7 +289,7 @@ impl<W: Watch> Delivering<'_, W> {
                     .starts_with(SINK_SEES_SHOWN.as_bytes())
         };
         let Some(shown) = self.watch.shown().filter(sees_it) else {
-            if self.tallies.is_user_inbox(id) {
+            if self.delivery_counts.is_user_inbox(id) {
                 return self.deliver_to_user_inbox(copy, slot, id, head);
             }
             return self.deliver_with(copy, slot, id, head);
@@ -294,14 +298,14 @@ impl<W: Watch> Delivering<'_, W> {
             self.scratch.has_withheld = true;
             return false;
         }
-        if (self.subscribers).is_beyond_grants(id, shown, copy.run.first.reply()) {
+        if (self.subscribers).is_beyond_grants(id, shown, copy.uniform.first.reply()) {
             self.scratch.has_withheld = true;
             return false;
         }
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         self.subscribers.write_shown_head(id, shown, &mut head);
         let is_taken = self.deliver_with(copy, slot, id, &head);
-        let message = &copy.run.first;
+        let message = &copy.uniform.first;
         if is_taken && delivery::is_tracked(message.headers(), message.reply()) {
             self.scratch.tracked.push(Asked {
                 slot,
@@ -324,7 +328,7 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let (message, (subject, sid)) = (&copy.run.first, client::split_head(head));
+        let (message, (subject, sid)) = (&copy.uniform.first, client::split_head(head));
         let is_status = || {
             let begins = |it: &&[u8; 12]| message.headers().starts_with(*it);
             message.payload().is_empty() && [b"NATS/1.0 100", b"NATS/1.0 409"].iter().any(begins)
@@ -354,7 +358,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.watch.saw(slot, id, Some(Miss::NoEcho));
             return false;
         }
-        if self.tallies.is_spent(id) {
+        if self.delivery_counts.is_spent(id) {
             self.watch.saw(slot, id, Some(Miss::Spent));
             return false;
         }
@@ -365,7 +369,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.watch.saw(slot, id, None);
             return true;
         }
-        let message = &copy.run.first;
+        let message = &copy.uniform.first;
         let size = message.size();
         let delivered = if self.outboxes.dialect(slot).keeps_tail(message) {
             let head = client::head_for(head, message);
@@ -382,7 +386,7 @@ impl<W: Watch> Delivering<'_, W> {
             observed.note_delivery(slot, self.outboxes.dialect(slot), head, message);
             observed.note_reply(slot, message.reply());
         }
-        if self.tallies.count(id) {
+        if self.delivery_counts.count(id) {
             self.spent.push(id);
         }
         self.counters.delivered.count(size);
@@ -401,7 +405,7 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> Delivered {
-        let (message, publisher) = (&copy.run.first, copy.routing.publisher);
+        let (message, publisher) = (&copy.uniform.first, copy.routing.publisher);
         if self.outboxes.dialect(slot) != Dialect::Mqtt {
             return self.outboxes.deliver_rewritten(slot, head, message);
         }
@@ -438,10 +442,10 @@ impl<W: Watch> Delivering<'_, W> {
             self.counters.refused_closing += 1;
             return false;
         }
-        if self.tallies.count(id) {
+        if self.delivery_counts.count(id) {
             self.spent.push(id);
         }
-        self.counters.delivered.count(copy.run.first.size());
+        self.counters.delivered.count(copy.uniform.first.size());
         true
     }
 
@@ -471,7 +475,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.counters.refused_closing += 1;
             self.watch.saw(slot, id, Some(Miss::Closed));
         } else if self.watch.delivers() {
-            self.counters.delivered.count(copy.run.first.size());
+            self.counters.delivered.count(copy.uniform.first.size());
         }
         is_taken
     }
@@ -500,10 +504,10 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Delivers a run. It is never traced, because traced messages come one by one. `rendered` is
-    /// what [`Run::write_behind`] writes, if that is known.
+    /// Delivers a uniform batch. It is never traced, because traced messages come one by one.
+    /// `rendered` is what [`UniformBatch::write_behind`] writes, if that is known.
     #[inline(never)]
-    fn deliver_run(
+    fn deliver_uniform(
         &mut self,
         copy: &Copy<'_>,
         slot: Slot,
@@ -511,18 +515,20 @@ impl<W: Watch> Delivering<'_, W> {
         head: &[u8],
         rendered: Option<&[u8]>,
     ) -> bool {
-        let run = copy.run;
-        let head = client::head_for(head, &run.first);
-        let (count, delivered) = self.outboxes.deliver_run(slot, head, run, rendered);
-        self.counters.refused_closing += (run.count - count) as u64;
+        let uniform = copy.uniform;
+        let head = client::head_for(head, &uniform.first);
+        let (count, delivered) = self.outboxes.deliver_uniform(slot, head, uniform, rendered);
+        self.counters.refused_closing += (uniform.count - count) as u64;
         if count == 0 {
             return false;
         }
         if let Some(observed) = &mut self.observed {
-            observed.note_reply(slot, run.first.reply());
+            observed.note_reply(slot, uniform.first.reply());
         }
-        self.tallies.count_run(id, count);
-        self.counters.delivered.count_run(count, run.first.size());
+        self.delivery_counts.count_many(id, count);
+        self.counters
+            .delivered
+            .count_many(count, uniform.first.size());
         if delivered == Delivered::OverShare {
             self.outboxes.over_share(slot, copy.routing.publisher);
         }
@@ -584,12 +590,12 @@ impl<W: Watch> Delivering<'_, W> {
         if untried.is_some_and(|number| self.pick_here(copy, fanout, index, number)) {
             return Picked::Here;
         }
-        match self.pick_far(copy, fanout, group, Among::All) {
-            Some(Far::Link(slot)) => {
+        match self.pick_far(copy, fanout, group, LinkScope::All) {
+            Some(RemoteMember::Link(slot)) => {
                 self.scratch.link_picks.push((slot, index));
                 Picked::Here
             }
-            Some(Far::Shard(shard)) => Picked::Shard(shard),
+            Some(RemoteMember::Shard(shard)) => Picked::Shard(shard),
             None => Picked::None,
         }
     }
@@ -629,7 +635,7 @@ impl<W: Watch> Delivering<'_, W> {
     /// Delivers to a member that the answer does not list, or whose head it does not hold.
     #[inline(never)]
     fn deliver_to_unlisted(&mut self, copy: &Copy<'_>, group: &GroupFanout, number: u32) -> bool {
-        let subject = copy.run.first.subject;
+        let subject = copy.uniform.first.subject;
         let listed = group.members.get(number as usize);
         let found = match listed {
             Some(member) => Some((member.slot, member.subscription)),
@@ -661,8 +667,8 @@ impl<W: Watch> Delivering<'_, W> {
             let plain = fanout.shards.contains(shard);
             let mut steps = count * price::PICK;
             if plain && fanout.is_expensive_elsewhere() {
-                let run = copy.run;
-                steps += fanout.price_elsewhere(run.first.tail.len()) * run.count;
+                let uniform = copy.uniform;
+                steps += fanout.price_elsewhere(uniform.first.tail.len()) * uniform.count;
             }
             // The work of a single pick is bounded by the bytes of the parcel.
             if steps > price::PICK {
@@ -689,7 +695,7 @@ fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) ->
     Incoming {
         key: sink_key(sid),
         subject,
-        message: &copy.run.first,
+        message: &copy.uniform.first,
         shared: copy.shared,
         sender: copy.routing.publisher,
         is_imported: copy.routing.scope.audience() == Audience::SERVED,
@@ -700,7 +706,7 @@ fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) ->
 /// A shared copy of a large tail that several outboxes or parcels will hold.
 #[inline]
 fn worth_sharing(copy: &Copy<'_>, answer: &Answer) -> Option<Bytes> {
-    let tail = copy.run.first.tail;
+    let tail = copy.uniform.first.tail;
     if tail.len() < SHARED_TAIL_BYTES || copy.shared.is_some() {
         return None;
     }

@@ -101,7 +101,7 @@ impl Watch for Unwatched {
         copy: Copy<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        lanes.send(to, copy.run, copy.shared, copy.routing, picks);
+        lanes.send(to, copy.uniform, copy.shared, copy.routing, picks);
     }
 
     #[inline(always)]
@@ -129,7 +129,7 @@ impl Watch for Shown<'_> {
         copy: Copy<'_>,
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        lanes.send_shown(to, self.0, copy.run, copy.shared, copy.routing, picks);
+        lanes.send_shown(to, self.0, copy.uniform, copy.shared, copy.routing, picks);
     }
 
     fn conclude(&mut self, _: &Interest, _: &[u8]) {}

@@ -9,7 +9,7 @@
 
 use super::Router;
 use crate::interest::Interest;
-use crate::interest::{Hop, Layer, Memo, Recipients, Scope, Wants};
+use crate::interest::{Hop, InterestUpdate, Layer, Memo, Recipients, Scope};
 use crate::lanes::Lanes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -139,21 +139,31 @@ impl ImportedPulls<'_> {
 
     /// Tells all shards that responses to `subject` go to `reply` in the account `importer`.
     pub fn begin_pull(&mut self, subject: &[u8], importer: AccountId, reply: &[u8]) {
-        self.announce_pull(&Wants::new(Layer::pulls(importer), subject, reply, 1));
+        self.announce_pull(&InterestUpdate::new(
+            Layer::pulls(importer),
+            subject,
+            reply,
+            1,
+        ));
     }
 
     /// Tells all shards that responses to `subject` are awaited no more.
     pub fn end_pull(&mut self, subject: &[u8], importer: AccountId) {
-        self.announce_pull(&Wants::new(Layer::pulls(importer), subject, b"", 0));
+        self.announce_pull(&InterestUpdate::new(
+            Layer::pulls(importer),
+            subject,
+            b"",
+            0,
+        ));
     }
 
-    fn announce_pull(&mut self, wants: &Wants<'_>) {
+    fn announce_pull(&mut self, wants: &InterestUpdate<'_>) {
         self.lanes.announce(wants);
         self.note_pull(wants);
     }
 
     #[inline(never)]
-    pub(super) fn note_pull(&mut self, wants: &Wants<'_>) {
+    pub(super) fn note_pull(&mut self, wants: &InterestUpdate<'_>) {
         self.interest.budget.charge(price::SUBSCRIPTION);
         let name = name_of_pull(wants.pattern).expect("services marks the subjects of pulls");
         if wants.weight > 0 {

@@ -47,13 +47,13 @@ impl Router {
         memo: &mut Memo,
         mut watch: W,
     ) -> Option<Received> {
-        let subject = carried.run.first.subject;
+        let subject = carried.uniform.first.subject;
         let Some(known) = self.interest.answer(carried.scope, subject, memo) else {
             unreachable!("shards send no message whose subject has an empty token");
         };
         let Known {
             answer,
-            tallies,
+            delivery_counts,
             subscribers,
             budget,
         } = known;
@@ -61,7 +61,7 @@ impl Router {
             return None;
         }
         let copy = Copy {
-            run: &carried.run,
+            uniform: &carried.uniform,
             shared: carried.shared,
             // For the next shard, if the message is handed on.
             routing: Routing {
@@ -75,8 +75,8 @@ impl Router {
         // A message that is handed on may come back to its publisher's shard.
         let is_own = carried.publisher.shard == self.lanes.shard();
         let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
-        let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
-        let mut count = carried.run.count;
+        let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, &mut watch);
+        let mut count = carried.uniform.count;
         let mut is_response = false;
         let is_filtered =
             delivering.watch.shown().is_some() && carried.plain && answer.is_filtered();
@@ -101,7 +101,7 @@ impl Router {
             };
             self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
             if reached == 0 && is_missed {
-                self.report_strays(&copy, count, &watch);
+                self.report_orphans(&copy, count, &watch);
             }
             if !gone.is_empty() {
                 self.hand_to_other_servers(copy, &gone, &watch);
@@ -109,7 +109,7 @@ impl Router {
             watch.conclude(&self.interest, subject);
             return Some(Received { count, is_response });
         }
-        let mut are_strays = false;
+        let mut are_orphans = false;
         if carried.plain {
             let reached;
             (reached, count) = delivering.route_here(&copy, answer, budget);
@@ -120,32 +120,39 @@ impl Router {
                 && !delivering.has_link_left(answer)
             {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
-                are_strays = reached == 0;
+                are_orphans = reached == 0;
             }
         }
         let mut gone = Vec::new();
         for name in carried.picks() {
-            let mut part = carried.run;
+            let mut part = carried.uniform;
             if !carried.plain {
                 let refusals = match answer.recipients() {
                     Recipients::Many(fanout) => delivering.price_of_refusals(fanout),
                     _ => 0,
                 };
-                part = paid_part(&carried.run, price::PICK + refusals, budget);
+                part = paid_part(&carried.uniform, price::PICK + refusals, budget);
                 // Only a single message has several picks, so the count is the same for all.
                 count = part.count;
             }
-            if !delivering.deliver_pick(&Copy { run: &part, ..copy }, answer, name) {
+            if !delivering.deliver_pick(
+                &Copy {
+                    uniform: &part,
+                    ..copy
+                },
+                answer,
+                name,
+            ) {
                 gone.push(name);
             }
         }
         self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
-        if are_strays {
-            self.report_strays(&copy, count, &watch);
+        if are_orphans {
+            self.report_orphans(&copy, count, &watch);
         }
         if !gone.is_empty() {
-            let run = &carried.run.beginning(count);
-            self.miss_groups(Copy { run, ..copy }, &gone, &watch);
+            let uniform = &carried.uniform.beginning(count);
+            self.miss_groups(Copy { uniform, ..copy }, &gone, &watch);
         }
         watch.conclude(&self.interest, subject);
         Some(Received { count, is_response })

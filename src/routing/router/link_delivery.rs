@@ -19,18 +19,18 @@
 use super::delivery::{Copy, Delivering, delivering};
 use super::delivery_hooks::{Onward, Shown, Unwatched, Watch};
 use super::outbox::Delivered;
-use super::queue_choice::{Among, Far};
+use super::queue_choice::{LinkScope, RemoteMember};
 use super::{API_GROUP_PREFIX, Publisher, Router};
 use super::{OpenLink, Oversized};
 use crate::interest::{
-    Answer, Fanout, FarStream, GroupFanout, Known, Memo, Recipients, Scope, is_for_replicas,
+    Answer, Fanout, GroupFanout, Known, Memo, Recipients, RemoteStream, Scope, is_for_replicas,
 };
 use crate::lanes::{Carried, Routing};
 use bytes::Bytes;
 use trunkline_base::budget::{Budget, price};
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::QUEUE_HOPS_MAX;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::TOO_LARGE_FOR_LINK;
 use trunkline_protocols::protocol::route::{Groups, LINE_BYTES_MAX, delivery, writer};
 
@@ -57,32 +57,32 @@ pub struct Routed {
 
 impl Router {
     /// Routes messages of another server: to one member of each of `groups`, and with `plain` to
-    /// all plain subscriptions. A run has one message if there are groups.
+    /// all plain subscriptions. A uniform batch has one message if there are groups.
     pub fn publish_routed(
         &mut self,
         publisher: Publisher<'_>,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         plain: bool,
         mut watch: impl Watch,
     ) -> Routed {
         let mut routed = Routed {
-            count: run.count,
+            count: uniform.count,
             is_response: false,
             is_reached: false,
         };
-        let subject = run.first.subject;
+        let subject = uniform.first.subject;
         let Some(known) = self
             .interest
             .answer(publisher.scope, subject, publisher.memo)
         else {
-            self.counters.dropped_no_interest += run.count as u64;
+            self.counters.dropped_no_interest += uniform.count as u64;
             return routed;
         };
         let Known {
             answer,
-            tallies,
+            delivery_counts,
             subscribers,
             budget,
         } = known;
@@ -94,7 +94,7 @@ impl Router {
             hops: if plain { 0 } else { hops_before(groups) },
         };
         let copy = Copy {
-            run,
+            uniform,
             shared,
             routing,
         };
@@ -109,7 +109,7 @@ impl Router {
         }
         named.sort_unstable();
         named.dedup();
-        let mut delivering = delivering!(self, tallies, subscribers, None, &mut watch);
+        let mut delivering = delivering!(self, delivery_counts, subscribers, None, &mut watch);
         let deliver = |delivering: &mut Delivering<'_, _>, copy: &Copy<'_>, answer: &Answer| {
             let named = named.iter().map(|(index, _)| *index);
             if plain {
@@ -142,7 +142,7 @@ impl Router {
         } else if !routed.is_response {
             self.counters.dropped_interest_gone += (routed.count - reached) as u64;
             if reached == 0 && plain {
-                self.report_strays(&copy, routed.count, &watch);
+                self.report_orphans(&copy, routed.count, &watch);
             }
         }
         routed
@@ -172,7 +172,7 @@ impl Router {
 
     /// Drops messages for queue groups that have no member left.
     pub(super) fn drop_for_groups(&mut self, copy: &Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
-        self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+        self.counters.dropped_group_gone += (names.len() * copy.uniform.count) as u64;
         for name in names {
             self.links.awaited.miss_group(copy, name, watch);
         }
@@ -180,7 +180,7 @@ impl Router {
 
     fn pick_in_cluster(&mut self, copy: Copy<'_>, names: &[&[u8]], mut watch: impl Watch) {
         let scope = Scope::published(copy.routing.scope.account());
-        let subject = copy.run.first.subject;
+        let subject = copy.uniform.first.subject;
         let Some(known) = self.interest.answer(scope, subject, &mut Memo::default()) else {
             return;
         };
@@ -200,7 +200,13 @@ impl Router {
         };
         let copy = Copy { routing, ..copy };
         known.budget.charge(names.len() * price::PICK);
-        let mut delivering = delivering!(self, known.tallies, known.subscribers, None, &mut watch);
+        let mut delivering = delivering!(
+            self,
+            known.delivery_counts,
+            known.subscribers,
+            None,
+            &mut watch
+        );
         delivering.deliver_picks(&copy, known.answer, names.iter().copied(), false);
         self.finish_shown(&copy, false, None, &mut watch);
     }
@@ -303,8 +309,8 @@ impl<W: Watch> Delivering<'_, W> {
     /// Notes a link of this shard with far members of a group. Returns whether one takes the
     /// message.
     fn pick_far_here(&mut self, copy: &Copy<'_>, fanout: &Fanout, index: usize) -> bool {
-        let far = self.pick_far(copy, fanout, &fanout.groups[index], Among::Own);
-        if let Some(Far::Link(slot)) = far {
+        let far = self.pick_far(copy, fanout, &fanout.groups[index], LinkScope::Own);
+        if let Some(RemoteMember::Link(slot)) = far {
             self.scratch.link_picks.push((slot, index));
         }
         far.is_some()
@@ -313,7 +319,7 @@ impl<W: Watch> Delivering<'_, W> {
     /// Drops messages for a queue group that has no member left.
     #[cold]
     pub(super) fn drop_for_group(&mut self, copy: &Copy<'_>, name: &[u8]) {
-        self.counters.dropped_group_gone += copy.run.count as u64;
+        self.counters.dropped_group_gone += copy.uniform.count as u64;
         self.links.awaited.miss_group(copy, name, self.watch);
     }
 
@@ -366,14 +372,16 @@ impl<W: Watch> Delivering<'_, W> {
         let has_copy = hops >= HANDED_ON && fanout.links.contains(&slot);
         let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
         // The subscriptions of a server that hangs last until its route is given up.
-        if self.links.awaited.is_down(slot) && is_for_replicas(copy.run.first.subject, &group.name)
+        if self.links.awaited.is_down(slot)
+            && is_for_replicas(copy.uniform.first.subject, &group.name)
         {
             return None;
         }
         self.links.get(slot).filter(|link| {
             (link.is_trunkline || suits_nats_server)
                 && !self.is_served_elsewhere(slot)
-                && self.outboxes.pending(slot) + copy.run.first.tail.len() <= link.terms.pending_max
+                && self.outboxes.pending(slot) + copy.uniform.first.tail.len()
+                    <= link.terms.pending_max
                 && self.links.may_pass(link, &copy.routing)
                 && link.exports_to_group(copy, &group.name, self.subscribers.accounts())
         })
@@ -402,7 +410,7 @@ impl<W: Watch> Delivering<'_, W> {
                 reached |= self.deliver_to_link(copy, *slot, std::iter::empty());
             }
         }
-        if fanout.far_stream != FarStream::None {
+        if fanout.remote_stream != RemoteStream::None {
             self.await_answer(copy, fanout, &picks, plain);
         }
         picks.clear();
@@ -425,7 +433,7 @@ impl<W: Watch> Delivering<'_, W> {
         if self.links.relays() {
             return self.relay_to_link(copy, slot, names);
         }
-        let (account, subject) = (copy.routing.scope.account(), copy.run.first.subject);
+        let (account, subject) = (copy.routing.scope.account(), copy.uniform.first.subject);
         let is_exported = |link: &OpenLink| link.terms.exports(account, subject, b"");
         (names.len() > 0 || self.links.get(slot).is_some_and(is_exported))
             && self.write_to_link(copy, slot, names, b"")
@@ -441,7 +449,7 @@ impl<W: Watch> Delivering<'_, W> {
         origin: &[u8],
     ) -> bool {
         let (mut copy, has_groups) = (*copy, names.len() > 0);
-        let first = &copy.run.first;
+        let first = &copy.uniform.first;
         let Some(mut link) = self.links.get_mut(slot) else {
             return false;
         };
@@ -454,22 +462,24 @@ impl<W: Watch> Delivering<'_, W> {
                     tail = Vec::new();
                     let (subject, headers, body) =
                         (first.subject, first.headers(), first.payload());
-                    rewritten =
-                        Run::of_one(Message::write(subject, &reply, headers, body, &mut tail));
-                    (copy.run, copy.shared) = (&rewritten, None);
+                    rewritten = UniformBatch::of_one(Message::write(
+                        subject, &reply, headers, body, &mut tail,
+                    ));
+                    (copy.uniform, copy.shared) = (&rewritten, None);
                 }
             }
             Onward::With(headers) => {
                 tail = Vec::new();
                 let (subject, reply, payload) = (first.subject, first.reply(), first.payload());
-                rewritten =
-                    Run::of_one(Message::write(subject, reply, &headers, payload, &mut tail));
-                (copy.run, copy.shared) = (&rewritten, None);
+                rewritten = UniformBatch::of_one(Message::write(
+                    subject, reply, &headers, payload, &mut tail,
+                ));
+                (copy.uniform, copy.shared) = (&rewritten, None);
             }
             Onward::Nothing => return true,
         }
         let (mut error_tail, error);
-        let whole = copy.run;
+        let whole = copy.uniform;
         let limit = link.terms.border.as_ref().map(|border| border.size_limit);
         if let Some(limit) = limit.filter(|limit| !limit.admits(&whole.first)) {
             let (id, has_headers, message) = (link.id, link.has_headers, &whole.first);
@@ -487,11 +497,11 @@ impl<W: Watch> Delivering<'_, W> {
             }
             error_tail = Vec::new();
             let (to, status) = (message.subject, TOO_LARGE_FOR_LINK);
-            error = Run::of_one(Message::write(to, b"", status, b"", &mut error_tail));
-            (copy.run, copy.shared) = (&error, None);
+            error = UniformBatch::of_one(Message::write(to, b"", status, b"", &mut error_tail));
+            (copy.uniform, copy.shared) = (&error, None);
             link = self.links.get_mut(slot).expect("it was there before");
         }
-        let (run, message) = (copy.run, &copy.run.first);
+        let (uniform, message) = (copy.uniform, &copy.uniform.first);
         let head = &mut self.scratch.link_head;
         head.clear();
         let account = link.name_of(copy.routing.scope.account(), self.subscribers.accounts());
@@ -517,13 +527,13 @@ impl<W: Watch> Delivering<'_, W> {
             .terms
             .pending_max
             .saturating_sub(self.outboxes.pending(slot));
-        let count = room.map_or(0, |_| run.count.min(free / each));
-        link.dropped += (run.count - count) as u64;
-        self.counters.dropped_link_full += (run.count - count) as u64;
+        let count = room.map_or(0, |_| uniform.count.min(free / each));
+        link.dropped += (uniform.count - count) as u64;
+        self.counters.dropped_link_full += (uniform.count - count) as u64;
         if count == 0 {
             return true;
         }
-        let run = run.beginning(count);
+        let uniform = uniform.beginning(count);
         let size = message.size();
         let delivered = if has_groups || has_headers_too_many || !origin.is_empty() {
             room = room.and_then(|room| room.checked_sub(GROUPS_FRAME_BYTES));
@@ -545,7 +555,7 @@ impl<W: Watch> Delivering<'_, W> {
                     .unwrap_or(0);
             let shared = copy.shared.map(|tail| tail.slice(skipped as usize..));
             link.deliver(self.outboxes, |outboxes| {
-                let bodies = run.tails().map(|tail| &tail[skipped as usize..]);
+                let bodies = uniform.tails().map(|tail| &tail[skipped as usize..]);
                 bodies.fold(Delivered::No, |_, body| {
                     outboxes.deliver(slot, head, body, shared.as_ref(), size)
                 })
@@ -553,20 +563,20 @@ impl<W: Watch> Delivering<'_, W> {
         } else {
             link.deliver(self.outboxes, |outboxes| match count {
                 1 => outboxes.deliver(slot, head, message.tail, copy.shared, size),
-                _ => outboxes.deliver_run(slot, head, &run, None).1,
+                _ => outboxes.deliver_uniform(slot, head, &uniform, None).1,
             })
         };
         if delivered == Delivered::No {
             self.counters.refused_closing += count as u64;
             return true;
         }
-        self.counters.to_links.count_run(count, size);
+        self.counters.to_links.count_many(count, size);
         let family = link.kind.family();
         if let Some(observed) = &mut self.observed {
             observed.note_reply(slot, message.reply());
         }
         let of_account = self.links.traffic_mut(copy.routing.scope.account(), family);
-        of_account.sent.count_run(count, size);
+        of_account.sent.count_many(count, size);
         if !self.links.holds.is_empty() {
             let to = (copy.routing.scope.account(), message.subject);
             let from = (copy.routing.publisher, count * each);

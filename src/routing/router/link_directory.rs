@@ -233,7 +233,7 @@ impl LinkRegistry<'_> {
         self.links.awaited.end_link(slot, self.now);
         if let Some(name) = self.remove_link(slot) {
             self.mail_all(|| LinkMail::Closed(slot));
-            self.reply_router().renew_ways_back_on(name);
+            self.reply_router().renew_reply_routes_on(name);
         }
     }
 
@@ -254,7 +254,7 @@ impl LinkRegistry<'_> {
 
     /// A link has come to another shard, or is not there any more.
     fn follow_directory(&mut self, shard: ShardId, link: &OpenLink) {
-        self.reply_router().renew_ways_back_on(link.name());
+        self.reply_router().renew_reply_routes_on(link.name());
         if let Some(layer) = link.layer() {
             let count = self.links.directory.counts.get((shard, layer));
             let has_links = count.is_some_and(|count| *count > 0);

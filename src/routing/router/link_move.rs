@@ -9,7 +9,7 @@
 //!   in its own order. So both note the names that have changed, and when the move is over, the new
 //!   shard tells these once more. It takes a name back only if it has seen that end itself, or
 //!   the old shard has not got round to it: the old shard may have heard of a beginning first.
-//! - **The books** do not change: they have no place for a link.
+//! - **The interest tables** do not change: they have no place for a link.
 //!
 //! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
 
@@ -19,7 +19,7 @@ use super::outbox::Passage;
 use super::relay::{Name, name_of};
 use super::{LinkMail, Links, OpenLink, Router, Watch};
 use crate::interest::{
-    Answer, Entry, Interest, LinkInterest, LinkLayer, LinkPlace, OwnedWish, Wants,
+    Answer, Entry, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkPlace, OwnedSubscription,
 };
 use crate::lanes::Lanes;
 use crate::lanes::Move;
@@ -70,7 +70,7 @@ type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
 pub struct MovedLink {
     link: OpenLink,
     layer: LinkLayer,
-    wishes: Vec<OwnedWish>,
+    wishes: Vec<OwnedSubscription>,
     awaited: Option<OfLink>,
     /// The patterns that the account of a leaf node has taken from it without a subscription.
     implicit: BTreeSet<Name>,
@@ -88,7 +88,7 @@ pub struct LinkRest {
 pub struct LinkMove {
     pub moved: Move,
     pub link: Arc<OpenLink>,
-    groups: Vec<OwnedWish>,
+    groups: Vec<OwnedSubscription>,
 }
 
 impl Touched {
@@ -134,7 +134,7 @@ impl MovingLinks {
         self.all.iter().map(|one| one.slot).collect()
     }
 
-    /// The books have another weight for a link.
+    /// The interest tables have another weight for a link.
     pub(super) fn note(&mut self, slot: Slot, name: TouchedName) {
         if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
             one.touched.add(name, !one.has_left);
@@ -164,7 +164,7 @@ impl Links {
             self.touch_fading(&mut own);
         }
         if let Some(account) = own.account.filter(|_| link.kind == LinkKind::Spoke) {
-            for reply in self.ways_back_in(account) {
+            for reply in self.reply_routes_in(account) {
                 own.touched.add((account, reply, None), true);
             }
         }
@@ -300,7 +300,7 @@ impl LinkMover<'_> {
         );
         let dropped = links.get(slot).map_or(0, |link| link.dropped);
         if let Some(name) = self.link_registry().remove_link(slot) {
-            self.reply_router().renew_ways_back_on(name);
+            self.reply_router().renew_reply_routes_on(name);
         }
         let (interest, lanes) = (&mut self.interest, &mut self.lanes);
         while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
@@ -318,7 +318,7 @@ impl LinkMover<'_> {
             let group = (wish.layer, &*wish.pattern, &*wish.queue);
             self.interest.set_linked_elsewhere(group, new, wish.weight);
             if is_old_shard {
-                let announce = &mut |wants: &Wants<'_>| self.lanes.announce_change(wants);
+                let announce = &mut |wants: &InterestUpdate<'_>| self.lanes.announce_change(wants);
                 Interest::announce_moved_group(wish, (old.slot, new.shard), announce);
             } else {
                 self.interest.set_linked_elsewhere(group, old, 0);
@@ -373,7 +373,7 @@ impl Router {
         for wish in &wishes {
             interest.set_linked_elsewhere((wish.layer, &wish.pattern, &wish.queue), old, 0);
         }
-        self.reply_router().renew_ways_back_on(shared.name());
+        self.reply_router().renew_reply_routes_on(shared.name());
         let news = Arc::new(LinkMove {
             moved,
             link: shared,
@@ -418,7 +418,7 @@ fn places_of(moved: Move) -> (LinkPlace, LinkPlace) {
 }
 
 /// Leaves out the announcements of queue groups, which move with the [`LinkMove`].
-fn plain_only(mut announce: impl FnMut(&Wants<'_>)) -> impl FnMut(&Wants<'_>) {
+fn plain_only(mut announce: impl FnMut(&InterestUpdate<'_>)) -> impl FnMut(&InterestUpdate<'_>) {
     move |wants| {
         if wants.queue.is_empty() {
             announce(wants);

@@ -6,9 +6,9 @@
 //!
 //! 1. It keeps names from now on, and asks the other shards to introduce themselves.
 //! 2. Each announces the subscriptions of its clients again (`interest::hashed_patterns`), and what
-//!    its links have put into the books (`relay::remote_subscriptions`). From then on it announces
-//!    each change.
-//! 3. When all have answered, the shard puts the clients into its books, and takes links.
+//!    its links have put into the interest tables (`relay::remote_subscriptions`). From then on it
+//!    announces each change.
+//! 3. When all have answered, the shard puts the clients into its interest tables, and takes links.
 //!
 //! Invariant: a shard that is prepared stays so.
 
@@ -26,7 +26,8 @@ use trunkline_base::ids::{ShardId, ShardSet};
 #[derive(Debug)]
 pub(super) struct Preparation {
     stage: Stage,
-    /// The shards that keep names and books, as far as this one has heard. It may be among them.
+    /// The shards that keep names and interest tables, as far as this one has heard. It may be
+    /// among them.
     pub(super) readers: ShardSet,
     /// Those of them that take links.
     prepared: ShardSet,
@@ -39,7 +40,7 @@ enum Stage {
     Unprepared,
     /// It waits for the introductions of these shards.
     Asking(ShardSet),
-    /// It puts the clients into its books.
+    /// It puts the clients into its interest tables.
     Filling(Cursor),
     Prepared,
 }
@@ -57,7 +58,7 @@ impl Preparation {
 }
 
 impl Links {
-    /// Whether this shard has the books of a server with leaf nodes or gateways.
+    /// Whether this shard has the interest tables of a server with leaf nodes or gateways.
     #[inline]
     pub(super) fn keeps_books(&self) -> bool {
         self.relays() && !matches!(self.preparation.stage, Stage::Unprepared)
@@ -196,7 +197,7 @@ impl LinkPreparer<'_> {
         }
     }
 
-    /// Puts some more clients into the books, if it is time for that.
+    /// Puts some more clients into the interest tables, if it is time for that.
     pub fn go_on_preparing(&mut self) {
         let Stage::Filling(mut cursor) = self.links.preparation.stage else {
             return;

@@ -4,12 +4,12 @@
 use super::link_directory::Directory;
 use super::link_move::MovingLinks;
 use super::link_preparation::Preparation;
-use super::lost_requests::Awaited;
+use super::lost_requests::OpenRequests;
 use super::relay::{Edge, Relay};
-use super::remote_backpressure::FarHolds;
+use super::remote_backpressure::RemoteHolds;
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::interest::{Entry, Wants, led_subject};
+use crate::interest::{Entry, InterestUpdate, led_subject};
 use crate::links::{Family, LinkKind, LinkName, Share};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
@@ -46,8 +46,8 @@ pub struct Links {
     pub(super) preparation: Preparation,
     pub(super) moving: MovingLinks,
     pub(super) relay: Option<Box<Relay>>,
-    pub(super) holds: FarHolds,
-    pub(super) awaited: Awaited,
+    pub(super) holds: RemoteHolds,
+    pub(super) awaited: OpenRequests,
     /// Changes of this shard's subscriptions that the links have not been told, and whether none of
     /// these subscriptions is left.
     pub(super) noted: Vec<(Change, bool)>,
@@ -124,8 +124,8 @@ impl Links {
             preparation: Preparation::new(shard),
             moving: MovingLinks::default(),
             relay: None,
-            holds: FarHolds::default(),
-            awaited: Awaited::default(),
+            holds: RemoteHolds::default(),
+            awaited: OpenRequests::default(),
             noted: Vec::new(),
             fading: BTreeMap::new(),
             listing: BTreeSet::new(),
@@ -227,7 +227,7 @@ impl Links {
 
     /// Notes what this shard announces to the other shards.
     #[inline]
-    pub(super) fn note(&mut self, wants: &Wants<'_>) {
+    pub(super) fn note(&mut self, wants: &InterestUpdate<'_>) {
         // That there are many plain subscriptions concerns the shards only.
         if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
             self.noted.push((Change::of(wants), wants.weight == 0));
@@ -244,7 +244,7 @@ impl Links {
     }
 
     #[inline]
-    pub(super) fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
+    pub(super) fn are_concerned_by(&self, wants: &InterestUpdate<'_>) -> bool {
         (!self.all.is_empty() || self.keeps_books()) && !wants.layer.is_links()
     }
 
@@ -342,7 +342,7 @@ impl OpenLink {
 }
 
 impl Change {
-    pub(super) fn of(wants: &Wants<'_>) -> Change {
+    pub(super) fn of(wants: &InterestUpdate<'_>) -> Change {
         Change {
             account: wants.layer.account(),
             pattern: wants.pattern.into(),

@@ -9,9 +9,9 @@
 //! | `lane_intake` | messages that other shards send |
 //! | `delivery` | the way to each kind of recipient |
 //! | `publish_batch` | messages that differ and go the same way: windows of publishes, and acks |
-//! | `queue_batch` | runs of messages for a queue group |
+//! | `queue_batch` | uniform batches for a queue group |
 //! | `delivery_batch` | consecutive messages of streams for one recipient |
-//! | `links`, `link_delivery` | interest and messages between this server and others |
+//! | `links`, `announcer`, `link_delivery` | interest and messages between this server and others |
 //! | `queue_choice` | the shard or the link that gets a message for a queue group |
 //! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
 //! | `link_preparation` | a shard learns what it needs for its first link |
@@ -72,12 +72,14 @@ mod shown_subjects;
 mod tests;
 
 use crate::account::Accounts;
-use crate::interest::{Entry, Interest, Layer, SubscriptionId, TooMuch, Wants, Wish};
+use crate::interest::{
+    Entry, Interest, InterestUpdate, Layer, LimitExceeded, NewSubscription, SubscriptionId,
+};
 use crate::lanes::Lanes;
 use delivery::Scratch;
 use imported_pulls::Pulls;
 use observed_deliveries::Observed;
-use orphaned_requests::Unheard;
+use orphaned_requests::WaitingOrphans;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -91,7 +93,7 @@ use trunkline_protocols::protocol::publish_batch::Place;
 pub use crate::lanes::{Origin, Sender};
 pub use crate::links::LinkName;
 pub use delivery::{Copy, SINK_SEES_SHOWN};
-pub use delivery_batch::Series;
+pub use delivery_batch::DeliveryBatch;
 pub use delivery_hooks::{Miss, Onward, Shown, Unwatched, Watch};
 pub use imported_pulls::{OtherResponders, PULL_MARK};
 pub use link_delivery::Routed;
@@ -107,10 +109,10 @@ pub use outbox::{
     SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
 };
 pub use publish::{Published, Publisher};
-pub use publish_batch::{TrainTaken, TrainTries};
+pub use publish_batch::{PublishBatchTaken, PublishBatchTries};
 pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, MarkedReply, RelayCursor, Relayed};
 pub use remote_backpressure::HoldNotice;
-pub use send_batch::Batch;
+pub use send_batch::SendBatch;
 
 /// Routing for one shard.
 #[derive(Debug)]
@@ -126,12 +128,12 @@ pub struct Router {
     /// `None` unless deliveries are logged, or a client may answer what it gets.
     observed: Option<Observed>,
     scratch: Scratch,
-    /// For the train that is being read. It is kept because it has memory.
+    /// For the publish batch that is being read. It is kept because it has memory.
     places: Vec<Place>,
     pulls: Pulls,
-    unheard: Unheard,
-    /// How many messages at the end of the last run were not published, because the budget was
-    /// spent.
+    orphans: WaitingOrphans,
+    /// How many messages at the end of the last uniform batch were not published, because the
+    /// budget was spent.
     held_back: usize,
     now: Now,
     /// When it last gave back memory.
@@ -197,7 +199,7 @@ impl Router {
             scratch: Scratch::default(),
             places: Vec::new(),
             pulls: Pulls::new(),
-            unheard: Unheard::default(),
+            orphans: WaitingOrphans::default(),
             held_back: 0,
         }
     }
@@ -223,7 +225,10 @@ impl Router {
 
     /// Changes this shard's subscriptions, and announces that to the other shards and servers.
     #[inline(always)]
-    fn change<T>(&mut self, act: impl FnOnce(&mut Interest, &mut dyn FnMut(&Wants<'_>)) -> T) -> T {
+    fn change<T>(
+        &mut self,
+        act: impl FnOnce(&mut Interest, &mut dyn FnMut(&InterestUpdate<'_>)) -> T,
+    ) -> T {
         let (lanes, links) = (&mut self.lanes, &mut self.links);
         let result = act(&mut self.interest, &mut |wants| {
             lanes.announce(wants);
@@ -263,7 +268,10 @@ impl Router {
     }
 
     /// Adds a subscription, and announces it to the other shards.
-    pub fn subscribe(&mut self, wish: &Wish<'_>) -> Result<SubscriptionId, TooMuch> {
+    pub fn subscribe(
+        &mut self,
+        wish: &NewSubscription<'_>,
+    ) -> Result<SubscriptionId, LimitExceeded> {
         self.change(|interest, mut announce| interest.subscribe(wish, &mut announce))
     }
 
@@ -337,7 +345,7 @@ impl Router {
         self.interest.expect_responses(account, prefix);
         let (pattern, queue) = (&[prefix, b">"].concat(), b"");
         self.lanes
-            .announce(&Wants::new(Layer::own(account), pattern, queue, 1));
+            .announce(&InterestUpdate::new(Layer::own(account), pattern, queue, 1));
         let entry = Entry {
             account,
             pattern,
@@ -347,7 +355,7 @@ impl Router {
     }
 
     /// Notes what another shard has announced.
-    pub fn peer_wants(&mut self, peer: ShardId, wants: &Wants<'_>) {
+    pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         if !wants.layer.has_patterns() {
             return self.note_special(peer, wants);
         }
@@ -360,14 +368,14 @@ impl Router {
 
     /// Notes an announcement that is of no subscription.
     #[inline(never)]
-    fn note_special(&mut self, peer: ShardId, wants: &Wants<'_>) {
+    fn note_special(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let (layer, account) = (wants.layer, wants.layer.account());
         if layer == Layer::pulls(account) {
             self.imported_pulls().note_pull(wants);
-        } else if layer == Layer::book(account) {
+        } else if layer == Layer::interest_table(account) {
             self.remote_subscriptions().note_shift(wants);
-        } else if layer == Layer::ways_back(account) {
-            self.reply_router().note_way_back(wants);
+        } else if layer == Layer::reply_routes(account) {
+            self.reply_router().note_reply_route(wants);
         } else {
             debug_assert_eq!(layer, Layer::moved_groups(account));
             let this_shard = self.lanes.shard();

@@ -6,7 +6,7 @@ use super::{Router, Sender};
 use crate::interest::{Known, Memo, Recipients, Scope};
 use crate::lanes::Routing;
 use bytes::Bytes;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
 /// The sender of messages, and their audience.
 #[derive(Debug)]
@@ -33,18 +33,18 @@ pub enum Published {
 
 impl Router {
     /// Routes messages of a session. `shared` is the tail as a shared buffer, if it is in one. The
-    /// run has one message then. When the budget does not suffice for all messages, the rest is
-    /// held back ([`Router::take_held_back`]).
+    /// uniform batch has one message then. When the budget does not suffice for all messages, the
+    /// rest is held back ([`Router::take_held_back`]).
     ///
-    /// Always inlined: it is called from one place, for every run that comes in.
+    /// Always inlined: it is called from one place, for every uniform batch that comes in.
     #[inline(always)]
     pub fn publish(
         &mut self,
         publisher: Publisher<'_>,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
     ) -> Published {
-        self.publish_in::<true, _>(publisher, run, shared, Unwatched)
+        self.publish_in::<true, _>(publisher, uniform, shared, Unwatched)
     }
 
     /// Routes one message within its account, even if it may go on into others. Returns whether a
@@ -57,10 +57,10 @@ impl Router {
         shared: Option<&Bytes>,
         watch: impl Watch,
     ) -> bool {
-        let run = Run::of_one(message);
+        let uniform = UniformBatch::of_one(message);
         // This may follow from a message of another shard.
         let source = self.outboxes.set_source(self.lanes.shard());
-        let published = self.publish_in::<false, _>(publisher, &run, shared, watch);
+        let published = self.publish_in::<false, _>(publisher, &uniform, shared, watch);
         self.outboxes.set_source(source);
         published == Published::Delivered
     }
@@ -75,11 +75,11 @@ impl Router {
         message: Message<'_>,
         shown: Option<&[u8]>,
     ) -> Published {
-        let run = Run::of_one(message);
+        let uniform = UniformBatch::of_one(message);
         let dropped = self.counters.dropped_no_interest;
         let published = match shown {
-            None => self.publish_in::<true, _>(publisher, &run, None, Unwatched),
-            Some(shown) => self.publish_in::<true, _>(publisher, &run, None, Shown(shown)),
+            None => self.publish_in::<true, _>(publisher, &uniform, None, Unwatched),
+            Some(shown) => self.publish_in::<true, _>(publisher, &uniform, None, Shown(shown)),
         };
         self.counters.dropped_no_interest = dropped;
         published
@@ -89,7 +89,7 @@ impl Router {
     fn publish_in<const IS_FIRST: bool, W: Watch>(
         &mut self,
         publisher: Publisher<'_>,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         mut watch: W,
     ) -> Published {
@@ -99,18 +99,18 @@ impl Router {
             echo,
             memo,
         } = publisher;
-        let subject = run.first.subject;
+        let subject = uniform.first.subject;
         let mut reached = 0;
-        let mut done = run.count;
+        let mut done = uniform.count;
         if let Some(known) = self.interest.answer(scope, subject, memo) {
             let Known {
                 answer,
-                tallies,
+                delivery_counts,
                 subscribers,
                 budget,
             } = known;
             let copy = Copy {
-                run,
+                uniform,
                 shared,
                 routing: Routing {
                     scope,
@@ -121,11 +121,12 @@ impl Router {
                 },
             };
             let no_echo = (!echo).then_some(sender.slot());
-            let mut delivering = delivering!(self, tallies, subscribers, no_echo, &mut watch);
+            let mut delivering =
+                delivering!(self, delivery_counts, subscribers, no_echo, &mut watch);
             match answer.recipients() {
                 Recipients::None => {}
                 // The usual case, and so the only one that is inlined.
-                Recipients::One { slot, subscription } if run.count == 1 => {
+                Recipients::One { slot, subscription } if uniform.count == 1 => {
                     let head = answer.head_of_one();
                     reached =
                         usize::from(delivering.deliver_one(&copy, *slot, *subscription, head));
@@ -141,7 +142,7 @@ impl Router {
         watch.conclude(&self.interest, subject);
         if IS_FIRST {
             self.counters.dropped_no_interest += (done - reached) as u64;
-            self.held_back = run.count - done;
+            self.held_back = uniform.count - done;
         }
         match reached {
             0 => Published::Undelivered,

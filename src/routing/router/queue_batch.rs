@@ -1,25 +1,25 @@
-//! Runs of messages for a queue group. *Hot path.*
+//! Uniform batches for a queue group. *Hot path.*
 //!
 //! A member is drawn for each message, as if the message had come alone. Then the messages are
-//! sorted by member, and each member gets its share as a run of its own. All members of another
-//! shard have one share, which that shard divides in the same way.
+//! sorted by member, and each member gets its share as a uniform batch of its own. All members of
+//! another shard have one share, which that shard divides in the same way.
 //!
-//! Invariant: a connection gets the messages in their order. So a run is not divided if a
+//! Invariant: a connection gets the messages in their order. So a uniform batch is not divided if a
 //! connection may have several members.
 
 use super::delivery::{Copy, Delivering};
 use super::delivery_hooks::Watch;
 use super::link_delivery::HOPS_PER_SERVER;
-use super::queue_choice::{Among, Far};
+use super::queue_choice::{LinkScope, RemoteMember};
 use crate::interest::{Fanout, GroupFanout};
 use crate::lanes::Routing;
 use trunkline_base::ids::ShardId;
 use trunkline_base::limits::QUEUE_HOPS_MAX;
 use trunkline_base::rng::Rng;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
-/// The messages of a run, sorted by their shares: one for each member here, then one for each other
-/// shard.
+/// The messages of a uniform batch, sorted by their shares: one for each member here, then one for
+/// each other shard.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
     drawn: Vec<usize>,
@@ -29,13 +29,13 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    fn draw(&mut self, run: &Run<'_>, group: &GroupFanout, among: u32, rng: &mut Rng) {
+    fn draw(&mut self, uniform: &UniformBatch<'_>, group: &GroupFanout, among: u32, rng: &mut Rng) {
         self.drawn.clear();
         self.ends.clear();
         self.ends
             .resize(group.here as usize + group.elsewhere.len(), 0);
         let counts = &mut self.ends[..];
-        self.drawn.extend((0..run.count).map(|_| {
+        self.drawn.extend((0..uniform.count).map(|_| {
             let share = share_of(rng.below(among), group);
             counts[share] += 1;
             share
@@ -45,25 +45,28 @@ impl Shares {
             before += std::mem::replace(end, before);
         }
         // Until all messages are sorted, a share ends where its next message goes.
-        let len = run.first.tail.len();
-        self.tails.resize(run.count * len, 0);
+        let len = uniform.first.tail.len();
+        self.tails.resize(uniform.count * len, 0);
         let (ends, tails) = (&mut self.ends[..], &mut self.tails[..]);
-        for (tail, share) in run.tails().zip(&self.drawn) {
+        for (tail, share) in uniform.tails().zip(&self.drawn) {
             let end = &mut ends[*share];
             tails[*end * len..][..len].copy_from_slice(tail);
             *end += 1;
         }
     }
 
-    /// A share as a run. `None` if it is empty.
-    fn get<'s>(&'s self, share: usize, run: &Run<'s>) -> Option<Run<'s>> {
+    /// A share as a uniform batch. `None` if it is empty.
+    fn get<'s>(&'s self, share: usize, uniform: &UniformBatch<'s>) -> Option<UniformBatch<'s>> {
         let start = share.checked_sub(1).map_or(0, |before| self.ends[before]);
         let count = self.ends[share] - start;
-        let len = run.first.tail.len();
+        let len = uniform.first.tail.len();
         let tails = &self.tails[start * len..][..count * len];
         let tail = tails.get(..len)?;
-        let first = Message { tail, ..run.first };
-        Some(Run::new(first, count, tails, len))
+        let first = Message {
+            tail,
+            ..uniform.first
+        };
+        Some(UniformBatch::new(first, count, tails, len))
     }
 }
 
@@ -77,17 +80,17 @@ impl<W: Watch> Delivering<'_, W> {
         group: &GroupFanout,
         among: u32,
     ) -> usize {
-        let run = copy.run;
-        if run.count == 1 {
+        let uniform = copy.uniform;
+        if uniform.count == 1 {
             return usize::from(self.deliver_drawn(copy, fanout, group, among));
         }
         // Sorting pays off only where members get several messages.
-        if run.count < among as usize || !group.has_one_for_each_connection {
+        if uniform.count < among as usize || !group.has_one_for_each_connection {
             return self.deliver_singly(copy, fanout, group, among);
         }
         let mut shares = std::mem::take(&mut self.scratch.shares);
-        shares.draw(run, group, among, self.rng);
-        let reached = match self.takes_shares(&shares, run, fanout, group) {
+        shares.draw(uniform, group, among, self.rng);
+        let reached = match self.takes_shares(&shares, uniform, fanout, group) {
             true => self.deliver_shares(copy, &shares, fanout, group),
             false => self.deliver_singly(copy, fanout, group, among),
         };
@@ -100,7 +103,7 @@ impl<W: Watch> Delivering<'_, W> {
     fn takes_shares(
         &self,
         shares: &Shares,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
     ) -> bool {
@@ -108,7 +111,7 @@ impl<W: Watch> Delivering<'_, W> {
             let head = fanout.head(member);
             let (slot, id) = (member.slot, member.subscription);
             shares
-                .get(place, run)
+                .get(place, uniform)
                 .is_none_or(|share| !head.is_empty() && self.takes_all(&share, slot, id, head))
         })
     }
@@ -121,9 +124,9 @@ impl<W: Watch> Delivering<'_, W> {
         group: &GroupFanout,
     ) -> usize {
         for (place, member) in group.members.iter().enumerate() {
-            if let Some(share) = shares.get(place, copy.run) {
+            if let Some(share) = shares.get(place, copy.uniform) {
                 let copy = Copy {
-                    run: &share,
+                    uniform: &share,
                     ..*copy
                 };
                 let head = fanout.head(member);
@@ -131,11 +134,11 @@ impl<W: Watch> Delivering<'_, W> {
             }
         }
         for ((shard, _), place) in group.elsewhere.iter().zip(group.members.len()..) {
-            if let Some(share) = shares.get(place, copy.run) {
+            if let Some(share) = shares.get(place, copy.uniform) {
                 self.send_pick(copy, &share, group, *shard);
             }
         }
-        copy.run.count
+        copy.uniform.count
     }
 
     fn deliver_singly(
@@ -146,8 +149,11 @@ impl<W: Watch> Delivering<'_, W> {
         among: u32,
     ) -> usize {
         let mut reached = 0;
-        for one in copy.run.singly() {
-            let copy = Copy { run: &one, ..*copy };
+        for one in copy.uniform.singly() {
+            let copy = Copy {
+                uniform: &one,
+                ..*copy
+            };
             reached += usize::from(self.deliver_drawn(&copy, fanout, group, among));
         }
         reached
@@ -167,13 +173,19 @@ impl<W: Watch> Delivering<'_, W> {
             || self.hand_on(copy, fanout, group, number)
     }
 
-    fn send_pick(&mut self, copy: &Copy<'_>, run: &Run<'_>, group: &GroupFanout, shard: ShardId) {
+    fn send_pick(
+        &mut self,
+        copy: &Copy<'_>,
+        uniform: &UniformBatch<'_>,
+        group: &GroupFanout,
+        shard: ShardId,
+    ) {
         let routing = Routing {
             plain: false,
             ..copy.routing
         };
         let copy = Copy {
-            run,
+            uniform,
             routing,
             ..*copy
         };
@@ -193,12 +205,12 @@ impl<W: Watch> Delivering<'_, W> {
         group: &GroupFanout,
         number: u32,
     ) -> bool {
-        let count = copy.run.count as u64;
+        let count = copy.uniform.count as u64;
         let next = self.pick_shard(copy, group);
         let next = next.or_else(|| self.pick_far_shard(copy, fanout, group));
         if copy.routing.hops == 0 {
             match next {
-                Some(shard) => self.send_pick(copy, copy.run, group, shard),
+                Some(shard) => self.send_pick(copy, copy.uniform, group, shard),
                 None => self.counters.refused_by_group += count,
             }
             return next.is_some();
@@ -213,7 +225,7 @@ impl<W: Watch> Delivering<'_, W> {
         match next {
             Some(shard) => {
                 self.counters.handed_on += count;
-                self.send_pick(copy, copy.run, group, shard);
+                self.send_pick(copy, copy.uniform, group, shard);
             }
             None if copy.is_routed() => {}
             None => self.drop_for_group(copy, &group.name),
@@ -233,9 +245,9 @@ impl<W: Watch> Delivering<'_, W> {
         if is_last_hop_here(copy.routing.hops) {
             return None;
         }
-        match self.pick_far(copy, fanout, group, Among::Others)? {
-            Far::Shard(shard) => Some(shard),
-            Far::Link(_) => None,
+        match self.pick_far(copy, fanout, group, LinkScope::Others)? {
+            RemoteMember::Shard(shard) => Some(shard),
+            RemoteMember::Link(_) => None,
         }
     }
 }

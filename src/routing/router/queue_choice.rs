@@ -17,14 +17,14 @@ use trunkline_base::rng::Rng;
 
 /// The way to a far member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Far {
+pub(super) enum RemoteMember {
     Link(Slot),
     Shard(ShardId),
 }
 
 /// The links that a pick of a far member considers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Among {
+pub(super) enum LinkScope {
     All,
     Own,
     Others,
@@ -70,23 +70,27 @@ impl<W: Watch> Delivering<'_, W> {
         copy: &Copy<'_>,
         fanout: &Fanout,
         group: &GroupFanout,
-        among: Among,
-    ) -> Option<Far> {
+        among: LinkScope,
+    ) -> Option<RemoteMember> {
         let (own, others) = match among {
-            Among::All => (&group.far[..], &group.far_elsewhere[..]),
-            Among::Own => (&group.far[..], &[][..]),
-            Among::Others => (&[][..], &group.far_elsewhere[..]),
+            LinkScope::All => (&group.far[..], &group.far_elsewhere[..]),
+            LinkScope::Own => (&group.far[..], &[][..]),
+            LinkScope::Others => (&[][..], &group.far_elsewhere[..]),
         };
         if own.is_empty() && others.is_empty() {
             return None;
         }
         let of_own = sum_of_weights(own);
         let number = (self.rng).below(of_own.saturating_add(sum_of_weights(others)));
-        let own = from_number(own, number)
-            .map(|slot| (Far::Link(slot), self.taking_link(copy, fanout, group, slot)));
+        let own = from_number(own, number).map(|slot| {
+            (
+                RemoteMember::Link(slot),
+                self.taking_link(copy, fanout, group, slot),
+            )
+        });
         let others = from_number(others, number.saturating_sub(of_own)).map(|place| {
             let link = self.taking_link_elsewhere(copy, group, place);
-            (Far::Shard(place.shard), link)
+            (RemoteMember::Shard(place.shard), link)
         });
         match number < of_own {
             true => first_or_nearest(own.chain(others)),
@@ -111,8 +115,10 @@ impl<W: Watch> Delivering<'_, W> {
 }
 
 /// The first link that takes a message and is no gateway, or else the nearest gateway.
-fn first_or_nearest<'l>(links: impl Iterator<Item = (Far, Option<&'l OpenLink>)>) -> Option<Far> {
-    let mut nearest: Option<(Duration, Far)> = None;
+fn first_or_nearest<'l>(
+    links: impl Iterator<Item = (RemoteMember, Option<&'l OpenLink>)>,
+) -> Option<RemoteMember> {
+    let mut nearest: Option<(Duration, RemoteMember)> = None;
     for (far, link) in links.filter_map(|(far, link)| Some((far, link?))) {
         let gateway = link.edge.as_ref();
         let Some(gateway) = gateway.filter(|_| link.kind == LinkKind::GatewayOut) else {

@@ -24,15 +24,15 @@ pub struct HoldNotice {
 
 /// The subjects whose streams on other servers are behind.
 #[derive(Debug, Default)]
-pub(super) struct FarHolds {
+pub(super) struct RemoteHolds {
     /// In the order of their keys.
-    all: Vec<FarHold>,
+    all: Vec<RemoteHold>,
     /// When the last one ends.
     until: Now,
 }
 
 #[derive(Debug)]
-struct FarHold {
+struct RemoteHold {
     account: AccountId,
     pattern: Box<[u8]>,
     /// The bytes of the pattern before its first wildcard.
@@ -47,11 +47,11 @@ const HOLDS_MAX: usize = 4096;
 /// Holds that are passed in one step of a budget.
 const HOLDS_A_STEP: usize = 4;
 
-impl FarHold {
-    fn new(account: AccountId, pattern: Box<[u8]>) -> FarHold {
+impl RemoteHold {
+    fn new(account: AccountId, pattern: Box<[u8]>) -> RemoteHold {
         let literal = tokens(&pattern).take_while(|token| !matches!(*token, b"*" | b">"));
         let literal: usize = literal.map(|token| token.len() + 1).sum();
-        FarHold {
+        RemoteHold {
             account,
             literal: literal.min(pattern.len()),
             pattern,
@@ -73,10 +73,10 @@ impl Router {
         let (holds, outboxes) = (&mut self.links.holds, &mut self.outboxes);
         let (now, duration) = (outboxes.now(), Pause::Held.duration());
         holds.all.retain(|it| it.until > now);
-        let is_it = |it: &FarHold| it.account == notice.account && it.pattern == notice.pattern;
+        let is_it = |it: &RemoteHold| it.account == notice.account && it.pattern == notice.pattern;
         let mut hold = match holds.all.iter().position(is_it) {
             Some(place) => holds.all.remove(place),
-            None => FarHold::new(notice.account, notice.pattern),
+            None => RemoteHold::new(notice.account, notice.pattern),
         };
         let lift = |sender| outboxes.pause(sender, Pause::Lifted);
         let Some(credit) = notice.credit.filter(|_| holds.all.len() < HOLDS_MAX) else {
@@ -97,7 +97,7 @@ impl Router {
     }
 }
 
-impl FarHolds {
+impl RemoteHolds {
     #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.all.is_empty()
@@ -148,11 +148,11 @@ mod tests {
     #[test]
     fn a_subject_finds_the_hold_whose_pattern_matches() {
         let patterns = ["*.z", "a.*.c", "a.*.d", "a.b", "ab.>"];
-        let new = |pattern: &str| FarHold {
+        let new = |pattern: &str| RemoteHold {
             until: Now::NEVER,
-            ..FarHold::new(AccountId::GLOBAL, pattern.as_bytes().into())
+            ..RemoteHold::new(AccountId::GLOBAL, pattern.as_bytes().into())
         };
-        let holds = FarHolds {
+        let holds = RemoteHolds {
             all: patterns.map(new).into(),
             until: Now::NEVER,
         };

@@ -5,11 +5,11 @@ use trunkline_base::limits::{BATCH_BYTES, BATCH_SPLICES};
 
 /// One send. The runtime owns it until the kernel has taken the last byte.
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct SendBatch {
     copied: Vec<u8>,
     splices: Vec<Splice>,
     spliced_bytes: usize,
-    /// It is sent as it is, and goes to no shelf: it may begin or end within a message.
+    /// It is sent as it is, and goes to no lossy backlog: it may begin or end within a message.
     pub(super) is_fixed: bool,
 }
 
@@ -22,7 +22,7 @@ struct Splice {
     is_borrowed: bool,
 }
 
-impl Batch {
+impl SendBatch {
     /// Gives a buffer to a new batch.
     pub(super) fn begin_with(&mut self, buffer: Vec<u8>) {
         debug_assert!(self.is_empty() && buffer.is_empty());
@@ -88,8 +88,8 @@ impl Batch {
         self.insert(tail, false);
     }
 
-    /// Appends a tail that is in a receive buffer. [`Batch::keep`] must follow if the batch is not
-    /// sent in this turn.
+    /// Appends a tail that is in a receive buffer. [`SendBatch::keep`] must follow if the batch is
+    /// not sent in this turn.
     pub(super) fn borrow(&mut self, tail: Bytes) {
         self.insert(tail, true);
     }
@@ -145,9 +145,9 @@ impl Batch {
     }
 
     /// A copy of the bytes, in batches of [`BATCH_BYTES`].
-    pub(super) fn pieces(&self) -> Vec<Batch> {
+    pub(super) fn pieces(&self) -> Vec<SendBatch> {
         let mut pieces = Vec::new();
-        let mut piece = Batch::default();
+        let mut piece = SendBatch::default();
         for mut slice in self.slices(0) {
             while !slice.is_empty() {
                 if piece.is_full() {
@@ -177,7 +177,7 @@ mod tests {
         /// Compared with one flat buffer, from every offset.
         #[test]
         fn slices_are_the_bytes_in_order(parts in prop::collection::vec((any::<bool>(), "[a-z]{0,9}"), 0..12)) {
-            let mut batch = Batch::default();
+            let mut batch = SendBatch::default();
             let mut flat = Vec::new();
             for (share, part) in parts {
                 flat.extend_from_slice(part.as_bytes());

@@ -30,9 +30,9 @@ impl Router {
         }
         let mut reached = false;
         if is_filtered {
-            let (scope, subject) = (copy.routing.scope, copy.run.first.subject);
-            let (left_out, tallies, subscribers) = self.interest.left_out(scope, subject);
-            let mut delivering = delivering!(self, tallies, subscribers, no_echo, watch);
+            let (scope, subject) = (copy.routing.scope, copy.uniform.first.subject);
+            let (left_out, delivery_counts, subscribers) = self.interest.left_out(scope, subject);
+            let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, watch);
             let mut head = Vec::new();
             for id in left_out {
                 subscribers.write_head(id, subject, &mut head);

@@ -11,7 +11,7 @@ use trunkline_base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::dialect::Dialect;
-use trunkline_protocols::protocol::message::{Message, Run, write_tail};
+use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 
 /// The connection that publishes, on shard 0.
 const SELF: Slot = Slot(0);
@@ -64,7 +64,7 @@ fn join(router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
 }
 
 fn join_as(slot: Slot, router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
-    let subscribed = router.subscribe(&Wish {
+    let subscribed = router.subscribe(&NewSubscription {
         account: AccountId::GLOBAL,
         slot,
         pattern: Pattern::new(subject.as_bytes()).expect("valid"),
@@ -74,7 +74,7 @@ fn join_as(slot: Slot, router: &mut Router, subject: &str, queue: &str) -> Subsc
     subscribed.expect("not too much")
 }
 
-fn publish(router: &mut Router, run: &Run<'_>, memo: &mut Memo) -> Published {
+fn publish(router: &mut Router, uniform: &UniformBatch<'_>, memo: &mut Memo) -> Published {
     let connection = ConnectionId {
         slot: SELF,
         reuse: 0,
@@ -85,7 +85,7 @@ fn publish(router: &mut Router, run: &Run<'_>, memo: &mut Memo) -> Published {
         echo: true,
         memo,
     };
-    router.publish(publisher, run, None)
+    router.publish(publisher, uniform, None)
 }
 
 fn message<'a>(subject: &'a str, tail: &'a mut Vec<u8>) -> Message<'a> {
@@ -99,7 +99,7 @@ fn share_of(router: &mut Router, count: u64, memo: &mut Memo) -> u64 {
     let message = message("a", &mut tail);
     for _ in 0..count {
         assert_eq!(
-            publish(router, &Run::of_one(message), memo),
+            publish(router, &UniformBatch::of_one(message), memo),
             Published::Delivered
         );
     }
@@ -118,7 +118,7 @@ fn what_is_refused_beside_a_delivery_is_counted() {
     let mut router = routers(1, 1 << 30).swap_remove(0);
     router.outboxes.open(CLOSING);
     join(&mut router, "a", "");
-    let wish = |queue| Wish {
+    let wish = |queue| NewSubscription {
         account: AccountId::GLOBAL,
         slot: CLOSING,
         pattern: Pattern::new(b"a").expect("valid"),
@@ -155,7 +155,11 @@ fn headers_that_a_client_does_not_get_are_not_counted_for_it() {
     let message = Message::write(b"a", b"", HEADERS, b"hi", &mut tail);
     for (dialect, expected) in [(Dialect::Msg, 2), (Dialect::Hmsg, 2 + HEADERS.len() + 2)] {
         router.outboxes.set_dialect(OTHER, dialect);
-        publish(&mut router, &Run::of_one(message), &mut Memo::default());
+        publish(
+            &mut router,
+            &UniformBatch::of_one(message),
+            &mut Memo::default(),
+        );
         assert_eq!(router.outboxes.traffic(OTHER).bytes, expected as u64);
     }
 }
@@ -170,7 +174,7 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
         }
         let layer = Layer::own(AccountId::GLOBAL);
         let mut memo = Memo::default();
-        router.peer_wants(ShardId(1), &Wants::new(layer, b"a", b"q", there));
+        router.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", there));
         let share = share_of(&mut router, count, &mut memo);
         assert!(
             about(count, here, here + u64::from(there)).contains(&share),
@@ -184,14 +188,17 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
         let share = share_of(&mut router, count, &mut memo);
         let whole = here + 2 + u64::from(there);
         assert!(about(count, here + 2, whole).contains(&share), "{share}");
-        router.peer_wants(ShardId(1), &Wants::new(layer, b"a", b"q", there + 6));
+        router.peer_wants(
+            ShardId(1),
+            &InterestUpdate::new(layer, b"a", b"q", there + 6),
+        );
         let share = share_of(&mut router, count, &mut memo);
         assert!(
             about(count, here + 2, whole + 6).contains(&share),
             "{share}"
         );
         // Members with a wildcard pattern are in the same group.
-        router.peer_wants(ShardId(1), &Wants::new(layer, b"*", b"q", 4));
+        router.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"*", b"q", 4));
         let share = share_of(&mut router, count, &mut memo);
         assert!(
             about(count, here + 2, whole + 10).contains(&share),
@@ -222,7 +229,8 @@ fn members_of_a_group_too_large_to_be_listed_all_get_their_share() {
     }
 }
 
-/// Each of two other shards gets one copy of a run, with the groups that were picked there.
+/// Each of two other shards gets one copy of a uniform batch, with the groups that were picked
+/// there.
 #[test]
 fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
     let mut all = routers(3, 1 << 30);
@@ -230,12 +238,15 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
     let layer = Layer::own(AccountId::GLOBAL);
     for number in 0..100 {
         let name = format!("q{number}").into_bytes();
-        router.peer_wants(ShardId(1 + number % 2), &Wants::new(layer, b"a", &name, 1));
+        router.peer_wants(
+            ShardId(1 + number % 2),
+            &InterestUpdate::new(layer, b"a", &name, 1),
+        );
     }
     let mut tail = Vec::new();
-    let run = Run::of_one(message("a", &mut tail));
+    let uniform = UniformBatch::of_one(message("a", &mut tail));
     assert_eq!(
-        publish(router, &run, &mut Memo::default()),
+        publish(router, &uniform, &mut Memo::default()),
         Published::Delivered
     );
     router.lanes.push(|| Now::ZERO);
@@ -262,11 +273,11 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
 fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     let mut all = routers(2, 1 << 30);
     let layer = Layer::own(AccountId::GLOBAL);
-    all[0].peer_wants(ShardId(1), &Wants::new(layer, b"a", b"q", 1));
-    all[1].peer_wants(ShardId(0), &Wants::new(layer, b"a", b"q", 1));
+    all[0].peer_wants(ShardId(1), &InterestUpdate::new(layer, b"a", b"q", 1));
+    all[1].peer_wants(ShardId(0), &InterestUpdate::new(layer, b"a", b"q", 1));
     let mut tail = Vec::new();
-    let run = Run::of_one(message("a", &mut tail));
-    publish(&mut all[0], &run, &mut Memo::default());
+    let uniform = UniformBatch::of_one(message("a", &mut tail));
+    publish(&mut all[0], &uniform, &mut Memo::default());
     for _ in 0..=QUEUE_HOPS_MAX {
         for router in &mut all {
             router.lanes.push(|| Now::ZERO);
@@ -292,16 +303,16 @@ fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
 
 #[test]
 fn each_message_of_a_run_reaches_one_member_of_a_group() {
-    check_run_for_group(None);
+    check_uniform_for_group(None);
 }
 
 /// The other members get the rest.
 #[test]
 fn a_run_for_a_group_keeps_to_the_limit_of_a_member() {
-    check_run_for_group(Some(3));
+    check_uniform_for_group(Some(3));
 }
 
-fn check_run_for_group(limit: Option<u64>) {
+fn check_uniform_for_group(limit: Option<u64>) {
     let mut tails = Vec::new();
     for number in 0..1000 {
         write_tail(&mut tails, b"", b"", format!("{number:04}").as_bytes());
@@ -314,7 +325,7 @@ fn check_run_for_group(limit: Option<u64>) {
         reply_len: 0,
         header_len: None,
     };
-    let run = Run::new(first, 1000, &tails, stride);
+    let uniform = UniformBatch::new(first, 1000, &tails, stride);
     let mut all = routers(2, 1 << 30);
     let limited = join(&mut all[0], "a", "q");
     if let Some(max) = limit {
@@ -326,9 +337,9 @@ fn check_run_for_group(limit: Option<u64>) {
     }
     all[0].peer_wants(
         ShardId(1),
-        &Wants::new(Layer::own(AccountId::GLOBAL), b"a", b"q", 2),
+        &InterestUpdate::new(Layer::own(AccountId::GLOBAL), b"a", b"q", 2),
     );
-    let published = publish(&mut all[0], &run, &mut Memo::default());
+    let published = publish(&mut all[0], &uniform, &mut Memo::default());
     assert_eq!(published, Published::Delivered);
     let delivered = all[0].interest.delivered(limited);
     assert_eq!(delivered, limit.unwrap_or(delivered));
@@ -374,11 +385,11 @@ fn a_run_stops_where_an_outbox_is_full() {
         reply_len: 0,
         header_len: None,
     };
-    let run = Run::new(first, 100, &tails, stride);
+    let uniform = UniformBatch::new(first, 100, &tails, stride);
     let pending = 50 * (stride + b"MSG a 1 ".len());
     let mut router = routers(1, pending).swap_remove(0);
     join(&mut router, "a", "");
-    publish(&mut router, &run, &mut Memo::default());
+    publish(&mut router, &uniform, &mut Memo::default());
     // The outbox takes one message above its limit, and then no more.
     assert_eq!(router.outboxes.pending(OTHER), pending / 50 * 51);
     assert_eq!(router.counters.delivered.messages, 51);
@@ -416,7 +427,7 @@ fn spent_subscriptions_are_told_once_and_only_while_they_live() {
 #[test]
 fn a_message_can_show_another_subject() {
     let mut router = routers(1, 1 << 30).swap_remove(0);
-    let unheard = router.counters;
+    let orphans = router.counters;
     let mut tail = Vec::new();
     let message = Message::write(b"inbox.1", b"$JS.ACK.1", b"", b"hi", &mut tail);
     let connection = ConnectionId {
@@ -434,7 +445,7 @@ fn a_message_can_show_another_subject() {
     };
     let shown = Some(&b"orders.new"[..]);
     assert_eq!(publish(&mut router, shown), Published::Undelivered);
-    assert_eq!(router.counters, unheard, "no client has sent it");
+    assert_eq!(router.counters, orphans, "no client has sent it");
     join(&mut router, "inbox.*", "");
     for shown in [shown, None] {
         assert_eq!(publish(&mut router, shown), Published::Delivered);
@@ -449,7 +460,7 @@ fn a_message_can_show_another_subject() {
 
 #[test]
 fn subscriptions_behind_links_count_on_each_shard() {
-    use crate::interest::{LinkInterest, LinkLayer, RemoteWish};
+    use crate::interest::{LinkInterest, LinkLayer, RemoteSubscription};
     let account = AccountId::GLOBAL;
     let mut all = routers(2, 1 << 30);
     let mut link = LinkInterest::new(Slot(2), LinkLayer::RoutesAndHubs);
@@ -464,7 +475,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 .for_each(|router| router.interest.watches.set(account, true));
             let (text, queue) = (pattern.as_bytes(), queue.as_bytes());
             let pattern = Pattern::new(text).expect("valid");
-            let wish = RemoteWish {
+            let wish = RemoteSubscription {
                 account,
                 pattern,
                 queue,
@@ -479,7 +490,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 &[2, 0, 0, 0]
             };
             let queue = [queue, slot].concat();
-            let wants = Wants::new(Layer::links(account), text, &queue, weight);
+            let wants = InterestUpdate::new(Layer::links(account), text, &queue, weight);
             all[0].peer_wants(ShardId(1), &wants);
             for router in &mut all {
                 assert_eq!(router.interest.watches.next_changed(), Some(account));
@@ -514,7 +525,7 @@ fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
     let (account, shard, slot) = (AccountId::GLOBAL, ShardId(1), Slot(2));
     let mut router = routers(2, 1 << 30).swap_remove(0);
     for pattern in ["a", "*.b"] {
-        let wants = Wants::new(Layer::links(account), pattern.as_bytes(), b"", 1);
+        let wants = InterestUpdate::new(Layer::links(account), pattern.as_bytes(), b"", 1);
         router.peer_wants(shard, &wants);
     }
     let wanted = |router: &mut Router| {
@@ -539,7 +550,7 @@ fn a_direct_get_without_a_replica_is_lost_at_once() {
         let (mut tail, mut memo) = (Vec::new(), Memo::default());
         let message = Message::write(subject.as_bytes(), b"inbox", b"", b"", &mut tail);
         let copy = Copy {
-            run: &Run::of_one(message),
+            uniform: &UniformBatch::of_one(message),
             shared: None,
             routing: lanes::Routing {
                 scope: Scope::published(AccountId::GLOBAL),

@@ -130,12 +130,12 @@ impl<'a> ImportPath<'a> {
 
 impl Crossing<'_> {
     /// The headers of the message in the other account; `None` if they stay as they are. Other
-    /// servers send the events of its trace to `way_back`. Without one, they do not trace it.
+    /// servers send the events of its trace to `reply_route`. Without one, they do not trace it.
     ///
     /// A destination that was not read here must not cross either: another server may read it, and
     /// publish there in the other account.
-    pub(super) fn headers(&self, block: &[u8], way_back: Option<&[u8]>) -> Option<Vec<u8>> {
-        let destination = way_back.unwrap_or(DISABLED.as_bytes());
+    pub(super) fn headers(&self, block: &[u8], reply_route: Option<&[u8]>) -> Option<Vec<u8>> {
+        let destination = reply_route.unwrap_or(DISABLED.as_bytes());
         let changes = self.is_traced || headers::has(block, DESTINATION);
         changes.then(|| headers::with(block, DESTINATION, destination))
     }

@@ -82,7 +82,7 @@ use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{self, Mapped, Pattern};
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
 /// The service imports of one shard.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ impl Services {
         &mut self,
         router: &mut Router,
         publisher: Publisher<'_>,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         describe: Describe<'_>,
     ) -> bool {
@@ -156,13 +156,13 @@ impl Services {
             ..
         } = publisher;
         let mut reached_any = false;
-        for (one, done) in run.singly().zip(1..) {
+        for (one, done) in uniform.singly().zip(1..) {
             router.charge(price::LOOK_UP);
             let mut import_path = ImportPath::new(scope.account(), sender, echo, describe);
             let reached = self.travel(router, scope, &one.first, shared, &mut import_path);
             router.counters.dropped_no_interest += u64::from(!reached);
             reached_any |= reached;
-            if router.holds_back(run, done) {
+            if router.holds_back(uniform, done) {
                 break;
             }
         }
@@ -261,7 +261,7 @@ impl Services {
         carried: &Carried<'_>,
         memo: &mut Memo,
     ) -> usize {
-        if carried.run.count == 1 {
+        if carried.uniform.count == 1 {
             self.receive_one(router, carried, memo);
             return 1;
         }
@@ -272,7 +272,7 @@ impl Services {
                 return done;
             }
         }
-        carried.run.count
+        carried.uniform.count
     }
 
     fn receive_one(&mut self, router: &mut Router, carried: &Carried<'_>, memo: &mut Memo) {
@@ -560,7 +560,7 @@ impl Services {
         if self.replies.len() == 0 {
             return Vec::new();
         }
-        let (account, pattern) = router.interest.wish_of(id);
+        let (account, pattern) = router.interest.pattern_of_subscription(id);
         Pattern::new(pattern).map_or_else(Vec::new, |pattern| self.replies.of(account, pattern))
     }
 

@@ -108,8 +108,8 @@ impl Services {
         let crossing = import_path.cross(import.from, message.subject, to, allows_trace);
         let headers = headers::with(message.headers(), REQUEST_INFO, requester.as_bytes());
         let is_followed = import_path.journal.is_some() && router.interest.has_remote_interest();
-        let way_back = is_followed.then(|| self.await_events(router, importer, import, message));
-        let changed = crossing.headers(&headers, way_back.flatten().as_deref());
+        let reply_route = is_followed.then(|| self.await_events(router, importer, import, message));
+        let changed = crossing.headers(&headers, reply_route.flatten().as_deref());
         let headers = changed.unwrap_or(headers);
         let mut tail = Vec::with_capacity(reply.len() + headers.len() + message.tail.len());
         let line = write_tail(&mut tail, &reply, &headers, message.payload());

@@ -67,7 +67,7 @@ impl Services {
         import_path.is_routed = carried.scope.audience().is_of_peer();
         import_path.shown = shown;
         import_path.journal = journal;
-        let message = &carried.run.first;
+        let message = &carried.uniform.first;
         self.take_response(router, account, message, carried.shared, &mut import_path);
     }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{Layer, Wants, Wish};
+use crate::interest::{InterestUpdate, Layer, NewSubscription};
 use crate::lanes::{self, Item, Lanes, Sender};
 use crate::router::{OutboxLimits, Published};
 use std::time::Duration;
@@ -97,7 +97,7 @@ fn shard(lanes: Lanes, accounts: &Arc<Accounts>) -> Shard {
 fn subscribe(shard: &mut Shard, slot: Slot, account: AccountId, pattern: &str) -> SubscriptionId {
     shard
         .router
-        .subscribe(&Wish {
+        .subscribe(&NewSubscription {
             account,
             slot,
             pattern: Pattern::new(pattern.as_bytes()).expect("valid"),
@@ -111,7 +111,7 @@ fn subscribe(shard: &mut Shard, slot: Slot, account: AccountId, pattern: &str) -
 fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) -> bool {
     let mut tail = Vec::new();
     let message = Message::write(subject.as_bytes(), reply.as_bytes(), b"", b"hi", &mut tail);
-    let run = Run::of_one(message);
+    let uniform = UniformBatch::of_one(message);
     let connection = ConnectionId {
         slot: REQUESTER,
         reuse: 0,
@@ -124,12 +124,12 @@ fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) ->
     };
     let describe = |_| ClientInfo::default();
     let Shard { router, services } = shard;
-    match router.publish(publisher(&mut Memo::default()), &run, None) {
+    match router.publish(publisher(&mut Memo::default()), &uniform, None) {
         Published::Undelivered => false,
         Published::Delivered => true,
         Published::Imported => {
             let mut memo = Memo::default();
-            services.publish(router, publisher(&mut memo), &run, None, &describe)
+            services.publish(router, publisher(&mut memo), &uniform, None, &describe)
         }
     }
 }
@@ -286,10 +286,10 @@ fn a_response_is_not_passed_on_behind_too_much() {
         let layer = Layer::own(AccountId::GLOBAL);
         shard
             .router
-            .peer_wants(there.shard(), &Wants::new(layer, b"in", b"", 1));
+            .peer_wants(there.shard(), &InterestUpdate::new(layer, b"in", b"", 1));
         shard
             .router
-            .peer_wants(there.shard(), &Wants::new(layer, b"fill", b"", 1));
+            .peer_wants(there.shard(), &InterestUpdate::new(layer, b"fill", b"", 1));
         assert!(publish(&mut shard, AccountId::GLOBAL, "a", "in"));
         let reply = reply_of(&mut shard, RESPONDER);
         // One parcel fits the lane.
@@ -317,5 +317,5 @@ fn a_response_is_not_passed_on_behind_too_much() {
 }
 
 fn is_response(item: &Item<'_>) -> bool {
-    matches!(item, Item::Messages(carried) if carried.run.first.subject == b"in")
+    matches!(item, Item::Messages(carried) if carried.uniform.first.subject == b"in")
 }

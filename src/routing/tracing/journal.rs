@@ -135,11 +135,11 @@ impl Watch for &mut Journal {
     ) {
         match self.share() {
             Some(ticket) => {
-                lanes.send_traced(to, ticket, copy.run, copy.shared, copy.routing, picks);
+                lanes.send_traced(to, ticket, copy.uniform, copy.shared, copy.routing, picks);
             }
             // The copy is delivered, but its steps are not told.
             None if self.delivers() => {
-                lanes.send(to, copy.run, copy.shared, copy.routing, picks);
+                lanes.send(to, copy.uniform, copy.shared, copy.routing, picks);
             }
             None => {}
         }
@@ -192,7 +192,7 @@ impl Watch for &mut Journal {
     fn conclude(&mut self, interest: &Interest, subject: &[u8]) {
         self.room_for_deliveries = TRACE_PART_BYTES_MAX;
         for seen in std::mem::take(&mut self.deliveries) {
-            let (mut account, pattern) = interest.wish_of(seen.subscription);
+            let (mut account, pattern) = interest.pattern_of_subscription(seen.subscription);
             let mut is_shown = true;
             if let Some((importer, import)) = interest.import_of(seen.subscription) {
                 account = importer;

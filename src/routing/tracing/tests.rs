@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{Memo, Scope, SubscriptionId, Wish};
+use crate::interest::{Memo, NewSubscription, Scope, SubscriptionId};
 use crate::lanes::{self, Item, Lanes, Parcel, Sender};
 use crate::router::{OutboxLimits, Publisher, Unwatched};
 use serde_json::Value;
@@ -79,7 +79,7 @@ impl Routers {
         pattern: &str,
         queue: &str,
     ) -> SubscriptionId {
-        let id = self.all[shard].router.subscribe(&Wish {
+        let id = self.all[shard].router.subscribe(&NewSubscription {
             account: AccountId::GLOBAL,
             slot,
             pattern: Pattern::new(pattern.as_bytes()).expect("valid"),
@@ -171,16 +171,16 @@ impl Routers {
                     let event = traces.hear(report, router, &self.info);
                     event.into_iter().for_each(|event| say(router, &event));
                 }
-                Item::Wants(wants) => router.peer_wants(peer, &wants),
+                Item::InterestUpdate(wants) => router.peer_wants(peer, &wants),
                 Item::Responder { .. }
                 | Item::HostMessage(..)
                 | Item::Pause(..)
                 | Item::Resume(_)
                 | Item::Move(_)
-                | Item::Train(_)
+                | Item::PublishBatch(_)
                 | Item::Shown(..)
                 | Item::Passing(_)
-                | Item::InSeries(..) => {}
+                | Item::InDeliveryBatch(..) => {}
             }
         }
     }
@@ -359,7 +359,7 @@ fn an_event_has_a_limit_and_says_how_much_is_not_in_it() {
         routers.name = "n".repeat(name_bytes);
         for shard in 0..usize::from(shards) {
             for _ in 1..CROWD {
-                let wish = Wish {
+                let wish = NewSubscription {
                     account: AccountId::GLOBAL,
                     slot: OTHER,
                     pattern: Pattern::new(b"a").expect("valid"),

@@ -13,7 +13,7 @@ use crate::socket::{InFlight, Load};
 use rustix::io::Errno;
 use trunkline_base::ids::ConnectionId;
 use trunkline_base::log::Level;
-use trunkline_routing::router::Batch;
+use trunkline_routing::router::SendBatch;
 use trunkline_shards::session::close::CloseReason;
 
 /// Up to this size, a load is sent through the ring, with one system call for all loads of a turn.
@@ -261,7 +261,7 @@ impl ShardIo {
         }
     }
 
-    fn finished_staged(&mut self, id: ConnectionId, mut bytes: Vec<u8>, batch: Option<Batch>) {
+    fn finished_staged(&mut self, id: ConnectionId, mut bytes: Vec<u8>, batch: Option<SendBatch>) {
         if let Some(batch) = batch {
             self.shard.batch_finished(id, batch);
         }

@@ -220,7 +220,7 @@ impl ShardIo {
             (true, false) => self.shard.connect(number, origin),
             (true, true) => self.shard.admit(number, origin, kind),
             (false, _) => {
-                let greeting = policy.farewell_greeting();
+                let greeting = policy.refusal_greeting();
                 self.shard.turn_away(number, origin, kind, greeting)
             }
         };

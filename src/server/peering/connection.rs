@@ -31,7 +31,7 @@ const OPENED_BYTES_MAX: usize = 5 << 20;
 const LIMITS: RouteLimits = RouteLimits {
     names_accounts: true,
     payload: 0,
-    takes_runs: false,
+    takes_uniform_batches: false,
 };
 
 /// Why a handshake has ended without a link.

@@ -19,12 +19,12 @@ pub(super) struct ClientEvent<'a> {
     pub client: &'a ClientInfo,
     /// `None` for a client that has connected.
     #[serde(flatten)]
-    pub farewell: Option<Farewell<'a>>,
+    pub details: Option<DisconnectDetails<'a>>,
 }
 
 /// The last part of the event when a client disconnects or is refused.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Farewell<'a> {
+pub(super) struct DisconnectDetails<'a> {
     /// What the client has sent.
     pub sent: Amount,
     /// What the client has received.
@@ -103,7 +103,7 @@ mod tests {
                 time: "w",
             },
             client: &client,
-            farewell: None,
+            details: None,
         };
         let server = r#"{"name":"n","host":"h","id":"N","ver":"2","jetstream":false,"flags":0,"seq":7,"time":"w"}"#;
         let heading =
@@ -114,7 +114,7 @@ mod tests {
             text(&event),
             format!(r#"{{{heading},"server":{server},"client":{client}}}"#)
         );
-        event.farewell = Some(Farewell {
+        event.details = Some(DisconnectDetails {
             sent: Amount {
                 messages: 1,
                 bytes: 2,
@@ -123,10 +123,10 @@ mod tests {
             reason: "Client Closed",
             slow_consumer: None,
         });
-        let farewell = r#""sent":{"msgs":1,"bytes":2},"received":{"msgs":0,"bytes":0},"reason":"Client Closed""#;
+        let details = r#""sent":{"msgs":1,"bytes":2},"received":{"msgs":0,"bytes":0},"reason":"Client Closed""#;
         assert_eq!(
             text(&event),
-            format!(r#"{{{heading},"server":{server},"client":{client},{farewell}}}"#)
+            format!(r#"{{{heading},"server":{server},"client":{client},{details}}}"#)
         );
     }
 
@@ -137,13 +137,13 @@ mod tests {
             ..SlowConsumer::default()
         };
         let text = |slow: &SlowConsumer| {
-            let farewell = Farewell {
+            let details = DisconnectDetails {
                 sent: Amount::default(),
                 received: Amount::default(),
                 reason: "r",
                 slow_consumer: Some(slow),
             };
-            serde_json::to_value(farewell).expect("plain data")["slow_consumer"].to_string()
+            serde_json::to_value(details).expect("plain data")["slow_consumer"].to_string()
         };
         assert_eq!(text(&slow), r#"{"pending_bytes":5}"#);
         slow.subject = "a.b".to_owned();

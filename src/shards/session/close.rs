@@ -63,7 +63,7 @@ pub enum CloseReason {
 
 impl CloseReason {
     /// The error that the client gets before the connection is closed, if it gets one.
-    pub fn farewell(self) -> Option<ErrorReply<'static>> {
+    pub fn error_reply(self) -> Option<ErrorReply<'static>> {
         match self {
             CloseReason::AuthenticationTimeout => Some(ErrorReply::AuthenticationTimeout),
             CloseReason::AuthenticationFailure

@@ -21,7 +21,7 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::protocol::dialect::Dialect;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, Limits, Step};
 use trunkline_protocols::protocol::reply;
@@ -110,10 +110,14 @@ impl InternalClient {
         let mut memo = Memo::default();
         let publisher = publisher(&self.endpoint, account, false, &mut memo, context.router);
         let shared = whole.map(|whole| whole.slice_ref(message.tail));
-        let run = Run::of_one(*message);
-        context
-            .services
-            .publish(context.router, publisher, &run, shared.as_ref(), &describe);
+        let uniform = UniformBatch::of_one(*message);
+        context.services.publish(
+            context.router,
+            publisher,
+            &uniform,
+            shared.as_ref(),
+            &describe,
+        );
     }
 }
 

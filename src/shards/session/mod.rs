@@ -96,6 +96,10 @@ use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::{LinkFacts, ReplicaLinkFacts};
 
+// Another path to the module, for code outside this repository.
+#[doc(hidden)]
+pub use session_move as moving;
+
 /// The protocol state of one peer.
 #[derive(Debug)]
 pub enum Session {

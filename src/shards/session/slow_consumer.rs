@@ -103,7 +103,7 @@ impl BacklogSample {
         BacklogSample {
             subject,
             sid,
-            pattern: id.map(|id| interest.wish_of(id).1.into()),
+            pattern: id.map(|id| interest.pattern_of_subscription(id).1.into()),
             queue: id.map_or_else(Box::default, |id| interest.queue_of(id).into()),
             percent,
             subscription_percent,

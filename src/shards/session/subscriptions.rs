@@ -11,7 +11,7 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::limits::{DEEP_FROM, DEEP_TOKENS_MAX};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::reply::ErrorReply;
-use trunkline_routing::interest::{Interest, SubscriptionId, TooMuch, Wish};
+use trunkline_routing::interest::{Interest, LimitExceeded, NewSubscription, SubscriptionId};
 use trunkline_routing::router::Router;
 
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl Subscriptions {
         if self.deep_tokens + deep_tokens > DEEP_TOKENS_MAX {
             return Err(ErrorReply::WildcardTokensExceeded);
         }
-        let wish = Wish {
+        let wish = NewSubscription {
             account,
             slot,
             pattern,
@@ -146,7 +146,7 @@ impl Subscriptions {
         let interest = &context.router.interest;
         let sid = interest.subscription(id).sid.clone();
         if self.deep_tokens > 0 {
-            let (_, pattern) = interest.wish_of(id);
+            let (_, pattern) = interest.pattern_of_subscription(id);
             self.deep_tokens -= Pattern::new(pattern).map_or(0, deep_tokens);
         }
         self.by_sid.remove(interest.hash(sid.as_slice()), id);
@@ -195,11 +195,11 @@ fn trace_end(sid: &[u8], traced: Option<&Endpoint>, context: &mut Context<'_>) {
     }
 }
 
-fn refusal(too_much: TooMuch) -> ErrorReply<'static> {
+fn refusal(too_much: LimitExceeded) -> ErrorReply<'static> {
     match too_much {
-        TooMuch::Groups => ErrorReply::QueueGroupsExceeded,
-        TooMuch::Twins => ErrorReply::TwinsExceeded,
-        TooMuch::Wildcards => ErrorReply::WildcardsExceeded,
+        LimitExceeded::Groups => ErrorReply::QueueGroupsExceeded,
+        LimitExceeded::Twins => ErrorReply::TwinsExceeded,
+        LimitExceeded::Wildcards => ErrorReply::WildcardsExceeded,
     }
 }
 

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
-use trunkline_routing::interest::{SubscriptionId, Wish};
+use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::Move;
 use trunkline_routing::router::Asked;
 use trunkline_routing::router::{Delivery, LinkRest, MovedLink, MovedOutbox};
@@ -320,7 +320,7 @@ impl Sessions {
             self.services.unsubscribe(&mut self.router, subscription);
         }
         self.router.interest.hide(id.slot, None);
-        self.router.interest.limit_sight(id.slot, None);
+        self.router.interest.set_delivery_permissions(id.slot, None);
         self.router.watch_replies(id.slot, false);
         let link = link.map(|link| link.finish(moved, &mut self.router));
         let rest = Rest {
@@ -397,7 +397,7 @@ impl Sessions {
         let subscriptions: Vec<_> = subscriptions
             .iter()
             .map(|record| {
-                self.router.subscribe_moved(&Wish {
+                self.router.subscribe_moved(&NewSubscription {
                     account: record.account,
                     slot: id.slot,
                     pattern: Pattern::new(&record.subject).expect("the old shard had it"),

@@ -1,5 +1,5 @@
-//! Takes in consecutive messages that another shard has packed in a series. *Hot path* of the
-//! messages of streams.
+//! Takes in consecutive messages that another shard has packed in a delivery batch. *Hot path* of
+//! the messages of streams.
 //!
 //! The recipient is looked up here, once for all of them, because the other shard knows only that
 //! this one has wanted them.
@@ -8,13 +8,13 @@ use super::sessions::Sessions;
 use trunkline_base::budget::price;
 use trunkline_routing::interest::Memo;
 use trunkline_routing::lanes::{Carried, Items};
-use trunkline_routing::router::Series;
+use trunkline_routing::router::DeliveryBatch;
 
 impl Sessions {
-    /// Delivers a message, and those of a series that follow it in `items`, as far as the budget
-    /// allows. Returns the items that are left.
+    /// Delivers a message, and those of a delivery batch that follow it in `items`, as far as the
+    /// budget allows. Returns the items that are left.
     #[inline(never)]
-    pub(super) fn receive_series<'p>(
+    pub(super) fn receive_delivery_batch<'p>(
         &mut self,
         first: (Option<&'p [u8]>, Carried<'p>),
         mut items: Items<'p>,
@@ -22,10 +22,10 @@ impl Sessions {
     ) -> Items<'p> {
         let (router, services) = (&mut self.router, &mut self.services);
         let (mut shown, mut carried) = first;
-        let mut series = Series::new(carried.scope, carried.publisher);
+        let mut batch = DeliveryBatch::new(carried.scope, carried.publisher);
         loop {
             self.history.tally.runs_from_lanes += u64::from(shown.is_none());
-            if !router.receive_in_series(&mut series, shown, &carried.run.first, memo) {
+            if !router.receive_in_delivery_batch(&mut batch, shown, &carried.uniform.first, memo) {
                 match shown {
                     Some(shown) => services.receive_shown(router, shown, &carried, memo),
                     None if router.receive(&carried, memo).is_some() => {}
@@ -35,13 +35,13 @@ impl Sessions {
             if router.is_spent() {
                 return items;
             }
-            let Some(next) = items.next_in_series() else {
+            let Some(next) = items.next_in_delivery_batch() else {
                 return items;
             };
             (shown, carried) = next;
             router.charge(price::OPERATION);
-            if !series.is_of(carried.scope, carried.publisher) {
-                series = Series::new(carried.scope, carried.publisher);
+            if !batch.is_of(carried.scope, carried.publisher) {
+                batch = DeliveryBatch::new(carried.scope, carried.publisher);
             }
         }
     }

@@ -5,8 +5,8 @@
 //! - Announcements come before messages. Messages come in the order in which their parcels were
 //!   pushed, whichever shards pushed them (`lanes`).
 //! - A drain takes in as much as the budget allows. The next turn goes on where it stopped, which
-//!   may be within a parcel or within a run of messages. The next drain begins only when this one
-//!   has taken in everything that it noted.
+//!   may be within a parcel or within a uniform batch of messages. The next drain begins only when
+//!   this one has taken in everything that it noted.
 //! - Until then the shard takes in no bytes of clients ([`Shard::is_congested`]): a client may have
 //!   sent them because of a message that is noted and not delivered yet. Bytes that the driver
 //!   reaps meanwhile wait for the next drain, which sees what caused them
@@ -30,7 +30,7 @@ pub(super) struct Unpacking {
     from: ShardId,
     parcel: Parcel,
     left: Left,
-    /// How many messages of the next run have been delivered.
+    /// How many messages of the next uniform batch have been delivered.
     delivered: usize,
 }
 
@@ -153,7 +153,7 @@ impl Shard {
                         Some(count) => count,
                         None => services.receive(router, &carried, &mut memo),
                     };
-                    if count < carried.run.count {
+                    if count < carried.uniform.count {
                         delivered += count;
                         break left;
                     }
@@ -161,17 +161,17 @@ impl Shard {
                     runs += 1;
                     lookahead.look_ahead(&self.sessions.router.interest, memo, || items.subjects());
                 }
-                Item::Train(carried) => {
+                Item::PublishBatch(carried) => {
                     let rest = carried.behind(delivered);
-                    let count = self.sessions.receive_train(rest, &mut memo);
+                    let count = self.sessions.receive_publish_batch(rest, &mut memo);
                     runs += count as u64;
-                    if count < rest.train.places.len() {
+                    if count < rest.batch.places.len() {
                         delivered += count;
                         break left;
                     }
                     delivered = 0;
                 }
-                Item::Wants(wants) => self.sessions.router.peer_wants(peer, &wants),
+                Item::InterestUpdate(wants) => self.sessions.router.peer_wants(peer, &wants),
                 Item::Traced(ticket, mut carried) => {
                     allow_echo_if_publisher_left(&self.sessions, &mut carried);
                     self.sessions.receive_traced(ticket, &carried);
@@ -183,9 +183,11 @@ impl Shard {
                     } = &mut self.sessions;
                     services.receive_shown(router, shown, &carried, &mut memo);
                 }
-                Item::InSeries(shown, carried) => {
+                Item::InDeliveryBatch(shown, carried) => {
                     let first = (shown, carried);
-                    items = self.sessions.receive_series(first, items, &mut memo);
+                    items = self
+                        .sessions
+                        .receive_delivery_batch(first, items, &mut memo);
                 }
                 Item::Report(report) => self.sessions.hear_report(report),
                 Item::Responder {

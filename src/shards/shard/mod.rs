@@ -109,6 +109,10 @@ use trunkline_routing::links::LinkNews;
 use trunkline_routing::router::{Counters, Outboxes, Router};
 use trunkline_routing::services::{ServiceCounters, Services};
 
+// Another path to the module, for code outside this repository.
+#[doc(hidden)]
+pub use connection_move as moving;
+
 /// What the shard asks its driver to do.
 #[derive(Debug)]
 pub enum Effect {
@@ -457,8 +461,8 @@ impl Shard {
             self.stuck_check_at = sessions.close_stuck();
         }
         sessions.services.expire(&mut sessions.router);
-        sessions.router.reply_router().end_old_ways_back();
-        sessions.router.report_waiting_strays();
+        sessions.router.reply_router().end_old_reply_routes();
+        sessions.router.report_waiting_orphans();
         answer_lost_requests(&mut sessions.router, &mut sessions.services);
         sessions.router.give_back();
         sessions.log.tell_repeats(now);
@@ -506,8 +510,8 @@ impl Shard {
             self.stuck_check_at,
             self.chores.lame_duck.as_ref().map(LameDuck::next_at),
             services.deadline(),
-            router.links.way_back_ends_at(),
-            router.strays_due_at(),
+            router.links.reply_route_ends_at(),
+            router.orphans_due_at(),
             router.links.lost_requests_due_at(),
             router.give_back_at(),
             log.deadline(),

@@ -1,22 +1,26 @@
-//! Takes in a train of messages from another shard. *Hot path* of streams.
+//! Takes in a batch of messages from another shard. *Hot path* of streams.
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
 use trunkline_routing::interest::Memo;
-use trunkline_routing::lanes::CarriedTrain;
-use trunkline_routing::router::TrainTries;
+use trunkline_routing::lanes::CarriedPublishBatch;
+use trunkline_routing::router::PublishBatchTries;
 
 impl Sessions {
     /// Delivers the messages together where they go one way, and else one by one. Returns how many
     /// the budget sufficed for, which is at least one.
     #[inline(never)]
-    pub(super) fn receive_train(&mut self, all: CarriedTrain<'_>, memo: &mut Memo) -> usize {
+    pub(super) fn receive_publish_batch(
+        &mut self,
+        all: CarriedPublishBatch<'_>,
+        memo: &mut Memo,
+    ) -> usize {
         let Sessions {
             router, services, ..
         } = self;
-        let (mut tries, mut done) = (TrainTries::default(), 0);
+        let (mut tries, mut done) = (PublishBatchTries::default(), 0);
         loop {
-            let together = router.receive_train(&all.behind(done), memo);
+            let together = router.receive_publish_batch(&all.behind(done), memo);
             done += together;
             for one in all.behind(done).singly().take(tries.to_skip(together)) {
                 if done > 0 && router.is_spent() {
@@ -28,7 +32,7 @@ impl Sessions {
                 router.charge(price::OPERATION);
                 done += 1;
             }
-            if done == all.train.places.len() || router.is_spent() {
+            if done == all.batch.places.len() || router.is_spent() {
                 return done;
             }
         }

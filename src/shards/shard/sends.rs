@@ -7,7 +7,7 @@ use super::Shard;
 use bytes::Bytes;
 use trunkline_base::budget::{Budget, price};
 use trunkline_base::ids::{ConnectionId, Slot};
-use trunkline_routing::router::Batch;
+use trunkline_routing::router::SendBatch;
 
 impl Shard {
     pub fn has_dirty(&self) -> bool {
@@ -101,7 +101,7 @@ impl Shard {
     }
 
     /// The next batch of a connection, unless one is in flight.
-    pub fn take_batch(&mut self, id: ConnectionId) -> Option<Batch> {
+    pub fn take_batch(&mut self, id: ConnectionId) -> Option<SendBatch> {
         if !self.sessions.slots.is_current(id) {
             return None;
         }
@@ -136,7 +136,7 @@ impl Shard {
     }
 
     /// The batch in flight has been sent, or never will be.
-    pub fn batch_finished(&mut self, id: ConnectionId, batch: Batch) {
+    pub fn batch_finished(&mut self, id: ConnectionId, batch: SendBatch) {
         let outboxes = &mut self.sessions.router.outboxes;
         if self.sessions.slots.is_current(id) {
             outboxes.finished(id.slot, batch);

@@ -15,12 +15,12 @@ type Order = (u64, u64, u64);
 pub(super) struct Histories<'a> {
     all: BTreeMap<u64, History<'a>>,
     /// Damage that may have hit any member.
-    hits: Vec<Hit>,
+    hits: Vec<MissingBatches>,
 }
 
 /// Batches that are missing.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Hit {
+pub(super) struct MissingBatches {
     pub(super) wal: u64,
     /// The next batch that is there.
     pub(super) before: u64,
@@ -37,7 +37,7 @@ struct History<'a> {
     open: (u64, Vec<Entries<'a>>),
     /// For each WAL, the last batch with a state or an end.
     last_batches: BTreeMap<u64, u64>,
-    hits: Vec<Hit>,
+    hits: Vec<MissingBatches>,
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl<'a> Histories<'a> {
     /// A Raft log of an earlier format is a WAL of run 0.
     pub(super) fn add_old(&mut self, stream: u64, member: Option<&'a Member>) {
         let Some(Member { state, entries }) = member else {
-            let hit = Hit {
+            let hit = MissingBatches {
                 wal: 0,
                 before: u64::MAX,
                 run_and_stamp: (0, u64::MAX),
@@ -110,7 +110,7 @@ impl<'a> Histories<'a> {
     }
 
     /// `keys` are those of the missing batches, if they are known.
-    pub(super) fn hit(&mut self, hit: Hit, keys: Option<&[Key]>) {
+    pub(super) fn hit(&mut self, hit: MissingBatches, keys: Option<&[Key]>) {
         let Some(keys) = keys else {
             return self.hits.push(hit);
         };
@@ -137,7 +137,7 @@ impl<'a> Histories<'a> {
 
 impl History<'_> {
     /// Whether it has a state that is newer than any that may be missing.
-    fn has_later(&self, hit: &Hit) -> bool {
+    fn has_later(&self, hit: &MissingBatches) -> bool {
         let is_later = |newest: &Newest| (newest.order.0, newest.order.1) > hit.run_and_stamp;
         let last_batch = self.last_batches.get(&hit.wal);
         last_batch.is_some_and(|batch| *batch >= hit.before)

@@ -11,7 +11,7 @@ use crate::format::{Found, Key, Record};
 use crate::output::BLOCK;
 use crate::raft_update::Member;
 use crate::settings::Cipher;
-use members::{Histories, Hit};
+use members::{Histories, MissingBatches};
 use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -219,7 +219,7 @@ impl Read {
         let hit = |histories: &mut Histories<'a>, before, stamp, keys: Option<&[Key]>| {
             let run_and_stamp = (run, stamp);
             histories.hit(
-                Hit {
+                MissingBatches {
                     wal,
                     before,
                     run_and_stamp,

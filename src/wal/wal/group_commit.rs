@@ -1,6 +1,6 @@
 //! The end of a turn: erasures, retirement, the next batch, and its result. *Hot path.*
 
-use super::{Earlier, Flight, Retirement, Wal};
+use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
 use crate::file_ring::{Demand, RETRY_AFTER};
 use crate::format::{Batch, Head, Key};
 use crate::output::{BLOCK, Chore, Output, Write};
@@ -13,33 +13,33 @@ use trunkline_log::FileError;
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 /// Owners have this long to store their entries, before the WAL writes them again.
 const PATIENCE: Duration = Duration::from_secs(2);
-const REST_AFTER: Duration = Duration::from_secs(1);
+const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 impl<O: Copy + Ord> Wal<O> {
     pub(super) fn timer(&self) -> Now {
-        let retry = self.flight.as_ref().and_then(|it| it.retry.as_ref());
+        let retry = self.in_flight.as_ref().and_then(|it| it.retry.as_ref());
         let removal = match self.earlier {
-            Earlier::RemoveAt(at) => at,
+            EarlierRuns::RemoveAt(at) => at,
             _ => Now::NEVER,
         };
         let times = [
             retry.map_or(Now::NEVER, |(_, at)| *at),
             removal,
             self.erase_at(),
-            self.rest_at,
+            self.idle_at,
             self.retirement.urgent_at,
             self.ring.next_time(),
-            self.behind.next_time(),
+            self.write_behind.next_time(),
         ];
         times.into_iter().fold(Now::NEVER, Now::min)
     }
 
     /// When the next erasure begins.
     fn erase_at(&self) -> Now {
-        let (members, behind) = (&self.members, &self.behind);
-        let deleted = members.erase_deleted_at.min(behind.erase_deleted_at);
+        let (members, write_behind) = (&self.members, &self.write_behind);
+        let deleted = members.erase_deleted_at.min(write_behind.erase_deleted_at);
         let deleted = deleted.max(self.ring.erasure_pause_end);
-        match members.erase_at.min(behind.erase_at).min(deleted) {
+        match members.erase_at.min(write_behind.erase_at).min(deleted) {
             _ if self.ring.is_erasing() => Now::NEVER,
             at if at != Now::NEVER && self.is_stopping => Now::ZERO,
             at => at,
@@ -47,33 +47,33 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     fn has_records(&self) -> bool {
-        self.members.has_work() || self.behind.has_work()
+        self.members.has_work() || self.write_behind.has_work()
     }
 
     fn demand(&self) -> Demand {
-        let must_supersede = matches!(self.earlier, Earlier::Counting(_));
-        let is_busy = self.behind.is_busy(self.now) && !self.is_stopping;
-        let has_nothing = self.members.count() == 0 && self.behind.is_idle();
+        let must_supersede = matches!(self.earlier, EarlierRuns::Counting(_));
+        let is_busy = self.write_behind.is_busy(self.now) && !self.is_stopping;
+        let has_nothing = self.members.count() == 0 && self.write_behind.is_idle();
         Demand {
-            live: self.members.live_bytes + self.behind.bytes,
+            live: self.members.live_bytes + self.write_behind.bytes,
             wants_files: self.has_records() || must_supersede || is_busy,
             is_blocked: self.is_blocked,
             is_stopping: self.is_stopping,
-            is_closing: self.is_stopping && has_nothing && self.earlier == Earlier::Gone,
-            is_writing: self.flight.is_some(),
+            is_closing: self.is_stopping && has_nothing && self.earlier == EarlierRuns::Gone,
+            is_writing: self.in_flight.is_some(),
         }
     }
 
     /// Does all that is possible now.
     pub(super) fn advance(&mut self) {
-        self.behind.tick(&self.view(), &mut self.outputs);
-        if matches!(self.earlier, Earlier::RemoveAt(at) if at <= self.now) {
+        self.write_behind.tick(&self.view(), &mut self.outputs);
+        if matches!(self.earlier, EarlierRuns::RemoveAt(at) if at <= self.now) {
             let (run, outputs) = (self.settings.run, &mut self.outputs);
             outputs.chore(Purpose::RemoveEarlier, Chore::RemoveEarlier { run });
-            self.earlier = Earlier::BeingRemoved;
+            self.earlier = EarlierRuns::BeingRemoved;
         }
-        if let Some(flight) = &mut self.flight
-            && let Some((write, _)) = flight.retry.take_if(|(_, at)| *at <= self.now)
+        if let Some(in_flight) = &mut self.in_flight
+            && let Some((write, _)) = in_flight.retry.take_if(|(_, at)| *at <= self.now)
         {
             self.outputs.push(Output::Write(write));
         }
@@ -81,14 +81,14 @@ impl<O: Copy + Ord> Wal<O> {
         // a queue. The next one acts on that.
         let mut passes = 3;
         while passes > 0 {
-            self.tend_files();
-            if self.flight.is_some() {
+            self.maintain_files();
+            if self.in_flight.is_some() {
                 break;
             }
             let before = (self.is_blocked, self.ring.unfit, self.has_records());
             self.write_batch();
             let is_same = before == (self.is_blocked, self.ring.unfit, self.has_records());
-            passes = if is_same || self.flight.is_some() {
+            passes = if is_same || self.in_flight.is_some() {
                 0
             } else {
                 passes - 1
@@ -97,27 +97,28 @@ impl<O: Copy + Ord> Wal<O> {
         self.note_fault();
     }
 
-    fn tend_files(&mut self) {
+    fn maintain_files(&mut self) {
         loop {
             if self.erase_at() <= self.now {
-                (self.members.erase_at, self.behind.erase_at) = (Now::NEVER, Now::NEVER);
+                (self.members.erase_at, self.write_behind.erase_at) = (Now::NEVER, Now::NEVER);
                 self.members.erase_deleted_at = Now::NEVER;
-                self.behind.erase_deleted_at = Now::NEVER;
+                self.write_behind.erase_deleted_at = Now::NEVER;
                 self.ring.begin_erasure(self.now);
             }
             let (demand, was_erasing) = (self.demand(), self.ring.is_erasing());
             let has_use = demand.wants_files || self.ring.first() > 0;
             let has_end = demand.is_closing && self.ring.room().is_some();
-            if self.flight.is_none() && has_use && !has_end {
-                self.ring.turn(self.next_number(), demand.live, self.now);
+            if self.in_flight.is_none() && has_use && !has_end {
+                self.ring.rotate(self.next_number(), demand.live, self.now);
             }
-            self.ring.tend(demand, self.now, &mut self.outputs);
+            self.ring.maintain(demand, self.now, &mut self.outputs);
             self.retire(demand);
             if !was_erasing || self.ring.is_erasing() {
                 return;
             }
             self.erasure_fault = None;
-            self.behind.step_waiting(&self.view(), &mut self.outputs);
+            self.write_behind
+                .step_waiting(&self.view(), &mut self.outputs);
         }
     }
 
@@ -137,7 +138,7 @@ impl<O: Copy + Ord> Wal<O> {
         let key = |is_member| move |stream| Key { stream, is_member };
         let mut blocking: Vec<Key> = members.into_iter().map(key(true)).collect();
         let view = self.view();
-        self.behind
+        self.write_behind
             .change_active(&view, &mut self.outputs, |stream, own| {
                 if own.needs_before(before) {
                     blocking.push(key(false)(stream));
@@ -170,7 +171,7 @@ impl<O: Copy + Ord> Wal<O> {
         while let Some(key) = blocking.last() {
             let is_needed = match key.is_member {
                 true => self.members.needs_before(key.stream, *before),
-                false => self.behind.needs_before(key.stream, *before),
+                false => self.write_behind.needs_before(key.stream, *before),
             };
             if is_needed {
                 return self.durable.oldest.max(self.ring.first());
@@ -183,7 +184,7 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Whether durable batches have all the members of earlier runs.
     fn supersedes(&mut self) -> bool {
-        let Earlier::Counting(unwritten) = &mut self.earlier else {
+        let EarlierRuns::Counting(unwritten) = &mut self.earlier else {
             return self.durable.supersedes;
         };
         let is_written = |stream: &mut u64| !self.members.needs_before(*stream, 1);
@@ -193,9 +194,9 @@ impl<O: Copy + Ord> Wal<O> {
 
     fn write_batch(&mut self) {
         let supersedes = self.supersedes();
-        let is_resting = self.rest_at <= self.now || self.is_stopping;
-        if self.rest_at <= self.now {
-            self.rest_at = Now::NEVER;
+        let is_idle = self.idle_at <= self.now || self.is_stopping;
+        if self.idle_at <= self.now {
+            self.idle_at = Now::NEVER;
         }
         let (number, room) = (self.next_number(), self.ring.room());
         let batch = self.has_records().then(|| self.fill(number, room));
@@ -208,19 +209,19 @@ impl<O: Copy + Ord> Wal<O> {
         };
         let must_supersede = supersedes != self.durable.supersedes;
         // The next batch names the keys of the last one, which tells its damage from a torn end.
-        let is_wanted = must_supersede || is_resting && !self.keys.is_empty();
+        let is_wanted = must_supersede || is_idle && !self.keys.is_empty();
         let is_due = match room {
             None => false,
             Some(_) if has_records || self.ring.gains_by(spares, oldest) => true,
             Some(0) if !self.is_stopping => false,
-            Some(_) => is_wanted || self.ring.wants_to_part(),
+            Some(_) => is_wanted || self.ring.wants_to_remove(),
         };
         self.is_blocked = !is_due && (self.has_records() || must_supersede);
         if !is_due {
             if let Some(batch) = batch {
                 self.buffer = batch.into_buffer();
             }
-            if self.rest_at == Now::NEVER {
+            if self.idle_at == Now::NEVER {
                 self.buffer = Vec::new();
                 self.members.free_buffers();
             }
@@ -248,8 +249,8 @@ impl<O: Copy + Ord> Wal<O> {
             buffer,
             start,
         }));
-        self.rest_at = Now::NEVER;
-        self.flight = Some(Flight {
+        self.idle_at = Now::NEVER;
+        self.in_flight = Some(BatchInFlight {
             head,
             error: None,
             retry: None,
@@ -270,7 +271,7 @@ impl<O: Copy + Ord> Wal<O> {
         if number.is_multiple_of(2) {
             self.members.fill(&mut batch, false);
         }
-        self.behind.fill(&mut batch, &self.view());
+        self.write_behind.fill(&mut batch, &self.view());
         if !number.is_multiple_of(2) {
             self.members.fill(&mut batch, false);
         }
@@ -278,46 +279,47 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     pub(super) fn batch_is_durable(&mut self, write: Write) {
-        self.durable = self.flight.take().expect("a batch is out").head;
+        self.durable = self.in_flight.take().expect("a batch is out").head;
         self.figures.batches += 1;
         self.figures.written_bytes += write.bytes().len() as u64;
         (self.buffer, self.fault) = (write.buffer, None);
-        self.rest_at = self.now.after(REST_AFTER);
+        self.idle_at = self.now.after(IDLE_AFTER);
         self.ring.written(self.durable.oldest);
         self.members.written(&mut self.outputs);
-        if self.durable.supersedes && matches!(self.earlier, Earlier::Counting(_)) {
-            self.earlier = Earlier::RemoveAt(Now::ZERO);
+        if self.durable.supersedes && matches!(self.earlier, EarlierRuns::Counting(_)) {
+            self.earlier = EarlierRuns::RemoveAt(Now::ZERO);
             self.members.drop_ends();
         }
         let view = self.view();
-        self.behind.written(&self.keys, &view, &mut self.outputs);
-        self.behind.step_waiting(&view, &mut self.outputs);
+        self.write_behind
+            .written(&self.keys, &view, &mut self.outputs);
+        self.write_behind.step_waiting(&view, &mut self.outputs);
     }
 
     /// The batch is written again unchanged: at once after the first failure, and in another file
     /// if there is one.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
-        let flight = self.flight.as_mut().expect("a batch is out");
-        let (number, bytes) = (flight.head.number, write.bytes().len() as u64);
+        let in_flight = self.in_flight.as_mut().expect("a batch is out");
+        let (number, bytes) = (in_flight.head.number, write.bytes().len() as u64);
         if let Some(place) = self.ring.replace(number, bytes, self.now) {
             (write.file, write.offset) = place;
         }
-        match flight.error.replace(error) {
+        match in_flight.error.replace(error) {
             None => self.outputs.push(Output::Write(write)),
-            Some(_) => flight.retry = Some((write, self.now.after(RETRY_AFTER))),
+            Some(_) => in_flight.retry = Some((write, self.now.after(RETRY_AFTER))),
         }
     }
 
     fn note_fault(&mut self) {
-        let fault = match &self.flight {
-            Some(flight) if flight.retry.is_some() => flight.error,
+        let fault = match &self.in_flight {
+            Some(in_flight) if in_flight.retry.is_some() => in_flight.error,
             Some(_) => self.fault,
             None => self.ring.lack().filter(|_| self.is_blocked),
         };
         let is_new = std::mem::replace(&mut self.fault, fault).is_none();
         if let Some(error) = fault.filter(|_| is_new) {
             self.members.tell_fault(error, &mut self.outputs);
-            self.behind
+            self.write_behind
                 .change_active(&self.view(), &mut self.outputs, |_, _| {});
         }
     }

@@ -2,16 +2,16 @@
 
 mod group_commit;
 
-use crate::deferred_stream::View;
-use crate::file_ring::{RETRY_AFTER, Ring};
+use crate::deferred_stream::WalView;
+use crate::file_ring::{FileRing, RETRY_AFTER};
 use crate::format::{Head, Key};
-use crate::member_table::Members;
+use crate::member_table::MemberTable;
 use crate::output::{ChoreId, Note, Output, Write};
-use crate::output_queue::{Outputs, Purpose};
+use crate::output_queue::{OutputQueue, Purpose};
 use crate::raft_update::Update;
 use crate::replay::Inheritance;
 use crate::settings::{Figures, Settings};
-use crate::write_behind::Behind;
+use crate::write_behind::WriteBehind;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 
@@ -22,20 +22,20 @@ use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 #[derive(Debug)]
 pub struct Wal<O> {
     settings: Settings,
-    ring: Ring,
-    members: Members<O>,
-    behind: Behind<O>,
-    outputs: Outputs<O>,
+    ring: FileRing,
+    members: MemberTable<O>,
+    write_behind: WriteBehind<O>,
+    outputs: OutputQueue<O>,
     /// The head of the newest durable batch.
     durable: Head,
-    flight: Option<Flight>,
+    in_flight: Option<BatchInFlight>,
     /// The keys of the newest batch, durable or not.
     keys: Vec<Key>,
     buffer: Vec<u8>,
     retirement: Retirement,
-    earlier: Earlier,
+    earlier: EarlierRuns,
     /// When an empty batch marks the end, and the buffers are freed.
-    rest_at: Now,
+    idle_at: Now,
     /// Records wait for another file.
     is_blocked: bool,
     fault: Option<FileError>,
@@ -49,7 +49,7 @@ pub struct Wal<O> {
 
 /// The batch that is not durable yet.
 #[derive(Debug)]
-struct Flight {
+struct BatchInFlight {
     head: Head,
     /// The last failure of its write.
     error: Option<FileError>,
@@ -70,7 +70,7 @@ struct Retirement {
 
 /// The state of the files of earlier runs.
 #[derive(Debug, PartialEq, Eq)]
-enum Earlier {
+enum EarlierRuns {
     /// They count until these members have been written anew, and a batch says so.
     Counting(Vec<u64>),
     RemoveAt(Now),
@@ -87,17 +87,17 @@ impl<O: Copy + Ord> Wal<O> {
             has_members,
         } = inheritance;
         let earlier = match (has_members, has_files) {
-            (true, _) => Earlier::Counting(members.iter().map(|(stream, _)| *stream).collect()),
-            (false, true) => Earlier::RemoveAt(Now::ZERO),
-            (false, false) => Earlier::Gone,
+            (true, _) => EarlierRuns::Counting(members.iter().map(|(stream, _)| *stream).collect()),
+            (false, true) => EarlierRuns::RemoveAt(Now::ZERO),
+            (false, false) => EarlierRuns::Gone,
         };
         Wal {
-            ring: Ring::new(&settings),
-            members: Members::new(settings.shard, members, has_members),
-            behind: Behind::new(settings.busy_commit_batches),
-            outputs: Outputs::new(),
+            ring: FileRing::new(&settings),
+            members: MemberTable::new(settings.shard, members, has_members),
+            write_behind: WriteBehind::new(settings.busy_commit_batches),
+            outputs: OutputQueue::new(),
             durable: Head::default(),
-            flight: None,
+            in_flight: None,
             keys: Vec::new(),
             buffer: Vec::new(),
             retirement: Retirement {
@@ -105,9 +105,9 @@ impl<O: Copy + Ord> Wal<O> {
                 blocking: Vec::new(),
                 urgent_at: Now::NEVER,
             },
-            has_news: earlier != Earlier::Gone,
+            has_news: earlier != EarlierRuns::Gone,
             earlier,
-            rest_at: Now::NEVER,
+            idle_at: Now::NEVER,
             is_blocked: false,
             fault: None,
             erasure_fault: None,
@@ -122,7 +122,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// clock.
     pub fn update(&mut self, owner: O, update: Update, now: Now) {
         self.wake(now);
-        self.ring.own_turns = 0;
+        self.ring.own_rotations = 0;
         let state = (self.next_number(), self.fault);
         self.members
             .update(owner, update, state, self.now, &mut self.outputs);
@@ -132,10 +132,10 @@ impl<O: Copy + Ord> Wal<O> {
     /// no replicas, so a small commit batch may be done when the WAL has it.
     pub fn submit(&mut self, owner: O, order: FileOp, may_defer: bool, now: Now) {
         self.set_time(now);
-        self.ring.own_turns = 0;
+        self.ring.own_rotations = 0;
         let (view, outputs) = (self.view(), &mut self.outputs);
         self.has_news |= self
-            .behind
+            .write_behind
             .submit((owner, order), may_defer, &view, outputs);
     }
 
@@ -144,7 +144,7 @@ impl<O: Copy + Ord> Wal<O> {
         self.set_time(now);
         let (view, outputs) = (self.view(), &mut self.outputs);
         self.has_news |= self
-            .behind
+            .write_behind
             .file_done((owner, ticket), result, &view, outputs);
     }
 
@@ -164,23 +164,26 @@ impl<O: Copy + Ord> Wal<O> {
             Purpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),
             Purpose::Remove(name) => self.ring.removed(name, result.is_ok(), self.now),
             Purpose::RemoveEarlier if result.is_ok() => {
-                self.earlier = Earlier::Gone;
+                self.earlier = EarlierRuns::Gone;
                 self.ring.has_new_room();
             }
-            Purpose::RemoveEarlier => self.earlier = Earlier::RemoveAt(self.now.after(RETRY_AFTER)),
+            Purpose::RemoveEarlier => {
+                self.earlier = EarlierRuns::RemoveAt(self.now.after(RETRY_AFTER))
+            }
             Purpose::Append(stream) => {
                 let view = self.view();
-                self.behind
+                self.write_behind
                     .appended(stream, result, &view, &mut self.outputs);
             }
         }
         let is_for_erasure = match purpose {
-            Purpose::Make(_) => !self.ring.can_turn(),
+            Purpose::Make(_) => !self.ring.can_rotate(),
             _ => matches!(purpose, Purpose::Remove(_)),
         };
         if result.is_err() && is_for_erasure && self.ring.is_erasing() {
             self.erasure_fault = result.err();
-            self.behind.step_waiting(&self.view(), &mut self.outputs);
+            self.write_behind
+                .step_waiting(&self.view(), &mut self.outputs);
         }
     }
 
@@ -195,7 +198,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// such call.
     pub fn leave(&mut self, owner: O, stream: u64, now: Now) -> bool {
         self.wake(now);
-        self.behind
+        self.write_behind
             .leave((owner, stream), &self.view(), &mut self.outputs)
     }
 
@@ -206,7 +209,7 @@ impl<O: Copy + Ord> Wal<O> {
         self.wake(now);
         if !std::mem::replace(&mut self.is_stopping, true) {
             self.members.write_stale();
-            self.behind
+            self.write_behind
                 .change_active(&self.view(), &mut self.outputs, |_, own| {
                     own.settle_at = Now::ZERO
                 });
@@ -216,7 +219,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// Whether a stop is complete, or has been given up after a failure. It waits for no timer and
     /// for no other shard.
     pub fn is_stopped(&self) -> bool {
-        let is_writing = self.flight.as_ref().is_some_and(|it| it.retry.is_none());
+        let is_writing = self.in_flight.as_ref().is_some_and(|it| it.retry.is_none());
         let has_work = self.has_news || !self.outputs.due.is_empty();
         self.is_stopping && !has_work && !is_writing && self.outputs.chores.is_empty()
     }
@@ -260,11 +263,11 @@ impl<O: Copy + Ord> Wal<O> {
 
     pub fn figures(&self) -> Figures {
         Figures {
-            commit_batches: self.behind.commit_batches,
+            commit_batches: self.write_behind.commit_batches,
             rewritten_bytes: self.members.rewritten_bytes,
             file_bytes: self.ring.bytes(),
             surplus_bytes: self.ring.surplus_bytes(),
-            behind_bytes: self.behind.bytes,
+            behind_bytes: self.write_behind.bytes,
             ..self.figures
         }
     }
@@ -282,11 +285,11 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     fn next_number(&self) -> u64 {
-        self.durable.number + 1 + u64::from(self.flight.is_some())
+        self.durable.number + 1 + u64::from(self.in_flight.is_some())
     }
 
-    fn view(&self) -> View {
-        View {
+    fn view(&self) -> WalView {
+        WalView {
             now: self.now,
             next: self.next_number(),
             durable: self.durable.number,
@@ -296,7 +299,7 @@ impl<O: Copy + Ord> Wal<O> {
             erasures_done: self.ring.erasures_done,
             fault: self.fault,
             erasure_fault: self.erasure_fault,
-            can_defer: self.ring.can_turn() && self.fault.is_none() && !self.is_blocked,
+            can_defer: self.ring.can_rotate() && self.fault.is_none() && !self.is_blocked,
             is_stopping: self.is_stopping,
         }
     }
@@ -306,9 +309,9 @@ impl<O: Copy + Ord> Wal<O> {
         let next = self.next_number();
         self.ring.check_invariants(self.durable.oldest, next);
         self.members
-            .check_invariants(self.durable.oldest, self.flight.is_some());
-        self.behind.check_invariants(&self.view());
-        if let Some(Flight { head, .. }) = &self.flight {
+            .check_invariants(self.durable.oldest, self.in_flight.is_some());
+        self.write_behind.check_invariants(&self.view());
+        if let Some(BatchInFlight { head, .. }) = &self.in_flight {
             assert_eq!(head.number, self.durable.number + 1, "batches leave no gap");
             assert!(
                 head.oldest >= self.durable.oldest,

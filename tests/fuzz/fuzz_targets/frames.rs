@@ -7,7 +7,7 @@ mod trio;
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
-use replica::Machine;
+use replica::StateMachine;
 use std::time::Duration;
 use trio::{Owner, Trio};
 use trunkline::consensus::{
@@ -18,7 +18,7 @@ use trunkline_log::{Change, Forgotten, Log};
 #[derive(Arbitrary, Debug)]
 enum Operation<'a> {
     /// So many rounds of 20 ms, in which all frames arrive.
-    Run(u8),
+    UniformBatch(u8),
     /// Each replica has a turn after so many milliseconds. Its frames wait.
     Turn(u8),
     /// Delivers a frame that waits, with numbers added to some of its bytes.
@@ -48,7 +48,7 @@ const OPERATIONS_MAX: usize = 200;
 
 struct InMemory(Log);
 
-impl Machine for InMemory {
+impl StateMachine for InMemory {
     fn log(&mut self) -> &mut Log {
         &mut self.0
     }
@@ -69,7 +69,7 @@ fn change_leader(trio: &mut Trio<InMemory>, change: impl FnOnce(&mut Log)) {
 fn perform(trio: &mut Trio<InMemory>, operation: Operation<'_>) {
     let waiting = trio.frames.len().max(1);
     match operation {
-        Operation::Run(rounds) => {
+        Operation::UniformBatch(rounds) => {
             for _ in 0..rounds % 32 {
                 trio.run(Duration::from_millis(20));
                 while let Some((place, frame)) = trio.frames.pop_front() {

@@ -1,8 +1,8 @@
-//! Copies of a log that goes on changing, with lost frames and crashes of the receiver.
+//! Snapshots of a log that goes on changing, with lost frames and crashes of the receiver.
 
 mod trio;
 
-use super::Machine;
+use super::StateMachine;
 use std::time::Duration;
 use trio::{Owner, Trio};
 use trunkline_base::rng::Rng;
@@ -11,7 +11,7 @@ use trunkline_log::{Change, Forgotten, Log, Storage};
 
 const ROUND: Duration = Duration::from_millis(20);
 
-impl Machine for Run {
+impl StateMachine for Run {
     fn log(&mut self) -> &mut Log {
         &mut self.log
     }
@@ -37,9 +37,9 @@ struct Test {
     /// One frame in so many is lost, one comes twice, and one gets another byte. 0: none.
     losses: u32,
     mutations: u32,
-    /// How often receivers of copies still crash.
+    /// How often receivers of snapshots still crash.
     crashes: u32,
-    /// Whether each replica has been seen to receive a copy.
+    /// Whether each replica has been seen to receive a snapshot.
     has_received: [bool; 3],
 }
 
@@ -108,7 +108,7 @@ impl Test {
             if is_done(&mut self.trio) {
                 return;
             }
-            // A copy that has failed takes seconds to begin again.
+            // A snapshot that has failed takes seconds to begin again.
             self.round(if round < 40 { changes } else { 0 });
         }
         let replicas: Vec<_> = self.trio.nodes.iter().map(|it| &it.replica).collect();
@@ -118,11 +118,7 @@ impl Test {
     /// All three become voters while the leader goes on. Then they must equal its model.
     fn catch_up_and_compare(&mut self) {
         self.run_until("all vote and follow", 3, |trio| {
-            let base = trio
-                .nodes
-                .iter()
-                .map(|it| it.replica.group.window().0)
-                .max();
+            let base = trio.nodes.iter().map(|it| it.replica.group.cache().0).max();
             let mut groups = trio.nodes.iter().map(|it| &it.replica.group);
             groups.all(|it| it.members().voters().count() == 3 && Some(it.committed()) >= base)
         });
@@ -164,7 +160,7 @@ impl Test {
         self.run_until("the entries are freed", 0, |trio| {
             let last = trio.nodes[place].replica.group.last().0;
             let mut others = (0..3).filter(|other| *other != place);
-            others.all(|other| trio.nodes[other].replica.group.window().0 > last + 1)
+            others.all(|other| trio.nodes[other].replica.group.cache().0 > last + 1)
         });
         self.has_received[place] = false;
         self.trio.cut_off(None);

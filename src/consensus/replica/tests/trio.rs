@@ -1,7 +1,7 @@
 //! Three replicas of one log, each run as a host runs it, and the frames between them. The first
 //! one founds the group, and the others join it. The fuzz target `frames` uses this file too.
 
-use crate::replica::{Machine, Replica};
+use crate::replica::{Replica, StateMachine};
 use crate::{Frame, Group, Identity, Member, Members, Peer, Peers, Presence};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use trunkline_log::{Applied, Log, Rollback, Storage};
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 
-pub(crate) trait Owner: Machine {
+pub(crate) trait Owner: StateMachine {
     /// Opens the files of its log again.
     fn open_again(&mut self) {}
 
@@ -128,7 +128,7 @@ impl<O: Owner> Node<O> {
     /// Whether a host would replace it by a new member.
     pub(crate) fn is_stale(&mut self) -> bool {
         let group = &self.replica.group;
-        group.is_broken() || self.owner.log().applied().index < group.window().0
+        group.is_broken() || self.owner.log().applied().index < group.cache().0
     }
 
     fn turn(&mut self, now: Now) {
@@ -140,7 +140,9 @@ impl<O: Owner> Node<O> {
         let is_deposed = !replica.group.is_leader() || replica.group.term() != self.term;
         if !self.owner.log().is_leading() {
             let _ = replica.follow(&mut self.owner, now);
-            replica.group.reshape(&PEERS, &self.known_peers, now);
+            replica
+                .group
+                .change_membership(&PEERS, &self.known_peers, now);
             if replica.is_ready_to_lead(self.owner.log()) {
                 self.owner.take_over();
                 self.owner.log().replicator().lead();
@@ -150,11 +152,13 @@ impl<O: Owner> Node<O> {
             self.resign();
         } else {
             replica.lead(self.owner.log(), true, false, now);
-            replica.group.reshape(&PEERS, &self.known_peers, now);
+            replica
+                .group
+                .change_membership(&PEERS, &self.known_peers, now);
         }
         let _ = self
             .replica
-            .send_copies(&mut self.owner, &self.known_peers, now);
+            .send_snapshots(&mut self.owner, &self.known_peers, now);
         let log = self.owner.log();
         self.replica
             .finish(Some(log), &self.known_peers, &PEERS, now);

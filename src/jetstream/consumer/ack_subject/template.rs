@@ -2,7 +2,8 @@
 
 use super::{ACK, DeliveryNumbers, NUMBERS, PAIRS, digits};
 
-/// Writes the first ack subject of a run, and changes its digits in place for the further ones.
+/// Writes the first ack subject of a delivery batch, and changes its digits in place for the
+/// further ones.
 #[derive(Debug)]
 pub struct AckTemplate<'a> {
     stream: &'a str,

@@ -44,7 +44,7 @@ impl Cursor {
 
     /// Goes on behind the first `count` messages ahead, of which `last` is the last one.
     #[inline]
-    pub(in crate::consumer) fn pass_run(&mut self, count: u64, last: Sequence) {
+    pub(in crate::consumer) fn pass_batch(&mut self, count: u64, last: Sequence) {
         self.next = last + 1;
         match &mut self.lasts {
             Some(lasts) => {

@@ -290,9 +290,10 @@ impl Pending {
     }
 
     /// Notes the first deliveries of `count` messages, whose sequences follow each other in the
-    /// stream and for the consumer. They lie behind all pending ones. A run of one is cheap too.
+    /// stream and for the consumer. They lie behind all pending ones. A delivery batch of one is
+    /// cheap too.
     #[inline]
-    pub(super) fn delivered_run(
+    pub(super) fn delivered_range(
         &mut self,
         first: Sequence,
         consumer_sequence: u64,
@@ -323,7 +324,7 @@ impl Pending {
         let last = self.ring.places().back().map(|last| last.sequence);
         let last = last.or_else(|| Some(self.entries[self.order.last()?].sequence));
         if deliveries == 1 && last < Some(sequence) && self.late.slot(sequence).is_none() {
-            return self.delivered_run(sequence, consumer_sequence, 1, now);
+            return self.delivered_range(sequence, consumer_sequence, 1, now);
         }
         let slot = match self.entry_of(sequence) {
             Some(slot) => {

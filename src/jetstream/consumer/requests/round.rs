@@ -1,4 +1,5 @@
-//! Shares a run of messages among the requests of the first line, one by one. *Hot path.*
+//! Shares a batch of messages among the requests of the first line, one by one. *Hot
+//! path.*
 //!
 //! The outcome is that of [`Requests::choose`] and [`Requests::serve`] for each message. But a
 //! request is examined only for its first message, and the line is turned once, at the end. A round
@@ -9,7 +10,7 @@ use crate::consumer::delivery::Recipients;
 use crate::consumer::delivery_batch::Taken;
 use trunkline_base::clock::Now;
 
-/// The requests while they take a run. [`Round::finish`] must follow.
+/// The requests while they take a batch. [`Round::finish`] must follow.
 #[derive(Debug)]
 #[must_use = "the requests are not in order before it is finished"]
 pub(in crate::consumer) struct Round<'a> {

@@ -1,5 +1,6 @@
-//! A consumer that delivers in runs and one that delivers message by message get the same random
-//! operations, and must say and count the same. Each limit is reached in the middle of some run.
+//! A consumer that delivers in batches and one that delivers message by message get the
+//! same random operations, and must say and count the same. Each limit is reached in the middle of
+//! some batch.
 
 use super::*;
 use crate::consumer::config::PriorityPolicy;
@@ -125,9 +126,9 @@ impl Twin {
         for output in self.outputs.drain(..) {
             match output.action {
                 Action::Deliver(delivery) => {
-                    let manner = (delivery.pin.is_some(), &delivery.copy, delivery.releases);
+                    let format = (delivery.pin.is_some(), &delivery.copy, delivery.releases);
                     for (to, numbers) in delivery.messages(log) {
-                        lines.push(format!("{} {numbers:?} {manner:?}", number_of(&to)));
+                        lines.push(format!("{} {numbers:?} {format:?}", number_of(&to)));
                         self.deliveries.push(numbers);
                     }
                 }

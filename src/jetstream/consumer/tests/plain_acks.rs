@@ -1,4 +1,4 @@
-//! Two consumers get the same acks, one of them in runs, and must end up the same.
+//! Two consumers get the same acks, one of them in batches, and must end up the same.
 
 use super::*;
 use trunkline_base::rng::Rng;

@@ -430,7 +430,7 @@ impl Membership {
             return CatalogChanges::default();
         };
         let have_servers_changed = own.apply(context);
-        own.reshape(&context.known_peers, context.time.now);
+        own.change_membership(&context.known_peers, context.time.now);
         let has_new_leader = self.leader_watch.observe(own.group(), context);
         CatalogChanges {
             have_servers_changed,

@@ -129,8 +129,8 @@ impl Replicas {
         if role == Role::Badges {
             return;
         }
-        if role == Role::Strays {
-            return context.take_stray(key, message);
+        if role == Role::Orphans {
+            return context.take_orphan(key, message);
         }
         if !messages::is_control(bytes) {
             if let Some(frame) = Frame::read(bytes) {

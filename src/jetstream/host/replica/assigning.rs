@@ -10,7 +10,7 @@ use crate::config::{AccountLimits, Storage};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::host::context::HostContext;
-use crate::host::deletions::Farewell;
+use crate::host::deletions::DeletionReply;
 use crate::host::interests::{InterestKind, Role};
 use crate::host::slot::State;
 use crate::host::table::StreamTable;
@@ -336,7 +336,7 @@ impl Replicas {
             replica.spare_log = of_member.map(Box::new).or_else(|| replica.spare_log.take());
             replica.spare_log.iter_mut().for_each(|log| log.delete());
             (replica.stage, replica.rollback, replica.lead) = (Stage::Alone, None, Lead::default());
-            streams.delete(context, key, Farewell::default());
+            streams.delete(context, key, DeletionReply::default());
         }
     }
 
@@ -381,7 +381,7 @@ impl StreamReplica {
             }
         }
         if stream.wanted != self.assignment.wanted {
-            self.reshaped_at = Some(Time::since_epoch(view.context.responder.time.wall));
+            self.membership_changed_at = Some(Time::since_epoch(view.context.responder.time.wall));
         }
         (self.assignment, self.note_at) = (stream, Now::ZERO);
         view.context.scheduler.busy.add(view.key);

@@ -167,7 +167,8 @@ impl StreamReplica {
         let now = view.context.responder.time.now;
         let is_member = matches!(self.stage, Stage::Member) && !self.is_abandoned;
         let (mut round_at, mut lacks_majority) = (Now::NEVER, false);
-        // Half a copy is no state that the stream ever had. Only a later index covers all of it.
+        // Half a Raft snapshot is no state that the stream ever had. Only a later index covers all
+        // of it.
         match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {
             Some(replica) => {
                 gets.follow_rounds(&mut replica.group, now);

@@ -5,7 +5,7 @@ use super::asking::{ForLeader, Pending};
 use super::defining::Defined;
 use super::receipts::{Receipts, Tickets};
 use super::retiring::Retirements;
-use super::uncommitted_answers::Doubts;
+use super::uncommitted_answers::UncommittedAnswers;
 use crate::cluster::messages::HostEvent;
 use crate::host::context::HostContext;
 use std::collections::{BTreeMap, VecDeque};
@@ -32,7 +32,7 @@ pub(in crate::host) struct ClusterContext {
     pub(super) defined: BTreeMap<u64, Defined>,
     pub(super) pending: Pending,
     pub(super) retirements: Retirements,
-    pub(super) doubts: Doubts,
+    pub(super) uncommitted: UncommittedAnswers,
     pub(super) tickets: Tickets,
     pub(super) receipts: Receipts,
     pub(super) accounts: Accounts,
@@ -53,7 +53,7 @@ impl ClusterContext {
             defined: BTreeMap::new(),
             pending: Pending::default(),
             retirements: Retirements::default(),
-            doubts: Doubts::default(),
+            uncommitted: UncommittedAnswers::default(),
             tickets: Tickets::default(),
             receipts: Receipts::default(),
             accounts: Accounts::default(),

@@ -26,7 +26,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{ENTRY_BYTES, Replica};
-use trunkline_consensus::{Peer, Peers, Reshaped, majority, voters_needed};
+use trunkline_consensus::{MembershipChange, Peer, Peers, majority, voters_needed};
 use trunkline_log::{Log, Rollback};
 
 /// How long a member that is elected and unfit tries to pass the lead on.
@@ -96,8 +96,8 @@ impl StreamReplica {
         let mut rest = self.run_rollback(view);
         if let Some(replica) = &mut self.member {
             replica.group.advance(now);
-            let doubts = &mut view.context.cluster_mut().doubts;
-            doubts.learn(self.assignment.number, &replica.group);
+            let uncommitted = &mut view.context.cluster_mut().uncommitted;
+            uncommitted.learn(self.assignment.number, &replica.group);
         }
         let is_member = matches!(self.stage, Stage::Member) && self.rollback.is_none();
         rest = rest.or(
@@ -120,7 +120,7 @@ impl StreamReplica {
             .recovered_stream()
             .filter(|_| is_member && self.rollback.is_none());
         if let Some(stream) = stream.as_deref_mut() {
-            rest = rest.or(replica.send_copies(stream, &known_peers, now));
+            rest = rest.or(replica.send_snapshots(stream, &known_peers, now));
         }
         let log = stream.map(|stream| stream.log_mut());
         let (before, term) = (replica.group.committed(), replica.group.term());
@@ -174,8 +174,10 @@ impl StreamReplica {
         if !replica.group.can_propose() {
             return rest;
         }
-        let shape = replica.group.reshape(wanted, known_peers, time.now);
-        let is_unfit = shape == Reshaped::MustHandOver
+        let shape = replica
+            .group
+            .change_membership(wanted, known_peers, time.now);
+        let is_unfit = shape == MembershipChange::MustHandOver
             || !known_peers.can_lead(known_peers.me)
             || replica.has_fault(Some(stream.log()));
         let next = is_unfit.then(|| {
@@ -243,13 +245,13 @@ impl StreamReplica {
             }
         } else {
             let wanted = &self.assignment.wanted;
-            let shape = replica.group.reshape(wanted, known_peers, now);
+            let shape = replica.group.change_membership(wanted, known_peers, now);
             let led_for = self
                 .lead
                 .since
                 .map_or(Duration::ZERO, |(since, _)| now.since(since));
             let voters = || replica.group.members().voters();
-            if shape != Reshaped::Done && voters().count() < voters_needed(wanted.len()) {
+            if shape != MembershipChange::Done && voters().count() < voters_needed(wanted.len()) {
                 let is_coming =
                     |peer: &Peer| known_peers.is_up(*peer) && voters().all(|it| it.peer != *peer);
                 let is_late = self.assignment.phase != Phase::Ready && led_for >= ESTABLISH_WITHIN;
@@ -663,7 +665,7 @@ fn reason_to_hand_over(
     replica: &Replica,
     log: &Log,
     known_peers: &Peers,
-    shape: Reshaped,
+    shape: MembershipChange,
     led_for: Duration,
     now: Now,
 ) -> Option<&'static str> {
@@ -671,7 +673,7 @@ fn reason_to_hand_over(
         Some("another member has a faster disk")
     } else if led_for >= LEAD_MIN && replica.has_fault(Some(log)) {
         Some("its disk takes no writes")
-    } else if shape == Reshaped::MustHandOver {
+    } else if shape == MembershipChange::MustHandOver {
         Some("this server leaves the group")
     } else {
         (!known_peers.can_lead(known_peers.me))

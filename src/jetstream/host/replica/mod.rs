@@ -84,7 +84,7 @@ pub(super) struct StreamReplica {
     /// Its mirrors.
     mirrors: Vec<Arc<Assignment>>,
     /// When the wanted servers have last changed.
-    reshaped_at: Option<Time>,
+    membership_changed_at: Option<Time>,
     /// The catalog does not know it here any more.
     is_abandoned: bool,
     stage: Stage,
@@ -130,7 +130,7 @@ enum Stage {
     Founding(u64),
     Member,
     /// Its data is damaged, or of an earlier group. It asks to join under a new id, and keeps its
-    /// files until a leader offers a copy. With what it was, and its earlier member.
+    /// files until a leader offers a Raft snapshot. With what it was, and its earlier member.
     Stale(Box<ReplicaStatus>, Option<Box<Replica>>),
 }
 
@@ -161,7 +161,7 @@ impl StreamReplica {
         Box::new(StreamReplica {
             assignment,
             mirrors: Vec::new(),
-            reshaped_at: None,
+            membership_changed_at: None,
             is_abandoned: false,
             stage,
             member: None,
@@ -304,11 +304,11 @@ impl StreamReplica {
                     .push(format!("RAFT [{account} > {stream}] {line}"));
             });
             wake = wake.min(replica.next_time());
-            if replica.group.is_resting()
+            if replica.group.is_quiescent()
                 && let Some(open) = view.slot.as_open_mut()
             {
                 replica.group.outbox = Vec::new();
-                open.flush_at_rest(now);
+                open.flush_on_quiesce(now);
             }
         }
         if let Some((_, until)) = self.lead.handover {

@@ -68,7 +68,9 @@ impl StreamReplica {
         let is_settled = match (&self.stage, &self.member) {
             (Stage::Alone, _) => stream.group == 0,
             (Stage::Member, Some(member)) => {
-                member.group.leader().is_some() && !member.is_copying() && !member.has_fault(None)
+                member.group.leader().is_some()
+                    && !member.has_snapshot_transfer()
+                    && !member.has_fault(None)
             }
             _ => false,
         };
@@ -81,7 +83,7 @@ impl StreamReplica {
             && self.unlogged_state.is_none()
             && self.lead.handover.is_none()
             && !is_retiring
-            && !cluster.doubts.contains(stream.number)
+            && !cluster.uncommitted.contains(stream.number)
     }
 
     /// Whether the write-ahead log of this shard has yet to answer an update of its member.

@@ -69,7 +69,7 @@ impl Replicas {
         let own = self.create_at.min(self.scrub.next_time());
         own.min(cluster.pending.next_time())
             .min(cluster.accounts.next_time())
-            .min(cluster.doubts.next_time())
+            .min(cluster.uncommitted.next_time())
             .min(cluster.tickets.next_time())
             .min(cluster.receipts.next_time())
             .min(cluster.retirements.next_time())
@@ -78,7 +78,7 @@ impl Replicas {
     /// Whether one leads while another server could, or has answers or pulls of a former leader.
     pub(in crate::host) fn have_to_hand_over(&self, cluster: &ClusterContext, now: Now) -> bool {
         let mut all = self.by_key.iter().flatten();
-        !cluster.doubts.is_empty()
+        !cluster.uncommitted.is_empty()
             || !cluster.pending.is_empty()
             || !cluster.for_leaders.is_empty()
             || cluster.retirements.are_busy(now)
@@ -95,7 +95,7 @@ impl Replicas {
         let now = context.responder.time.now;
         if self.next_time(context.cluster()) <= now {
             if let Some(cluster) = &mut context.cluster {
-                cluster.doubts.run(&mut context.responder);
+                cluster.uncommitted.run(&mut context.responder);
                 cluster.tickets.run(&mut context.responder);
             }
             context.send_receipts(streams);

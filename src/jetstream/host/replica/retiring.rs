@@ -1,7 +1,7 @@
 //! Answers the messages that reach a stream after it has ceased to serve. *Control path.*
 //!
 //! They wait in the sink under the ids of its ended subscriptions, or in sockets and lanes. The
-//! router reports the latter as *strays*, to which the host listens for a while.
+//! router reports the latter as *orphaned requests*, to which the host listens for a while.
 //!
 //! A leader that hands over has no successor before it resigns, so no other server has got such a
 //! message: a publish has no responders, and a request goes to the next leader. A deposed leader
@@ -30,9 +30,10 @@ use trunkline_base::subject::{Subject, handovers, orphans};
 /// The streams of a host that have lately ceased to serve.
 #[derive(Debug, Default)]
 pub(super) struct Retirements {
-    /// By the key of their subscriptions for strays, which no stream has.
+    /// By the key of their subscriptions for orphaned requests, which no stream has.
     all: BTreeMap<u32, Retirement>,
-    /// Those keys, by the subject of the leader. A name has one, so a stray is answered once.
+    /// Those keys, by the subject of the leader. A name has one, so an orphaned request is answered
+    /// once.
     keys: BTreeMap<String, u32>,
     count: u32,
     /// Their ended subscriptions, with those keys.
@@ -145,7 +146,7 @@ impl StreamReplica {
         (context.interests).set_in(InterestKind::System, (key, Role::Badges), &patterns);
     }
 
-    /// Begins to listen for strays. The subscriptions of the stream are about to end.
+    /// Begins to listen for orphaned requests. The subscriptions of the stream are about to end.
     pub(super) fn retire(&mut self, view: &mut StreamView<'_>) {
         let (context, stream) = (&mut *view.context, &self.assignment);
         let has_acks = !view.slot.config().unwrap_or(&stream.config).no_ack;
@@ -186,7 +187,7 @@ impl StreamReplica {
         all.look_by(now.after(QUIET_PERIOD));
         context
             .interests
-            .set_in(InterestKind::System, (key, Role::Strays), &patterns);
+            .set_in(InterestKind::System, (key, Role::Orphans), &patterns);
     }
 
     /// The stream has resigned, so another server may serve it. Then `pulls` are ended.
@@ -209,20 +210,20 @@ impl HostContext {
         self.cluster.as_ref()?.retirements.ended.get(&id).copied()
     }
 
-    pub(in crate::host) fn take_stray(&mut self, key: u32, stray: &Publication<'_>) {
-        let Some(subject) = orphans::original(stray.subject.as_bytes()).and_then(Subject::new)
+    pub(in crate::host) fn take_orphan(&mut self, key: u32, orphan: &Publication<'_>) {
+        let Some(subject) = orphans::original(orphan.subject.as_bytes()).and_then(Subject::new)
         else {
             return;
         };
         let usual = self.responder.without_domain(subject.as_bytes());
         let role = match Call::of(&usual) {
-            // Strays of the account come with a reply subject.
-            _ if stray.reply.is_empty() => Role::Requests,
+            // Orphaned requests of the account come with a reply subject.
+            _ if orphan.reply.is_empty() => Role::Requests,
             Some(_) => Role::Pulls,
             None if read_ack(&usual).is_some() => Role::Acks,
             None => Role::Messages,
         };
-        self.take_retired((key, role), &Publication { subject, ..*stray });
+        self.take_retired((key, role), &Publication { subject, ..*orphan });
     }
 
     /// Answers a message that was on its way when its stream ceased to serve.
@@ -372,7 +373,7 @@ impl HostContext {
             self.interests.set((key, Role::Badges), &[]);
         }
         for key in over {
-            self.interests.set((key, Role::Strays), &[]);
+            self.interests.set((key, Role::Orphans), &[]);
         }
         for reply in pulls {
             self.end_pull(&reply);

@@ -35,8 +35,8 @@ impl StreamReplica {
             let kind = storage_index(storage);
             Box::new(Claim::new(&capacity.rooms, number, kind, log.bytes()))
         });
-        let is_resting = group.as_ref().is_some_and(|it| it.is_resting());
-        let mut is_news = claim.resize(log.bytes(), is_resting || claim.is_short());
+        let is_quiescent = group.as_ref().is_some_and(|it| it.is_quiescent());
+        let mut is_news = claim.resize(log.bytes(), is_quiescent || claim.is_short());
         if storage == Storage::File && claim.is_short() {
             is_news |= (capacity.rooms).note_disk_room(capacity.disk.room_for_entries());
         }

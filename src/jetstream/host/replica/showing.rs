@@ -105,7 +105,7 @@ impl StreamReplica {
             ("catchup", "the new replicas get their copies")
         };
         Some(Box::new(Desired {
-            created: self.reshaped_at.unwrap_or(stream.created),
+            created: self.membership_changed_at.unwrap_or(stream.created),
             name: known_peers.cluster_of(&stream.wanted).to_owned(),
             replicas,
             origin: Origin {

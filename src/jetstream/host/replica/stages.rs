@@ -175,7 +175,7 @@ impl StreamReplica {
             index,
             ..
         } = log.applied();
-        if number != group.identity().group || index < group.window().0 {
+        if number != group.identity().group || index < group.cache().0 {
             return Some("its files are older than its Raft log");
         }
         // A power cut may tear the same erasure on all replicas, and costs nothing.
@@ -420,7 +420,7 @@ fn joiner(context: &mut HostContext, group: u64) -> Replica {
 /// Does one slice of giving a stream all entries of its earlier member, committed or not.
 fn apply_all(old: &mut Replica, stream: &mut Stream) -> Rest {
     let Applied { group, index, .. } = stream.log().applied();
-    match group == old.group.identity().group && index >= old.group.window().0 {
+    match group == old.group.identity().group && index >= old.group.cache().0 {
         true => old.apply_up_to(old.group.last().0, stream),
         false => Rest::Idle,
     }

@@ -25,13 +25,13 @@ use trunkline_log::Position;
 
 /// The answers that the former leaders of a host hold, by the numbers of their streams.
 #[derive(Debug, Default)]
-pub(super) struct Doubts {
-    of_streams: BTreeMap<u64, Vec<Doubt>>,
+pub(super) struct UncommittedAnswers {
+    of_streams: BTreeMap<u64, Vec<HeldAnswers>>,
     look_at: Option<Now>,
 }
 
 #[derive(Debug)]
-struct Doubt {
+struct HeldAnswers {
     answers: Unanswered,
     /// The member that has proposed the entries, and its term then.
     proposer: Option<(Identity, u64)>,
@@ -64,7 +64,7 @@ const TICKS_OF_REQUESTS: u32 = 4;
 /// twice `peer_timeout`, so that a pause which is forgiven costs no publish.
 const PUBLISH_WAIT_MIN: Duration = Duration::from_secs(8);
 
-impl Doubt {
+impl HeldAnswers {
     fn gives_up_at(&self) -> Now {
         self.since.after(match self.answers.open_entry() {
             Some(_) => FATE_WAIT,
@@ -73,7 +73,7 @@ impl Doubt {
     }
 }
 
-impl Doubts {
+impl UncommittedAnswers {
     pub(super) fn contains(&self, stream: u64) -> bool {
         self.of_streams.contains_key(&stream)
     }
@@ -89,16 +89,16 @@ impl Doubts {
     /// Compares the entries of a stream's former leader with those that its group has committed.
     #[inline]
     pub(super) fn learn(&mut self, stream: u64, group: &Group) {
-        for doubt in self.of_streams.get_mut(&stream).into_iter().flatten() {
-            let Some((_, term)) = doubt.proposer.filter(|(it, _)| *it == group.identity()) else {
+        for held in self.of_streams.get_mut(&stream).into_iter().flatten() {
+            let Some((_, term)) = held.proposer.filter(|(it, _)| *it == group.identity()) else {
                 continue;
             };
-            while let Some(index) = doubt.answers.open_entry() {
+            while let Some(index) = held.answers.open_entry() {
                 // The entries of a term end where a later term begins.
-                let known = index.min(group.committed()).max(group.window().0);
+                let known = index.min(group.committed()).max(group.cache().0);
                 match group.at(known).map(|(term, _)| term) {
-                    Some(found) if found > term => doubt.answers.settle_entry(false),
-                    Some(found) if known >= index => doubt.answers.settle_entry(found == term),
+                    Some(found) if found > term => held.answers.settle_entry(false),
+                    Some(found) if known >= index => held.answers.settle_entry(found == term),
                     _ => break,
                 }
                 self.look_at = Some(Now::ZERO);
@@ -114,18 +114,18 @@ impl Doubts {
         }
         let mut next = Now::NEVER;
         self.of_streams.retain(|_, all| {
-            all.retain_mut(|doubt| {
+            all.retain_mut(|held| {
                 if next > now {
-                    let at = doubt.gives_up_at();
-                    let has_more = doubt.answers.release(at <= now, ANSWERS_A_SLICE, |it| {
+                    let at = held.gives_up_at();
+                    let has_more = held.answers.release(at <= now, ANSWERS_A_SLICE, |it| {
                         responder.meter.count(price::OPERATION);
                         responder.answer(it.to, it.headers, it.payload);
                     });
-                    if !doubt.answers.is_empty() {
+                    if !held.answers.is_empty() {
                         next = next.min(if has_more { now } else { at });
                     }
                 }
-                !doubt.answers.is_empty()
+                !held.answers.is_empty()
             });
             !all.is_empty()
         });
@@ -144,15 +144,15 @@ impl StreamReplica {
         let (answers, pulls) = stream.take_unanswered();
         if !answers.is_empty() {
             let member = self.member.as_ref();
-            let doubt = Doubt {
+            let held = HeldAnswers {
                 answers,
                 proposer: member.map(|it| (it.group.identity(), self.lead.term)),
                 since: view.context.responder.time.now,
             };
-            let doubts = &mut view.context.cluster_mut().doubts;
-            let own = doubts.of_streams.entry(self.assignment.number);
-            own.or_default().push(doubt);
-            doubts.look_at = Some(Now::ZERO);
+            let uncommitted = &mut view.context.cluster_mut().uncommitted;
+            let own = uncommitted.of_streams.entry(self.assignment.number);
+            own.or_default().push(held);
+            uncommitted.look_at = Some(Now::ZERO);
         }
         pulls
     }

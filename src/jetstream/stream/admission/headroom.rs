@@ -1,5 +1,5 @@
-//! Admission for a run: how many plain messages a stream surely takes, so that each needs only a
-//! few comparisons. *Hot path.*
+//! Admission for a message batch: how many plain messages a stream surely takes, so that each needs
+//! only a few comparisons. *Hot path.*
 //!
 //! A message is *plain* if its headers ask the stream for nothing but a look at its id and at the
 //! stream's name, and if it belongs to no batch.

@@ -14,7 +14,7 @@ use trunkline_log::Sequence;
 pub(in crate::stream) struct MessageIds {
     seed: u64,
     keys: [Lasting; 2],
-    runs: VecDeque<Run>,
+    runs: VecDeque<IdRange>,
     /// The key of the oldest id. A key is the number of a run and a place in it, and wraps around.
     first_key: u32,
     count: usize,
@@ -23,7 +23,7 @@ pub(in crate::stream) struct MessageIds {
 }
 
 #[derive(Debug)]
-struct Run {
+struct IdRange {
     /// Of its first message.
     sequence: Sequence,
     time: u64,
@@ -59,7 +59,7 @@ const PROBE: &[u8] =
                        than a hundred and twenty-eight bytes, and then as many again, to reach the \
                        widest loop of the function.";
 
-impl Run {
+impl IdRange {
     fn sequence_of(&self, known: Known) -> Sequence {
         self.sequence.saturating_add(known.distances >> TIME_BITS)
     }
@@ -144,7 +144,7 @@ impl MessageIds {
             // After a full run, the next one will be full too.
             let is_full = last.is_some_and(|run| run.ids.len() == RUN_IDS as usize);
             let ids = Vec::with_capacity(usize::from(is_full) * RUN_IDS as usize);
-            self.runs.push_back(Run {
+            self.runs.push_back(IdRange {
                 sequence,
                 time,
                 ids,
@@ -218,7 +218,7 @@ impl MessageIds {
         self.first_key - self.first_key % RUN_IDS
     }
 
-    fn at(&self, key: u32) -> (&Run, Known) {
+    fn at(&self, key: u32) -> (&IdRange, Known) {
         let run = &self.runs[(key.wrapping_sub(self.first_run_key()) / RUN_IDS) as usize];
         (run, run.ids[(key % RUN_IDS) as usize])
     }
@@ -291,7 +291,7 @@ impl MessageIds {
         now: u64,
     ) -> Option<()> {
         let rest = &mut saved;
-        let run = Run {
+        let run = IdRange {
             sequence: u64::from_le_bytes(take(rest)?),
             time: u64::from_le_bytes(take(rest)?),
             ids: Vec::new(),

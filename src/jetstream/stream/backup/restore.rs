@@ -152,7 +152,7 @@ impl Backups {
 
     /// The reply subject of the client of a restore that has failed, and its answer. It gets that
     /// when the name of the stream is free again.
-    pub(in crate::stream) fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
+    pub(in crate::stream) fn restore_failure_reply(&self) -> Option<(&[u8], Vec<u8>)> {
         let to = self.restore.as_ref()?.owed.last()?;
         let error = self.restore_failure()?.clone();
         Some((to, api::answer(CREATION_ANSWER, Err::<Success, _>(error))))

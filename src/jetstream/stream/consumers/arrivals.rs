@@ -1,7 +1,7 @@
-//! Tells consumers of a run of new messages. *Hot path.*
+//! Tells consumers of a batch of new messages. *Hot path.*
 //!
-//! Those without a filter hear of the whole run at once. The others are looked up when the subject
-//! changes, and hear of its repetitions at once.
+//! Those without a filter hear of the whole batch at once. The others are looked up when
+//! the subject changes, and hear of its repetitions at once.
 
 use super::Consumers;
 use trunkline_base::budget::Meter;
@@ -24,7 +24,7 @@ pub(in crate::stream) struct Arrivals<'a, 'm> {
 }
 
 impl Consumers {
-    /// Begins a run, whose first message gets the sequence `first`.
+    /// Begins a batch, whose first message gets the sequence `first`.
     #[inline]
     pub(in crate::stream) fn arrivals<'m>(&mut self, first: Sequence) -> Arrivals<'_, 'm> {
         Arrivals {
@@ -50,7 +50,7 @@ impl Consumers {
         let mut is_matched = false;
         self.filters.visit_filtered(subject, meter, |key| {
             let entry = &mut self.entries[key];
-            entry.consumer.appended_run(first, count);
+            entry.consumer.appended_range(first, count);
             entry.make_ready(key, &mut self.ready);
             is_matched = true;
         });
@@ -91,7 +91,7 @@ impl<'m> Arrivals<'_, 'm> {
         }
     }
 
-    /// Ends the run. `end` is the sequence behind its last message.
+    /// Ends the batch. `end` is the sequence behind its last message.
     #[inline]
     pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
         self.tell_repeats(end, meter);
@@ -99,7 +99,7 @@ impl<'m> Arrivals<'_, 'm> {
         if self.has_unfiltered && end > first {
             all.filters.visit_unfiltered(meter, |key| {
                 let entry = &mut all.entries[key];
-                entry.consumer.appended_run(first, end - first);
+                entry.consumer.appended_range(first, end - first);
                 entry.make_ready(key, &mut all.ready);
             });
         }

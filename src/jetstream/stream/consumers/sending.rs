@@ -142,7 +142,7 @@ impl Sender<'_> {
         let (delivery, index) = (self.delivery, self.done);
         self.done += 1;
         let to = delivery.to.at(index);
-        let numbers = delivery.numbers.in_run(index, sequence, time);
+        let numbers = delivery.numbers.in_batch(index, sequence, time);
         if delivery.headers_only || delivery.is_tracked || delivery.pin.is_some() {
             headers = self.headers.changed(delivery, headers, payload.len());
             if delivery.headers_only {

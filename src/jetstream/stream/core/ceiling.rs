@@ -1,8 +1,8 @@
-//! How far a run of messages may go beyond the limits of a stream, and how room is made for it
-//! then. *Hot path.*
+//! How far a batch of messages may go beyond the limits of a stream, and how room is made
+//! for it then. *Hot path.*
 //!
-//! Invariant: room is made within the call that stores the run, and the messages that go are those
-//! that would go if it were made after each one. So no client sees the excess.
+//! Invariant: room is made within the call that stores the batch, and the messages that go
+//! are those that would go if it were made after each one. So no client sees the excess.
 
 use super::Core;
 use crate::consumer::{Claim, Claims, KEEPING_UP_LEFT_MAX};
@@ -17,10 +17,10 @@ pub(in crate::stream) struct Ceiling {
     pub(in crate::stream) bytes: u64,
 }
 
-/// A run changes the number of messages by less than this.
-const RUN_MARGIN: u64 = 1024;
+/// A batch changes the number of messages by less than this.
+const BATCH_MARGIN: u64 = 1024;
 
-/// Ranges that are removed after a run. Together they are half a slice.
+/// Ranges that are removed after a batch. Together they are half a slice.
 const RANGES_MAX: usize = 8;
 
 impl Core {
@@ -41,7 +41,7 @@ impl Core {
         let messages = self.state().messages;
         // An excess must not make a consumer seem too far behind to get displaced messages.
         let is_critical =
-            !self.consumers.is_empty() && messages.abs_diff(KEEPING_UP_LEFT_MAX) < RUN_MARGIN;
+            !self.consumers.is_empty() && messages.abs_diff(KEEPING_UP_LEFT_MAX) < BATCH_MARGIN;
         let removals = match is_critical {
             true => 0,
             false => self.removed_at_once() as u64,
@@ -53,8 +53,8 @@ impl Core {
         }
     }
 
-    /// Removes in ranges what a run up to `newest` has displaced, as long as no consumer has a
-    /// claim on it. The stream has no limit for each subject.
+    /// Removes in ranges what a batch up to `newest` has displaced, as long as no consumer
+    /// has a claim on it. The stream has no limit for each subject.
     #[inline]
     pub(super) fn displace_ranges(&mut self, newest: Sequence) {
         for _ in 0..RANGES_MAX {

@@ -26,7 +26,7 @@ const KEYS: &[u8] = b"keys";
 const RUN: &[u8] = b"run";
 const END: &[u8] = b"end";
 
-/// See [`trunkline_consensus::replica::Machine::copy_knowledge`].
+/// See [`trunkline_consensus::replica::StateMachine::extend_snapshot`].
 pub(in crate::stream) fn copy_ids(
     ids: &MessageIds,
     log: &Log,

@@ -1,18 +1,18 @@
-//! The usual way into a stream: plain messages, in runs. *Hot path.*
+//! The usual way into a stream: plain messages, in batches. *Hot path.*
 //!
-//! The stream is looked at once, for its `Headroom`. The messages that fit are then stored in
-//! *stretches*: within one, only the log and the window for duplicates hear of each message. At its
-//! end the consumers are told, the acknowledgements get their position, and room is made. Most runs
-//! are one stretch. With a limit for each subject, each message is one.
+//! The stream is looked at once, for its `Headroom`. The messages that fit are then stored until
+//! room must be made, and meanwhile only the log and the window for duplicates hear of each. Then
+//! the consumers are told, the acknowledgements get their position, and room is made. That happens
+//! once for most batches. With a limit for each subject, it happens for each message.
 //!
-//! Invariant: clients cannot tell a run from its messages going through
+//! Invariant: clients cannot tell a message batch from its messages going through
 //! [`Intake::publish_checked`] one by one.
 
 use super::{Intake, pass_over};
 use crate::config::Retention;
 use crate::consumer::Moment;
 use crate::stream::admission::{Accepted, Headroom, Plain, Quota};
-use crate::stream::{Publication, Run};
+use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::{Mark, Meter, price};
 use trunkline_base::subject::Subject;
 use trunkline_log::Messages;
@@ -20,16 +20,16 @@ use trunkline_log::Messages;
 impl Intake<'_> {
     /// Stores a message, and answers the client. The removals for it may go on in `Stream::run`.
     pub fn publish(&mut self, message: &Publication<'_>, quota: &Quota, time: Moment) {
-        self.publish_run(message, &mut std::iter::empty(), 0, quota, time);
+        self.publish_plain(message, &mut std::iter::empty(), 0, quota, time);
     }
 
     /// Does [`Intake::publish`] for `first`, and for as many of the messages behind it as are
     /// plain, surely fit, and count `bytes_max` at most. Returns how many of these it has taken.
     #[inline]
-    pub fn publish_run<'m>(
+    pub fn publish_plain<'m>(
         &mut self,
         first: &Publication<'m>,
-        rest: &mut impl Run<'m>,
+        rest: &mut impl MessageBatch<'m>,
         bytes_max: u64,
         quota: &Quota,
         time: Moment,
@@ -50,7 +50,7 @@ impl Intake<'_> {
             slice: self.core.log.slice(),
             count: 0,
         };
-        while self.store_stretch(message, &mut rest)
+        while self.store_until_full(message, &mut rest)
             && !self.core.atomic.awaits_read()
             && let Some(next) = rest.next(&self.core.config.name, &self.core.log.meter)
         {
@@ -63,9 +63,9 @@ impl Intake<'_> {
     }
 
     /// Prepares the index for `message` and those behind it, if each displaces one of its subject.
-    fn prefetch_displaced<'m>(&self, message: &Plain<'m>, rest: &impl Run<'m>) {
+    fn prefetch_displaced<'m>(&self, message: &Plain<'m>, rest: &impl MessageBatch<'m>) {
         if self.core.limits().per_subject().is_some() {
-            // One with headers often ends the run.
+            // One with headers often ends the message batch.
             let later = rest.ahead().take_while(|next| next.headers.is_empty());
             let subjects = std::iter::once(message.new.subject).chain(later.map(|it| it.subject));
             self.core
@@ -94,12 +94,12 @@ impl Intake<'_> {
     }
 
     /// Stores `message` and those that follow it, until room must be made, and makes it. Returns
-    /// whether the run may go on.
+    /// whether the message batch may go on.
     #[inline]
-    fn store_stretch<'m>(
+    fn store_until_full<'m>(
         &mut self,
         mut message: Plain<'m>,
-        rest: &mut Admitted<'_, impl Run<'m>>,
+        rest: &mut Admitted<'_, impl MessageBatch<'m>>,
     ) -> bool {
         let (core, admission) = (&mut *self.core, &mut *self.admission);
         let (ceiling, config, now) = (core.ceiling(), &core.config, core.time.wall);
@@ -161,16 +161,16 @@ impl Intake<'_> {
     }
 }
 
-/// The messages of a run, as far as the stream admits them.
+/// The messages of a message batch, as far as the stream admits them.
 struct Admitted<'a, R> {
     run: &'a mut R,
     room: Headroom,
-    /// Expensive messages end the run here.
+    /// Expensive messages end the message batch here.
     slice: Mark,
     count: usize,
 }
 
-impl<'m, R: Run<'m>> Admitted<'_, R> {
+impl<'m, R: MessageBatch<'m>> Admitted<'_, R> {
     #[inline(always)]
     fn next(&mut self, stream: &str, meter: &Meter) -> Option<Plain<'m>> {
         if meter.has_reached(self.slice) {

@@ -25,7 +25,7 @@ mod planning;
 mod replaying;
 mod resuming;
 
-use super::suspect_states::Doubts;
+use super::suspect_states::SuspectStates;
 use super::torn_erasures::TornErasures;
 use crate::Sequence;
 use crate::files::Files;
@@ -87,7 +87,7 @@ pub struct Opening {
     report: Report,
     /// The next sequence at the last damage, until the next record says how many are lost.
     damage: Option<Sequence>,
-    doubts: Doubts,
+    doubts: SuspectStates,
     torn_erasures: TornErasures,
     /// The last manifest, and where it stands.
     manifest: Option<(Manifest, FileOffset)>,
@@ -218,7 +218,7 @@ impl Opening {
             states: BTreeMap::new(),
             report: Report::default(),
             damage: None,
-            doubts: Doubts::default(),
+            doubts: SuspectStates::default(),
             torn_erasures: TornErasures::default(),
             manifest: None,
             last_written: FileNumber(0),

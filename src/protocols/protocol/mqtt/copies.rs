@@ -10,7 +10,7 @@
 
 use super::envelope::{Envelope, OF_REQUEST, QOS, STORED, site_of};
 use crate::protocol::headers;
-use crate::protocol::message::{Message, Run};
+use crate::protocol::message::{Message, UniformBatch};
 use crate::protocol::route::delivery::is_ack;
 use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, site_named};
 
@@ -92,13 +92,13 @@ pub fn note_missing(block: &mut Vec<u8>) {
 
 /// Whether any of these messages may be one of MQTT with QoS 1 or 2.
 #[inline]
-pub fn may_have_copies(run: &Run<'_>) -> bool {
-    let has_qos = |one: Run<'_>| {
+pub fn may_have_copies(uniform: &UniformBatch<'_>) -> bool {
+    let has_qos = |one: UniformBatch<'_>| {
         let block = one.first.headers();
         let rest = block.strip_prefix(START_OF_QOS_0).unwrap_or(block);
         memchr::memmem::find(rest, QOS.as_bytes()).is_some()
     };
-    run.first.header_len.is_some() && run.singly().any(has_qos)
+    uniform.first.header_len.is_some() && uniform.singly().any(has_qos)
 }
 
 /// Calls `act` with the subject of the copy of a message. Only a long one takes memory of the heap.

@@ -13,7 +13,7 @@
 //! - No input makes the parser panic.
 //! - The bytes of an unfinished operation that the session must keep ([`essential`]) are limited.
 
-use super::message::{LooseMessage, Message, Run, narrow};
+use super::message::{LooseMessage, Message, UniformBatch, narrow};
 use super::op::Op;
 use trunkline_base::bytes::same;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
@@ -109,16 +109,17 @@ pub fn next_publish<'a>(
     Some((message, end + 2))
 }
 
-/// Like [`next_publish`], but returns a run. With `more`, the run includes the following messages
-/// that have exactly the same control line. A message with a reply subject is always a run of its
-/// own, and so is one that is large enough to be shared instead of copied.
+/// Like [`next_publish`], but returns a uniform batch. With `more`, the uniform batch includes the
+/// following messages that have exactly the same control line. A message with a reply subject is
+/// always a uniform batch of its own, and so is one that is large enough to be shared instead of
+/// copied.
 #[inline(always)]
-pub fn next_run<'a>(
+pub fn next_uniform<'a>(
     bytes: &'a [u8],
     limits: &Limits,
     memo: &mut LineMemo<'a>,
     more: bool,
-) -> Option<(Run<'a>, usize)> {
+) -> Option<(UniformBatch<'a>, usize)> {
     let (first, len) = next_publish(bytes, limits, memo)?;
     let mut count = 1;
     let more = more && bytes.len() >= 2 * len;
@@ -127,7 +128,7 @@ pub fn next_run<'a>(
     }
     let end = count * len;
     let tails = &bytes[memo.line.subject_end + 1..end];
-    Some((Run::new(first, count, tails, len), end))
+    Some((UniformBatch::new(first, count, tails, len), end))
 }
 
 /// Counts the messages at the start of `bytes` that have `len` bytes, the control line `line`, and

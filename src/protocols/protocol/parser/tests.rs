@@ -46,8 +46,8 @@ fn parse_pieces<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
         let mut taken = 0;
         let mut memo = LineMemo::default();
         while taken < carry.len() {
-            if let Some((run, len)) = next_run(&carry[taken..], &LIMITS, &mut memo, true) {
-                found.extend(run.singly().map(|one| own(Op::Publish(one.first))));
+            if let Some((uniform, len)) = next_uniform(&carry[taken..], &LIMITS, &mut memo, true) {
+                found.extend(uniform.singly().map(|one| own(Op::Publish(one.first))));
                 taken += len;
                 continue;
             }
@@ -344,10 +344,10 @@ fn a_run_ends_before_the_first_different_line() {
         let line = format!("PUB {} 2\r\n", "s".repeat(subject_len));
         let text = format!("{line}ab\r\n").repeat(4);
         let run_of = |text: &[u8]| {
-            let run = next_run(text, &limits, &mut LineMemo::default(), true);
-            run.map_or(0, |(run, len)| {
-                assert_eq!(len, run.count * (line.len() + 4));
-                run.count
+            let uniform = next_uniform(text, &limits, &mut LineMemo::default(), true);
+            uniform.map_or(0, |(uniform, len)| {
+                assert_eq!(len, uniform.count * (line.len() + 4));
+                uniform.count
             })
         };
         assert_eq!(run_of(text.as_bytes()), 4);

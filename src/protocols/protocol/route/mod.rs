@@ -25,7 +25,7 @@ pub mod marks;
 pub mod parser;
 pub mod writer;
 
-use super::message::{LooseMessage, Run};
+use super::message::{LooseMessage, UniformBatch};
 use crate::protocol::parser::is_blank;
 
 /// The longest control line that a server sends or takes, with its CRLF. Every argument of such a
@@ -40,7 +40,7 @@ pub enum RouteOp<'a> {
     /// Messages for no queue group in the usual form. Their tails can be forwarded unchanged.
     Messages {
         account: &'a [u8],
-        run: Run<'a>,
+        uniform: UniformBatch<'a>,
     },
     /// Any other message. Its tail must be written again.
     LooseMessage {

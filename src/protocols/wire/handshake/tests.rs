@@ -332,7 +332,7 @@ fn an_interrupted_handshake_is_logged_as_in_go() {
 fn refused_clients_get_info_unless_tls_comes_first() {
     let world = TestWorld::new();
     let of =
-        |tls: Option<Tls>, proxy| listener_policy(&world, tls, false, proxy).farewell_greeting();
+        |tls: Option<Tls>, proxy| listener_policy(&world, tls, false, proxy).refusal_greeting();
     let greeting = |tls, names_client| {
         Some(Greeting {
             tls,

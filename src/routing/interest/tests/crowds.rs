@@ -7,8 +7,8 @@ use trunkline_base::limits::{
 };
 use trunkline_base::rng::Rng;
 
-fn ask(interest: &mut Interest, text: &str, queue: &str) -> Result<SubscriptionId, TooMuch> {
-    let wish = Wish {
+fn ask(interest: &mut Interest, text: &str, queue: &str) -> Result<SubscriptionId, LimitExceeded> {
+    let wish = NewSubscription {
         account: AccountId::GLOBAL,
         slot: Slot(7),
         pattern: pattern(text),
@@ -38,7 +38,7 @@ fn thousands_of_members_come_and_go_at_random() {
                 let weight = rng.below(3);
                 interest.peer_wants(
                     shard_id(1),
-                    &Wants::new(
+                    &InterestUpdate::new(
                         Layer::own(AccountId::GLOBAL),
                         b"a.b",
                         queue.as_bytes(),
@@ -79,7 +79,10 @@ fn thousands_of_members_come_and_go_at_random() {
     }
     for queue in peers.keys() {
         let layer = Layer::own(AccountId::GLOBAL);
-        interest.peer_wants(shard_id(1), &Wants::new(layer, b"a.b", queue.as_bytes(), 0));
+        interest.peer_wants(
+            shard_id(1),
+            &InterestUpdate::new(layer, b"a.b", queue.as_bytes(), 0),
+        );
     }
     assert_eq!(interest.pattern_count(), 0);
     assert!(interest.own.groups.is_empty(), "a group has leaked");
@@ -92,7 +95,10 @@ fn a_pattern_takes_no_more_groups_than_its_limit() {
         .map(|number| ask(&mut interest, "a", &format!("q{number}")).expect("below the limit"))
         .collect();
     let before = interest.subscription_count();
-    assert_eq!(ask(&mut interest, "a", "one more"), Err(TooMuch::Groups));
+    assert_eq!(
+        ask(&mut interest, "a", "one more"),
+        Err(LimitExceeded::Groups)
+    );
     assert_eq!(interest.subscription_count(), before);
     // The limit does not concern new members of old groups, other patterns, and plain
     // subscriptions.
@@ -124,7 +130,7 @@ fn wildcards_that_make_walks_too_long_are_refused() {
         let text = tokens.collect::<Vec<_>>().join(".") + ".x.*";
         match ask(&mut interest, &text, "") {
             Ok(id) => ids.push(id),
-            Err(TooMuch::Wildcards) => refused += 1,
+            Err(LimitExceeded::Wildcards) => refused += 1,
             Err(other) => panic!("{other:?}"),
         }
     }
@@ -193,12 +199,12 @@ fn twins_are_counted_exactly_whoever_comes_and_goes() {
         let text = ["a", "b.*", "c"][rng.below(6) as usize % 3];
         let slot = Slot(rng.below(5));
         let grows = (round / 4_000) % 2 == 0;
-        let mut announce = |wants: &Wants<'_>| {
+        let mut announce = |wants: &InterestUpdate<'_>| {
             let text = String::from_utf8_lossy(wants.pattern).into_owned();
             assert_ne!(told.insert(text, wants.weight), Some(wants.weight));
         };
         if (rng.below(10) < 6) == grows || asked.is_empty() {
-            let wish = Wish {
+            let wish = NewSubscription {
                 account: AccountId::GLOBAL,
                 slot,
                 pattern: pattern(text),
@@ -218,7 +224,7 @@ fn twins_are_counted_exactly_whoever_comes_and_goes() {
                     .map(|(_, _, text)| *text)
                     .collect();
                 let different: BTreeSet<&str> = of.iter().copied().collect();
-                let twins = interest.popularity.twins_of(slot);
+                let twins = interest.subscription_counts.twins_of(slot);
                 assert_eq!(twins, of.len() - different.len());
             }
             for (text, weight) in &told {
@@ -235,7 +241,7 @@ fn twins_are_counted_exactly_whoever_comes_and_goes() {
     for (id, _, _) in asked {
         interest.unsubscribe(id, &mut |_| {});
     }
-    assert!(interest.popularity.is_empty());
+    assert!(interest.subscription_counts.is_empty());
 }
 
 #[test]
@@ -245,12 +251,12 @@ fn a_connection_has_only_so_many_subscriptions_that_ask_for_the_same() {
         .map(|number| ask(&mut interest, ["a", "*"][number % 2], "").expect("below the limit"))
         .collect();
     ids.push(ask(&mut interest, "a", "").expect("two of them are the first of their kind"));
-    assert_eq!(ask(&mut interest, "a", ""), Err(TooMuch::Twins));
-    assert_eq!(ask(&mut interest, "*", ""), Err(TooMuch::Twins));
+    assert_eq!(ask(&mut interest, "a", ""), Err(LimitExceeded::Twins));
+    assert_eq!(ask(&mut interest, "*", ""), Err(LimitExceeded::Twins));
     // The limit does not concern other patterns, queue groups, and other connections.
     ids.push(ask(&mut interest, "b", "").expect("another subject"));
     ids.push(ask(&mut interest, "a", "q").expect("a group"));
-    let other = Wish {
+    let other = NewSubscription {
         account: AccountId::GLOBAL,
         slot: Slot(8),
         pattern: pattern("a"),
@@ -274,7 +280,7 @@ fn a_connection_has_only_so_many_queue_groups_on_wildcards() {
         let asked = ask(&mut interest, text, &format!("{text} {group}"));
         asked.map(|id| ids.push(id)).err()
     });
-    assert_eq!(refused, Some(TooMuch::Twins));
+    assert_eq!(refused, Some(LimitExceeded::Twins));
     let patterns = TWINS_MAX / QUEUE_GROUPS_MAX + 1;
     assert_eq!(ids.len(), TWINS_MAX + patterns, "the first of each is none");
     ask(&mut interest, "c.*", "q").expect("another pattern");
@@ -295,21 +301,21 @@ fn what_many_subscriptions_elsewhere_cost_is_known_here() {
             _ => 0,
         }
     };
-    interest.peer_wants(shard_id(1), &Wants::new(layer, b"a.b", b"", 1));
+    interest.peer_wants(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 1));
     assert_eq!(price(&mut interest, 10), 0, "one is not many");
-    interest.peer_wants(shard_id(1), &Wants::new(layer, b"a.b", b"", 64));
-    interest.peer_wants(shard_id(2), &Wants::new(layer, b"a.b", b"", 1024));
-    interest.peer_wants(shard_id(2), &Wants::new(layer, b"a.*", b"", 32));
+    interest.peer_wants(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 64));
+    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.b", b"", 1024));
+    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.*", b"", 32));
     assert!(
         (1056..1070).contains(&price(&mut interest, 10)),
         "the shards work side by side"
     );
     assert!(price(&mut interest, 1000) > 3 * 1056, "bytes count");
-    interest.peer_wants(shard_id(2), &Wants::new(layer, b"a.b", b"", 0));
+    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.b", b"", 0));
     assert!((64..100).contains(&price(&mut interest, 10)));
-    interest.peer_wants(shard_id(1), &Wants::new(layer, b"a.b", b"", 0));
-    interest.peer_wants(shard_id(2), &Wants::new(layer, b"a.*", b"", 0));
-    assert!(interest.popularity.is_empty());
+    interest.peer_wants(shard_id(1), &InterestUpdate::new(layer, b"a.b", b"", 0));
+    interest.peer_wants(shard_id(2), &InterestUpdate::new(layer, b"a.*", b"", 0));
+    assert!(interest.subscription_counts.is_empty());
 }
 
 #[test]

@@ -36,9 +36,9 @@ proptest! {
         let ends = changes.iter().map(|&(shard, is_link, text, _)| (shard, is_link, text, 0));
         for (shard, is_link, text, weight) in changes.iter().copied().chain(ends) {
             let layer = [Layer::own, Layer::links][usize::from(is_link)](AccountId::GLOBAL);
-            let wants = Wants {
+            let wants = InterestUpdate {
                 is_first: !wanted.remove(&(shard, is_link, text)),
-                ..Wants::new(layer, text.as_bytes(), b"", weight)
+                ..InterestUpdate::new(layer, text.as_bytes(), b"", weight)
             };
             interest.peer_wants(shard_id(shard), &wants);
             wanted.extend((weight > 0).then_some((shard, is_link, text)));
@@ -67,7 +67,10 @@ fn subjects_and_inboxes_need_no_name_and_stay_in_their_account() {
         Scope::published(AccountId(2)),
     );
     for (text, subject) in [("a.b", "a.b"), ("_INBOX.x.*", "_INBOX.x.1")] {
-        interest.peer_wants(shard_id(1), &Wants::new(layer, text.as_bytes(), b"", 1));
+        interest.peer_wants(
+            shard_id(1),
+            &InterestUpdate::new(layer, text.as_bytes(), b"", 1),
+        );
         let mut peers = |scope| actual(&mut interest, scope, subject, &mut Memo::default()).peers;
         assert_eq!((peers(GLOBAL).len(), peers(other).len()), (1, 0));
     }

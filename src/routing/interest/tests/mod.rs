@@ -29,11 +29,11 @@ struct Model {
 struct Asked {
     shard: usize,
     account: u32,
-    /// For a shadow: the importing account, and the index of the import.
+    /// For an import subscription: the importing account, and the index of the import.
     imported: Option<(u32, usize)>,
     pattern: String,
     queue: String,
-    /// The number of the subscription. A shadow has that of its parent.
+    /// The number of the subscription. An import subscription has that of its parent.
     id: SubscriptionId,
     sid: String,
 }
@@ -113,8 +113,8 @@ impl Model {
         wanted.next().is_none()
     }
 
-    /// Adds a subscription, and the shadows that the imports of its account make. The imports are
-    /// applied by hand here.
+    /// Adds a subscription, and the import subscriptions that the imports of its account make. The
+    /// imports are applied by hand here.
     fn ask(&mut self, asked: &Asked) {
         self.wishes.push(asked.clone());
         for (index, (to, from, there, here)) in IMPORTS.into_iter().enumerate() {
@@ -458,8 +458,8 @@ proptest! {
         prop_assert!(told.is_empty());
         prop_assert_eq!((interest.pattern_count(), interest.subscription_count()), (0, 0));
         prop_assert!(interest.patterns.is_empty(), "a trie node has leaked");
-        prop_assert!(interest.own.shadows.is_empty(), "a shadow has leaked");
-        prop_assert!(interest.popularity.is_empty(), "a count has leaked");
+        prop_assert!(interest.own.imported.is_empty(), "a shadow has leaked");
+        prop_assert!(interest.subscription_counts.is_empty(), "a count has leaked");
     }
 }
 
@@ -482,7 +482,7 @@ proptest! {
                 }
                 Operation::Subscribe { shard, account, pattern: text, queue } => {
                     let layer = Layer::own(AccountId(account));
-                    interest.peer_wants(shard_id(shard), &Wants::new(layer, text.as_bytes(), queue.as_bytes(), 1));
+                    interest.peer_wants(shard_id(shard), &InterestUpdate::new(layer, text.as_bytes(), queue.as_bytes(), 1));
                 }
                 Operation::Unsubscribe(index) if !ids.is_empty() => {
                     let id = ids.swap_remove(index.index(ids.len()));
@@ -530,9 +530,15 @@ fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
     ];
     for other in others {
         let mut interest = Interest::new(accounts(), 11);
-        interest.peer_wants(shard_id(1), &Wants::new(layer, b"$JS.ACK.S.>", b"", 1));
+        interest.peer_wants(
+            shard_id(1),
+            &InterestUpdate::new(layer, b"$JS.ACK.S.>", b"", 1),
+        );
         assert!(acks.iter().all(|ack| check_once(&mut interest, scope, ack)));
-        interest.peer_wants(shard_id(2), &Wants::new(layer, other.as_bytes(), b"", 1));
+        interest.peer_wants(
+            shard_id(2),
+            &InterestUpdate::new(layer, other.as_bytes(), b"", 1),
+        );
         for ack in acks {
             check_once(&mut interest, scope, ack);
         }
@@ -545,7 +551,10 @@ fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
     for bucket in ["$KV.B", "$JS.API.DIRECT.GET.KV_B"] {
         let mut interest = Interest::new(accounts(), 11);
         let all = format!("{bucket}.>");
-        interest.peer_wants(shard_id(1), &Wants::new(layer, all.as_bytes(), b"", 1));
+        interest.peer_wants(
+            shard_id(1),
+            &InterestUpdate::new(layer, all.as_bytes(), b"", 1),
+        );
         let check = |interest: &mut Interest, key: &str| {
             let text = format!("{bucket}.{key}");
             let known = interest.answer(scope, text.as_bytes(), &mut Memo::default());
@@ -562,7 +571,7 @@ fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
         assert!(interest.cache.len() < 5000);
         for (number, rest) in ["a.b", "c.*", "*", "*.e.>"].into_iter().enumerate() {
             let pattern = format!("{bucket}.{rest}");
-            let wants = Wants::new(layer, pattern.as_bytes(), b"", 1);
+            let wants = InterestUpdate::new(layer, pattern.as_bytes(), b"", 1);
             interest.peer_wants(shard_id(2), &wants);
             for key in ["a.b", "c.#", "#", "d.e.#", "f.#.g"] {
                 check(&mut interest, &key.replace('#', &number.to_string()));
@@ -589,8 +598,8 @@ fn an_inbox_that_gets_many_messages_is_remembered() {
     assert_eq!(misses[500], misses[999]);
 }
 
-fn wish(asked: &Asked) -> Wish<'_> {
-    Wish {
+fn wish(asked: &Asked) -> NewSubscription<'_> {
+    NewSubscription {
         account: AccountId(asked.account),
         slot: slot_of(&asked.sid),
         pattern: pattern(&asked.pattern),
@@ -600,7 +609,7 @@ fn wish(asked: &Asked) -> Wish<'_> {
 }
 
 /// Notes an announcement, as another shard does.
-fn tell(told: &mut BTreeMap<Kind, u32>, wants: &Wants<'_>) {
+fn tell(told: &mut BTreeMap<Kind, u32>, wants: &InterestUpdate<'_>) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
     let kind = (wants.layer.number(), text(wants.pattern), text(wants.queue));
     assert!(!wants.queue.is_empty() || wants.is_first != told.contains_key(&kind));
@@ -625,9 +634,9 @@ fn hear(
             let (layer, text, queue) = kind;
             let weight = after.get(kind).copied().unwrap_or(0);
             let layer = Layer::from_number(*layer);
-            let wants = Wants {
+            let wants = InterestUpdate {
                 is_first: !before.contains_key(kind),
-                ..Wants::new(layer, text.as_bytes(), queue.as_bytes(), weight)
+                ..InterestUpdate::new(layer, text.as_bytes(), queue.as_bytes(), weight)
             };
             interest.peer_wants(shard_id(shard), &wants);
         }
@@ -639,7 +648,7 @@ fn shard_id(index: usize) -> ShardId {
 }
 
 fn subscribe(interest: &mut Interest, slot: u32, text: &str) -> SubscriptionId {
-    let wish = Wish {
+    let wish = NewSubscription {
         account: AccountId::GLOBAL,
         slot: Slot(slot),
         pattern: pattern(text),

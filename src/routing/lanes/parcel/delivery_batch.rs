@@ -1,14 +1,14 @@
-//! Packing the messages of a series (`router::delivery_batch`). *Hot path.*
+//! Packing the messages of a delivery batch (`router::delivery_batch`). *Hot path.*
 
 use super::head::{HEAD, MessageHead};
-use super::{IN_SERIES, Parcel, Routing, narrow};
-use trunkline_protocols::protocol::message::Run;
+use super::{IN_DELIVERY_BATCH, Parcel, Routing, narrow};
+use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::tail::Tail;
 
 impl Parcel {
     /// Writes a message into the parcel. `shown` is a subject, so it is not empty.
     #[inline]
-    pub(in crate::lanes) fn put_in_series(
+    pub(in crate::lanes) fn put_in_delivery_batch(
         &mut self,
         (subject, shown): (&[u8], Option<&[u8]>),
         tail: &impl Tail,
@@ -16,7 +16,7 @@ impl Parcel {
     ) {
         let (packed, shown) = (&mut self.packed, shown.unwrap_or_default());
         let [first, second, third, fourth] = narrow(shown.len()).to_le_bytes();
-        let start = [IN_SERIES, first, second, third, fourth];
+        let start = [IN_DELIVERY_BATCH, first, second, third, fourth];
         packed.reserve(start.len() + shown.len() + HEAD + subject.len() + tail.len_max());
         packed.extend_from_slice(&start);
         if !shown.is_empty() {
@@ -27,8 +27,8 @@ impl Parcel {
         packed.extend_from_slice(subject);
         let tail_at = packed.len();
         tail.write_to(packed);
-        let run = Run::of_one(tail.written(subject, &packed[tail_at..]));
-        let head = MessageHead::new(&run, false, routing).pack();
+        let uniform = UniformBatch::of_one(tail.written(subject, &packed[tail_at..]));
+        let head = MessageHead::new(&uniform, false, routing).pack();
         packed[head_at..][..HEAD].copy_from_slice(&head);
     }
 }

@@ -6,7 +6,7 @@
 use super::{MESSAGES, Routing, Sender, narrow};
 use crate::interest::{Audience, Scope};
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 
 pub(super) struct MessageHead {
     flags: u8,
@@ -46,8 +46,12 @@ pub(super) const PICKS_AT: usize = 4;
 
 impl MessageHead {
     #[inline]
-    pub(super) fn new(run: &Run<'_>, is_shared: bool, routing: Routing) -> MessageHead {
-        let message = &run.first;
+    pub(super) fn new(
+        uniform: &UniformBatch<'_>,
+        is_shared: bool,
+        routing: Routing,
+    ) -> MessageHead {
+        let message = &uniform.first;
         let Routing {
             scope,
             publisher,
@@ -68,7 +72,7 @@ impl MessageHead {
             reply_len: short(message.reply_len),
             header_len: message.header_len.unwrap_or(NO_HEADERS),
             tail_len: narrow(message.tail.len()),
-            count: narrow(run.count),
+            count: narrow(uniform.count),
             account: scope.account(),
             publisher,
         }

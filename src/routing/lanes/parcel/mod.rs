@@ -3,9 +3,9 @@
 //!
 //! | item | meaning for the receiving shard | if it were lost |
 //! |---|---|---|
-//! | `Wants` | how many subscriptions the sender has for a pattern and group | see below |
-//! | `Messages` | a run of messages for its subscriptions | see below |
-//! | `Train` | messages that differ, and went the same way on their shard | see below |
+//! | `InterestUpdate` | how many subscriptions the sender has for a pattern and group | see below |
+//! | `Messages` | a uniform batch of messages for its subscriptions | see below |
+//! | `PublishBatch` | messages that differ, and went the same way on their shard | see below |
 //! | `Pause` | one of its publishers fills an outbox or a stream | the publisher is not slowed |
 //! | `Resume` | that outbox has drained | a pause ends by itself |
 //! | `Responder` | who publishes the response that comes next | a measurement lacks a name |
@@ -14,7 +14,7 @@
 //! | `Move` | later messages for this connection are for its new shard | see below |
 //! | `HostMessage` | a value for the streams of an account | see below |
 //! | `Shown` | a message that shows another subject | see below |
-//! | `InSeries` | a message that probably goes where the one before it has gone | see below |
+//! | `InDeliveryBatch` | a message that probably goes where the one before it has gone | see below |
 //! | `Passing` | what the lines of a link have said beside the next messages | see below |
 //!
 //! A parcel can be lost only with its shard, and a dead shard ends the process.
@@ -31,19 +31,19 @@ mod publish_batch;
 mod unpacking;
 
 use super::Sender;
-use crate::interest::{Scope, Wants};
+use crate::interest::{InterestUpdate, Scope};
 use bytes::Bytes;
 use std::any::Any;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits;
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 
-pub use publish_batch::CarriedTrain;
+pub use publish_batch::CarriedPublishBatch;
 pub use unpacking::{Items, Left};
 
-/// A run of items for one shard.
+/// The items for one shard.
 #[derive(Debug, Default)]
 pub struct Parcel {
     packed: Vec<u8>,
@@ -58,9 +58,9 @@ pub struct Parcel {
 /// One item of a parcel.
 #[derive(Debug)]
 pub enum Item<'a> {
-    Wants(Wants<'a>),
+    InterestUpdate(InterestUpdate<'a>),
     Messages(Carried<'a>),
-    Train(CarriedTrain<'a>),
+    PublishBatch(CarriedPublishBatch<'a>),
     /// Who publishes the next item, the response to a measured request. Or that the JetStream of
     /// the account does not respond to a request.
     Responder {
@@ -79,7 +79,7 @@ pub enum Item<'a> {
     /// A message, and the subject that subscribers see.
     Shown(&'a [u8], Carried<'a>),
     /// One message for plain subscriptions, and the subject that they see if it is another one.
-    InSeries(Option<&'a [u8]>, Carried<'a>),
+    InDeliveryBatch(Option<&'a [u8]>, Carried<'a>),
     /// It holds for the later items of the lane ([`super::Lanes::set_passing`]).
     Passing(&'a [u8]),
 }
@@ -114,9 +114,9 @@ pub struct Report<'a> {
 /// Messages on their way to another shard.
 #[derive(Debug)]
 pub struct Carried<'a> {
-    pub run: Run<'a>,
+    pub uniform: UniformBatch<'a>,
     pub scope: Scope,
-    /// The tail as a shared buffer, if it is large. The run has one message then.
+    /// The tail as a shared buffer, if it is large. The uniform batch has one message then.
     pub shared: Option<&'a Bytes>,
     /// A pause must reach it.
     pub publisher: Sender,
@@ -190,8 +190,8 @@ const PAUSE_HELD: u8 = 11;
 const PAUSE_LIFTED: u8 = 12;
 const HOST_MESSAGE: u8 = 13;
 const PAUSE_STALL: u8 = 14;
-const TRAIN: u8 = 16;
-const IN_SERIES: u8 = 15;
+const PUBLISH_BATCH: u8 = 16;
+const IN_DELIVERY_BATCH: u8 = 15;
 const PASSING: u8 = 17;
 
 impl Parcel {
@@ -258,13 +258,15 @@ impl Parcel {
 impl<'a> Carried<'a> {
     /// All messages but the first `count`. There are more than `count`.
     pub fn behind(self, count: usize) -> Carried<'a> {
-        let run = self.run.behind(count);
-        Carried { run, ..self }
+        let uniform = self.uniform.behind(count);
+        Carried { uniform, ..self }
     }
 
     /// The messages one by one.
     pub fn singly(&self) -> impl Iterator<Item = Carried<'a>> {
-        self.run.singly().map(|run| Carried { run, ..*self })
+        self.uniform
+            .singly()
+            .map(|uniform| Carried { uniform, ..*self })
     }
 }
 

@@ -3,19 +3,19 @@
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
     HOST_MESSAGE, MOVE, Move, PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL,
-    Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, TRAIN, Ticket, WANTS,
-    narrow,
+    PUBLISH_BATCH, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED,
+    Ticket, WANTS, narrow,
 };
-use crate::interest::{Layer, Wants};
+use crate::interest::{InterestUpdate, Layer};
 use bytes::Bytes;
 use std::any::Any;
 use trunkline_base::ids::{AccountId, ConnectionId};
-use trunkline_protocols::protocol::message::Run;
-use trunkline_protocols::protocol::publish_batch::Train;
+use trunkline_protocols::protocol::message::UniformBatch;
+use trunkline_protocols::protocol::publish_batch::PublishBatch;
 
 impl Parcel {
     /// Packs an announcement, and returns its place in the buffer.
-    pub fn put_wants(&mut self, wants: &Wants<'_>) -> usize {
+    pub fn put_wants(&mut self, wants: &InterestUpdate<'_>) -> usize {
         let place = self.packed.len();
         self.packed.push(WANTS);
         self.put_number(wants.layer.number());
@@ -36,33 +36,33 @@ impl Parcel {
     #[inline]
     pub fn put_messages<'p>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         mut picks: impl Iterator<Item = &'p [u8]>,
     ) {
-        if run.count > COUNT_MAX {
-            return self.put_long_run(run, routing, &picks.collect::<Vec<_>>());
+        if uniform.count > COUNT_MAX {
+            return self.put_long_uniform(uniform, routing, &picks.collect::<Vec<_>>());
         }
         let head_at = self.packed.len();
-        let message = &run.first;
-        let tails_len = message.tail.len() * run.count;
+        let message = &uniform.first;
+        let tails_len = message.tail.len() * uniform.count;
         self.packed
             .reserve(HEAD + message.subject.len() + if shared.is_some() { 0 } else { tails_len });
-        let head = MessageHead::new(run, shared.is_some(), routing);
+        let head = MessageHead::new(uniform, shared.is_some(), routing);
         self.packed.extend_from_slice(&head.pack());
         self.packed.extend_from_slice(message.subject);
         match shared {
             Some(tail) => {
                 assert!(
-                    run.count == 1,
+                    uniform.count == 1,
                     "messages that share their tail come one by one"
                 );
                 self.shared_bytes += tail.len();
                 self.shared.push(tail.clone());
             }
-            None if run.count == 1 => self.packed.extend_from_slice(message.tail),
-            None => run
+            None if uniform.count == 1 => self.packed.extend_from_slice(message.tail),
+            None => uniform
                 .tails()
                 .for_each(|tail| self.packed.extend_from_slice(tail)),
         }
@@ -74,7 +74,7 @@ impl Parcel {
         if count > 0 {
             self.packed[head_at + PICKS_AT..][..2].copy_from_slice(&count.to_le_bytes());
             if usize::from(count) == PICKS_MAX {
-                self.put_more_picks(run, shared, routing, &mut picks);
+                self.put_more_picks(uniform, shared, routing, &mut picks);
             }
         }
     }
@@ -84,7 +84,7 @@ impl Parcel {
     #[inline(never)]
     fn put_more_picks<'p>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: &mut dyn Iterator<Item = &'p [u8]>,
@@ -96,28 +96,29 @@ impl Parcel {
                 ..routing
             };
             let picks: &mut dyn Iterator<Item = &'p [u8]> = &mut picks;
-            self.put_messages(run, shared, routing, picks);
+            self.put_messages(uniform, shared, routing, picks);
         }
     }
 
-    /// Packs a run in several parts. It has no shared tail: such messages come one by one.
+    /// Packs a uniform batch in several parts. It has no shared tail: such messages come one by
+    /// one.
     #[cold]
     #[inline(never)]
-    fn put_long_run(&mut self, run: &Run<'_>, routing: Routing, picks: &[&[u8]]) {
-        for part in run.parts(COUNT_MAX) {
+    fn put_long_uniform(&mut self, uniform: &UniformBatch<'_>, routing: Routing, picks: &[&[u8]]) {
+        for part in uniform.parts(COUNT_MAX) {
             self.put_messages(&part, None, routing, picks.iter().copied());
         }
     }
 
-    pub fn put_train(&mut self, train: Train<'_>, routing: Routing) {
+    pub fn put_publish_batch(&mut self, batch: PublishBatch<'_>, routing: Routing) {
         let (scope, publisher) = (routing.scope, routing.publisher);
         let (audience, echo) = (scope.audience().bits(), u8::from(routing.echo));
         self.packed
-            .extend_from_slice(&[TRAIN, audience, echo, publisher.shard.0]);
+            .extend_from_slice(&[PUBLISH_BATCH, audience, echo, publisher.shard.0]);
         self.put_number(scope.account().0);
         self.put_connection(publisher.connection);
-        self.put_bytes(train.places.as_flattened());
-        self.put_bytes(train.bytes);
+        self.put_bytes(batch.places.as_flattened());
+        self.put_bytes(batch.bytes);
     }
 
     pub fn put_responder(&mut self, account: AccountId, subject: &[u8], info: &[u8]) {
@@ -150,7 +151,7 @@ impl Parcel {
     pub fn put_traced<'p>(
         &mut self,
         ticket: Ticket,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
@@ -163,14 +164,14 @@ impl Parcel {
         // A copy for further picks has no ticket. If the message is only traced, there must be no
         // copy, because it would be delivered.
         let picks_max = if ticket.only { PICKS_MAX } else { usize::MAX };
-        self.put_messages(run, shared, routing, picks.take(picks_max));
+        self.put_messages(uniform, shared, routing, picks.take(picks_max));
     }
 
     /// Packs a message that shows the subject `shown`.
     pub fn put_shown<'p>(
         &mut self,
         shown: &[u8],
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         routing: Routing,
         picks: impl Iterator<Item = &'p [u8]>,
@@ -178,7 +179,7 @@ impl Parcel {
         self.packed.push(SHOWN);
         self.put_bytes(shown);
         // A copy for further picks would show the other subject.
-        self.put_messages(run, shared, routing, picks.take(PICKS_MAX));
+        self.put_messages(uniform, shared, routing, picks.take(PICKS_MAX));
     }
 
     pub fn put_report(&mut self, report: Report<'_>) {

@@ -40,11 +40,11 @@ fn picks_that_a_head_cannot_count_go_with_copies() {
     let packed = |count: usize| {
         let mut parcel = Parcel::default();
         let picks = names[..count].iter().map(String::as_bytes);
-        parcel.put_messages(&Run::of_one(message), None, routing, picks);
+        parcel.put_messages(&UniformBatch::of_one(message), None, routing, picks);
         let items = parcel.items();
         let messages = items.map(|item| match item {
             Item::Messages(carried) => {
-                assert_eq!(carried.run.first.tail, message.tail);
+                assert_eq!(carried.uniform.first.tail, message.tail);
                 let picks: Vec<String> = carried
                     .picks()
                     .map(|pick| String::from_utf8(pick.to_vec()).expect("digits"))
@@ -95,11 +95,16 @@ fn the_longest_reply_comes_out_with_lengths_that_a_header_has_made_longer() {
         hops: 0,
     };
     let mut parcel = Parcel::default();
-    parcel.put_messages(&Run::of_one(message), None, routing, std::iter::empty());
+    parcel.put_messages(
+        &UniformBatch::of_one(message),
+        None,
+        routing,
+        std::iter::empty(),
+    );
     let Some(Item::Messages(carried)) = parcel.items().next() else {
         panic!("it was packed");
     };
-    assert!(carried.run.first == message);
+    assert!(carried.uniform.first == message);
 }
 
 proptest! {
@@ -112,7 +117,7 @@ proptest! {
     ) {
         let publisher = Sender::new(ShardId(3), ConnectionId { slot: Slot(9), reuse: 8 });
         let layer = Layer::importers(AccountId::MAX);
-        let wants = Wants::new(layer, b"a.*", b"q", weight);
+        let wants = InterestUpdate::new(layer, b"a.*", b"q", weight);
         let mut parcel = Parcel::default();
         let mut expected: Vec<Flat> = Vec::new();
         parcel.put_wants(&wants);
@@ -122,7 +127,7 @@ proptest! {
             let line = trunkline_protocols::protocol::message::write_tail(&mut tail, reply.as_bytes(), b"", payload);
             let (len, gap) = (tail.len(), count % 2);
             let count = if *share { 1 } else { *count };
-            // The tails of a run differ, and there are other bytes between them.
+            // The tails of a uniform batch differ, and there are other bytes between them.
             let mut bytes = Vec::new();
             for index in 0..count {
                 bytes.extend_from_slice(&tail);
@@ -139,40 +144,40 @@ proptest! {
                 header_len: share.then_some(0),
             };
             let shared = share.then(|| Bytes::copy_from_slice(&bytes));
-            let run = Run::new(message, count, &bytes, len + gap);
+            let uniform = UniformBatch::new(message, count, &bytes, len + gap);
             let scope = scopes[usize::from(*plain)];
             let routing = Routing { scope, publisher, plain: *plain, echo: true, hops: *hops };
-            parcel.put_messages(&run, shared.as_ref(), routing, picks.iter().map(String::as_bytes));
+            parcel.put_messages(&uniform, shared.as_ref(), routing, picks.iter().map(String::as_bytes));
             let picks = picks.iter().map(|pick| pick.as_bytes().to_vec()).collect();
             expected.push((subject.as_bytes().to_vec(), tails, share.then_some(0), picks, *plain, *hops));
         }
         let ticket = Ticket { number: weight, weight: 1 << 31, account: AccountId::MAX, only: weight % 2 == 0 };
         let traced = Message { subject: b"t", tail: b"2\r\nhi\r\n", line_len: 3, reply_len: 0, header_len: None };
         let routing = Routing { scope: scopes[1], publisher, plain: true, echo: false, hops: 2 };
-        parcel.put_traced(ticket, &Run::of_one(traced), None, routing, std::iter::once(&b"q"[..]));
+        parcel.put_traced(ticket, &UniformBatch::of_one(traced), None, routing, std::iter::once(&b"q"[..]));
         let report = Report { number: 7, weight, steps: b"{},{}", told: 2, omitted: weight, hops: 3 };
         parcel.put_report(report);
         parcel.put_responder(AccountId::MAX, b"_R_.a.b.T", b"{}");
         parcel.put_pause(publisher.connection, Pause::Short);
         let mut items = parcel.items();
         let first = items.next();
-        let Some(Item::Wants(Wants { layer: to, pattern: b"a.*", queue: b"q", weight: heard, .. })) = first else {
+        let Some(Item::InterestUpdate(InterestUpdate { layer: to, pattern: b"a.*", queue: b"q", weight: heard, .. })) = first else {
             panic!("the announcement came out as {first:?}");
         };
         prop_assert_eq!((to, heard), (layer, weight));
         for (subject, tails, header_len, picks, plain, hops) in expected {
             let Some(Item::Messages(carried)) = items.next() else { panic!("a message is missing") };
-            prop_assert_eq!(carried.run.first.subject, subject);
-            prop_assert_eq!(carried.run.tails().collect::<Vec<_>>(), tails.clone());
-            let singly: Vec<_> = carried.singly().map(|one| one.run.first.tail).collect();
+            prop_assert_eq!(carried.uniform.first.subject, subject);
+            prop_assert_eq!(carried.uniform.tails().collect::<Vec<_>>(), tails.clone());
+            let singly: Vec<_> = carried.singly().map(|one| one.uniform.first.tail).collect();
             prop_assert_eq!(singly, tails);
-            prop_assert_eq!(carried.run.first.header_len, header_len);
+            prop_assert_eq!(carried.uniform.first.header_len, header_len);
             prop_assert_eq!(carried.picks().map(<[u8]>::to_vec).collect::<Vec<_>>(), picks);
             prop_assert_eq!((carried.plain, carried.hops, carried.publisher), (plain, hops, publisher));
             prop_assert_eq!(carried.scope, scopes[usize::from(plain)]);
         }
         let Some(Item::Traced(other, carried)) = items.next() else { panic!("the traced one is missing") };
-        prop_assert_eq!((other, carried.run.first), (ticket, traced));
+        prop_assert_eq!((other, carried.uniform.first), (ticket, traced));
         prop_assert_eq!(carried.picks().collect::<Vec<_>>(), [b"q"]);
         prop_assert!(matches!(items.next(), Some(Item::Report(other)) if other == report));
         let responder = items.next();
@@ -195,9 +200,12 @@ fn numbers() -> impl Strategy<Value = u32> {
 
 /// How many messages, and how many picks. Only single messages have more than one.
 fn counts() -> impl Strategy<Value = (usize, usize)> {
-    let run =
+    let uniform =
         (up_to(2 * COUNT_MAX + 1), 0..2usize).prop_map(|(count, picks)| (count.max(1), picks));
-    prop_oneof![run, up_to(2 * PICKS_MAX + 1).prop_map(|picks| (1, picks))]
+    prop_oneof![
+        uniform,
+        up_to(2 * PICKS_MAX + 1).prop_map(|picks| (1, picks))
+    ]
 }
 
 proptest! {
@@ -229,7 +237,7 @@ proptest! {
             reply_len: narrow(reply_len),
             header_len,
         };
-        let run = Run::new(first, count, &tails, tail_len);
+        let uniform = UniformBatch::new(first, count, &tails, tail_len);
         let shared = (is_shared && count == 1).then(|| Bytes::copy_from_slice(&tails));
         let picks: Vec<[u8; 3]> = (0..pick_count)
             .map(|pick| [0, 8, 16].map(|shift| u8::try_from((pick >> shift) & 255).expect("a byte")))
@@ -240,21 +248,21 @@ proptest! {
         let report = Report { number, weight: other_number, steps: &tails, told: number, omitted: other_number, hops: number };
 
         let mut parcel = Parcel::default();
-        parcel.put_wants(&Wants::new(layer, &pattern, &queue, number));
-        parcel.put_messages(&run, shared.as_ref(), routing, names());
+        parcel.put_wants(&InterestUpdate::new(layer, &pattern, &queue, number));
+        parcel.put_messages(&uniform, shared.as_ref(), routing, names());
         parcel.put_resume(connection);
-        parcel.put_traced(ticket, &Run::of_one(first), shared.as_ref(), routing, names());
+        parcel.put_traced(ticket, &UniformBatch::of_one(first), shared.as_ref(), routing, names());
         parcel.put_responder(account, &pattern, &tails);
         parcel.put_report(report);
         parcel.put_pause(connection, Pause::Long);
         parcel.put_pause(connection, Pause::Stall(7));
         let moved = Move { from: ShardId(hops), old_id: connection, to: ShardId(1), new_id: connection };
         parcel.put_move(moved);
-        parcel.put_shown(&queue, &Run::of_one(first), shared.as_ref(), routing, names());
+        parcel.put_shown(&queue, &UniformBatch::of_one(first), shared.as_ref(), routing, names());
 
         let mut items = parcel.items();
         let wants = items.next();
-        let Some(Item::Wants(Wants { layer: to, pattern: wanted, queue: by, weight, .. })) = wants else {
+        let Some(Item::InterestUpdate(InterestUpdate { layer: to, pattern: wanted, queue: by, weight, .. })) = wants else {
             panic!("the announcement is missing");
         };
         prop_assert_eq!((to, weight), (layer, number));
@@ -265,8 +273,8 @@ proptest! {
                 Some(Item::Messages(carried)) => carried,
                 other => break other,
             };
-            prop_assert!(carried.run.first.subject == pattern);
-            let Message { line_len, reply_len, header_len, .. } = carried.run.first;
+            prop_assert!(carried.uniform.first.subject == pattern);
+            let Message { line_len, reply_len, header_len, .. } = carried.uniform.first;
             prop_assert_eq!((line_len, reply_len, header_len), (first.line_len, first.reply_len, first.header_len));
             prop_assert_eq!((carried.scope, carried.publisher), (scope, publisher));
             prop_assert_eq!((carried.hops, carried.echo), (hops, is_shared));
@@ -276,14 +284,14 @@ proptest! {
             }
             picks_heard.extend(carried.picks());
             if carried.plain {
-                plain += carried.run.count;
-                carried.run.tails().for_each(|tail| tails_heard.extend_from_slice(tail));
+                plain += carried.uniform.count;
+                carried.uniform.tails().for_each(|tail| tails_heard.extend_from_slice(tail));
             }
         };
         prop_assert!(plain == count && tails_heard == tails && picks_heard.iter().copied().eq(names()));
         prop_assert!(matches!(after, Some(Item::Resume(id)) if id == connection));
         let Some(Item::Traced(other, carried)) = items.next() else { panic!("the traced one is missing") };
-        prop_assert!(other == ticket && carried.run.first == first);
+        prop_assert!(other == ticket && carried.uniform.first == first);
         prop_assert!(carried.picks().eq(names().take(PICKS_MAX)));
         let mut copies = 0;
         let responder = loop {
@@ -301,7 +309,7 @@ proptest! {
         prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Stall(7))) if id == connection));
         prop_assert!(matches!(items.next(), Some(Item::Move(other)) if other == moved));
         let Some(Item::Shown(shown, carried)) = items.next() else { panic!("the shown one is missing") };
-        prop_assert!(shown == queue && carried.run.first == first);
+        prop_assert!(shown == queue && carried.uniform.first == first);
         prop_assert!(carried.picks().eq(names().take(PICKS_MAX)), "no copy shows the other subject");
         prop_assert!(items.next().is_none());
     }
@@ -317,7 +325,7 @@ fn a_run_that_a_head_cannot_count_is_packed_as_several() {
         reply_len: 0,
         header_len: None,
     };
-    let run = Run::new(first, COUNT_MAX + 2, &tails, 5);
+    let uniform = UniformBatch::new(first, COUNT_MAX + 2, &tails, 5);
     let connection = ConnectionId {
         slot: Slot(0),
         reuse: 0,
@@ -330,9 +338,9 @@ fn a_run_that_a_head_cannot_count_is_packed_as_several() {
         hops: 0,
     };
     let mut parcel = Parcel::default();
-    parcel.put_messages(&run, None, routing, std::iter::empty());
+    parcel.put_messages(&uniform, None, routing, std::iter::empty());
     let counts = parcel.items().map(|item| match item {
-        Item::Messages(carried) => carried.run.tails().count(),
+        Item::Messages(carried) => carried.uniform.tails().count(),
         other => panic!("never packed: {other:?}"),
     });
     assert_eq!(counts.collect::<Vec<_>>(), [COUNT_MAX, 2]);

@@ -2,15 +2,15 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, CarriedTrain, HOST_MESSAGE, IN_SERIES, Item, MESSAGES, MOVE, Move, PASSING, PAUSE,
-    PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME,
-    Report, SHOWN, Sender, TRACED, TRAIN, Ticket, WANTS,
+    Carried, CarriedPublishBatch, HOST_MESSAGE, IN_DELIVERY_BATCH, Item, MESSAGES, MOVE, Move,
+    PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, PUBLISH_BATCH, Parcel,
+    Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, Sender, TRACED, Ticket, WANTS,
 };
-use crate::interest::{Audience, Layer, Scope, Wants};
+use crate::interest::{Audience, InterestUpdate, Layer, Scope};
 use bytes::Bytes;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
-use trunkline_protocols::protocol::message::{Message, Run};
-use trunkline_protocols::protocol::publish_batch::Train;
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
+use trunkline_protocols::protocol::publish_batch::PublishBatch;
 
 /// The items of a parcel, in order.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ impl Parcel {
         let mut items = self.items();
         items.left = &items.left[place..];
         match items.next() {
-            Some(Item::Wants(wants)) => (wants.layer.number(), wants.pattern, wants.queue),
+            Some(Item::InterestUpdate(wants)) => (wants.layer.number(), wants.pattern, wants.queue),
             other => panic!("an announcement was packed there, not {other:?}"),
         }
     }
@@ -80,12 +80,12 @@ impl<'a> Iterator for Items<'a> {
         self.left = left;
         Some(match *kind {
             MESSAGES => Item::Messages(self.take_messages()),
-            TRAIN => Item::Train(self.take_train()),
+            PUBLISH_BATCH => Item::PublishBatch(self.take_publish_batch()),
             WANTS => {
                 let layer = Layer::from_number(self.take_number());
                 let weight = self.take_number();
                 let [is_first] = *self.take_array();
-                Item::Wants(Wants {
+                Item::InterestUpdate(InterestUpdate {
                     layer,
                     pattern: self.take_bytes(),
                     queue: self.take_bytes(),
@@ -120,9 +120,9 @@ impl<'a> Iterator for Items<'a> {
                 let [_kind] = self.take_array();
                 Item::Shown(shown, self.take_special_message())
             }
-            IN_SERIES => {
+            IN_DELIVERY_BATCH => {
                 let shown = self.take_shown();
-                Item::InSeries(shown, self.take_special_message())
+                Item::InDeliveryBatch(shown, self.take_special_message())
             }
             REPORT => Item::Report(Report {
                 number: self.take_number(),
@@ -156,33 +156,34 @@ impl<'a> Items<'a> {
         }
     }
 
-    /// The subjects of the next runs, up to the first item that is no run.
+    /// The subjects of the next uniform batches, up to the first item that is no uniform batch.
     pub fn subjects(&self) -> impl Iterator<Item = (Scope, &'a [u8])> + use<'a> {
         let mut items = self.clone();
         std::iter::from_fn(move || match items.next()? {
-            Item::Messages(carried) => Some((carried.scope, carried.run.first.subject)),
-            Item::Wants(_) | Item::Responder { .. } => None,
+            Item::Messages(carried) => Some((carried.scope, carried.uniform.first.subject)),
+            Item::InterestUpdate(_) | Item::Responder { .. } => None,
             Item::Pause(..)
             | Item::Resume(_)
             | Item::Traced(..)
-            | Item::Train(_)
+            | Item::PublishBatch(_)
             | Item::Report(_)
             | Item::Move(_)
             | Item::HostMessage(..)
             | Item::Shown(..)
             | Item::Passing(_)
-            | Item::InSeries(..) => None,
+            | Item::InDeliveryBatch(..) => None,
         })
     }
 
-    /// The next item, if it is an [`Item::InSeries`].
+    /// The next item, if it is an [`Item::InDeliveryBatch`].
     #[inline(always)]
-    pub fn next_in_series(&mut self) -> Option<(Option<&'a [u8]>, Carried<'a>)> {
-        self.left = self.left.strip_prefix(&[IN_SERIES])?;
+    pub fn next_in_delivery_batch(&mut self) -> Option<(Option<&'a [u8]>, Carried<'a>)> {
+        self.left = self.left.strip_prefix(&[IN_DELIVERY_BATCH])?;
         Some((self.take_shown(), self.take_messages()))
     }
 
-    /// Takes the subject that a message of a series shows, and the kind of the item behind it.
+    /// Takes the subject that a message of a delivery batch shows, and the kind of the item behind
+    /// it.
     #[inline(always)]
     fn take_shown(&mut self) -> Option<&'a [u8]> {
         let shown = self.take_bytes();
@@ -191,12 +192,12 @@ impl<'a> Items<'a> {
     }
 
     #[inline]
-    fn take_train(&mut self) -> CarriedTrain<'a> {
+    fn take_publish_batch(&mut self) -> CarriedPublishBatch<'a> {
         let [audience, echo, shard] = *self.take_array();
         let (account, connection) = (AccountId(self.take_number()), self.take_connection());
         let (places, bytes) = (self.take_bytes().as_chunks().0, self.take_bytes());
-        CarriedTrain {
-            train: Train { bytes, places },
+        CarriedPublishBatch {
+            batch: PublishBatch { bytes, places },
             scope: Scope::new(account, Audience::from_bits(audience)),
             publisher: Sender::new(ShardId(shard), connection),
             echo: echo != 0,
@@ -236,7 +237,7 @@ impl<'a> Items<'a> {
         }
         let picks = &picks[..picks.len() - self.left.len()];
         Carried {
-            run: Run::new(first, count, tails, tail_len),
+            uniform: UniformBatch::new(first, count, tails, tail_len),
             scope: head.scope(),
             shared,
             publisher: head.publisher,

@@ -1,14 +1,15 @@
 //! Consecutive messages with one recipient: the deliveries for an inbox, and the answers for a
 //! client. *Hot path* of the messages of streams.
 //!
-//! Unlike those of a run, the messages of a *series* differ in their lengths, their reply subjects
-//! and the last tokens of their subjects. The series keeps the way of its last subject, and each
-//! message is written once, into an outbox, a parcel or a route. For all other recipients, and
-//! whenever a limit is near, it does nothing, and its caller takes the general way.
+//! Unlike those of a uniform batch, the messages of a *delivery batch* differ in their lengths,
+//! their reply subjects and the last tokens of their subjects. The delivery batch keeps the
+//! destination of its last subject, and each message is written once, into an outbox, a parcel or a
+//! route. For all other recipients, and whenever a limit is near, it does nothing, and its caller
+//! takes the general path.
 //!
 //! Invariants
-//! - A message has the same effects in a series as on the general way.
-//! - No subscription or link begins or ends while a series is in use.
+//! - A message has the same effects in a delivery batch as on the general path.
+//! - No subscription or link begins or ends while a delivery batch is in use.
 
 mod writer;
 
@@ -16,19 +17,19 @@ mod writer;
 mod tests;
 
 use super::{Router, Sender};
-use crate::interest::{Fanout, FarStream, Memo, Recipients, Scope, SubscriptionId};
+use crate::interest::{Fanout, Memo, Recipients, RemoteStream, Scope, SubscriptionId};
 use crate::links::LinkKind;
 use trunkline_base::bytes::same;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::subject::INBOX_PREFIX;
 
-/// Longer subjects take the general way.
+/// Longer subjects take the general path.
 const SUBJECT_BYTES_MAX: usize = 128;
 
 /// The publisher of consecutive messages, and where the last one has gone. It gets its own messages
 /// if it has subscribed to them.
 #[derive(Debug)]
-pub struct Series {
+pub struct DeliveryBatch {
     scope: Scope,
     sender: Sender,
     /// The last subject is the first `len` bytes. Its *stem*, the first `stem_len` of them, ends
@@ -36,14 +37,14 @@ pub struct Series {
     subject: [u8; SUBJECT_BYTES_MAX],
     len: usize,
     stem_len: usize,
-    way: Way,
-    /// The way of the subjects with that stem that nothing names in particular.
-    way_of_stem: Way,
+    destination: Destination,
+    /// The destination of the subjects with that stem that nothing names in particular.
+    destination_of_stem: Destination,
 }
 
 /// Where the messages of a subject go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Destination {
     /// It has not been looked up.
     Unknown,
     General,
@@ -55,17 +56,17 @@ enum Way {
     Route(Slot),
 }
 
-impl Series {
+impl DeliveryBatch {
     #[inline]
-    pub fn new(scope: Scope, sender: Sender) -> Series {
-        Series {
+    pub fn new(scope: Scope, sender: Sender) -> DeliveryBatch {
+        DeliveryBatch {
             scope,
             sender,
             subject: [0; SUBJECT_BYTES_MAX],
             len: 0,
             stem_len: 0,
-            way: Way::General,
-            way_of_stem: Way::Unknown,
+            destination: Destination::General,
+            destination_of_stem: Destination::Unknown,
         }
     }
 
@@ -78,7 +79,7 @@ impl Series {
     /// Forgets what it has looked up, because interest may have changed.
     #[inline]
     pub fn forget(&mut self) {
-        (self.len, self.stem_len, self.way) = (0, 0, Way::General);
+        (self.len, self.stem_len, self.destination) = (0, 0, Destination::General);
     }
 
     /// Makes `subject` the last one. Returns whether it has the stem of the one before.
@@ -93,7 +94,7 @@ impl Series {
         if !is_alike {
             let dot = memchr::memrchr(b'.', subject).filter(|dot| dot + 1 < subject.len());
             self.stem_len = dot.map_or(0, |dot| dot + 1);
-            self.way_of_stem = Way::Unknown;
+            self.destination_of_stem = Destination::Unknown;
         }
         self.len = subject.len();
         self.subject[..subject.len()].copy_from_slice(subject);
@@ -102,94 +103,119 @@ impl Series {
 }
 
 impl Router {
-    /// The way of exactly this subject.
+    /// The destination of exactly this subject.
     #[inline(never)]
-    fn way_of(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Way {
-        let way = match self.interest.answer(scope, subject, memo) {
-            Some(known) if !known.answer.is_filtered() => Way::to(known.answer.recipients()),
-            _ => Way::General,
+    fn destination_of(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Destination {
+        let destination = match self.interest.answer(scope, subject, memo) {
+            Some(known) if !known.answer.is_filtered() => {
+                Destination::to(known.answer.recipients())
+            }
+            _ => Destination::General,
         };
-        self.if_short(way)
+        self.if_short(destination)
     }
 
-    /// The general way, if the recipient needs more than its bytes.
+    /// The general path, if the recipient needs more than its bytes.
     #[inline]
-    fn if_short(&self, way: Way) -> Way {
+    fn if_short(&self, destination: Destination) -> Destination {
         let is_observed = |slot| (self.observed.as_ref()).is_some_and(|all| all.observes(slot));
-        let is_short = match way {
-            Way::Client(slot, id) => !self.interest.is_limited(id) && !is_observed(slot),
-            Way::Route(slot) => self.links.get(slot).is_some_and(|link| {
+        let is_short = match destination {
+            Destination::Client(slot, id) => !self.interest.is_limited(id) && !is_observed(slot),
+            Destination::Route(slot) => self.links.get(slot).is_some_and(|link| {
                 let has_terms = link.terms.permissions.is_some() || link.terms.border.is_some();
                 let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_terms;
                 let is_settled = !self.links.moving.has(slot);
                 is_plain && is_settled && !self.links.relays() && !is_observed(slot)
             }),
-            Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => true,
+            Destination::Unknown
+            | Destination::General
+            | Destination::NoRecipient
+            | Destination::Shard(_) => true,
         };
-        if is_short { way } else { Way::General }
+        if is_short {
+            destination
+        } else {
+            Destination::General
+        }
     }
 }
 
-impl Series {
-    /// The way of the next message of a self.
+impl DeliveryBatch {
+    /// The destination of the next message of this batch.
     #[inline(always)]
-    fn way_in(&mut self, router: &mut Router, subject: &[u8], memo: &mut Memo) -> Way {
+    fn destination_in(
+        &mut self,
+        router: &mut Router,
+        subject: &[u8],
+        memo: &mut Memo,
+    ) -> Destination {
         if !same(subject, &self.subject[..self.len]) {
-            self.way = self.way_of_new(router, subject, memo);
-        } else if self.way == Way::Unknown {
-            self.way = router.way_of(self.scope, subject, memo);
+            self.destination = self.destination_of_new(router, subject, memo);
+        } else if self.destination == Destination::Unknown {
+            self.destination = router.destination_of(self.scope, subject, memo);
         }
-        self.way
+        self.destination
     }
 
-    /// The way of another subject than the last one. If it cannot be short, the general way looks
-    /// the subject up once more. So only inboxes are looked up for their first message.
-    fn way_of_new(&mut self, router: &mut Router, subject: &[u8], memo: &mut Memo) -> Way {
+    /// The destination of another subject than the last one. If it cannot be short, the general
+    /// path looks the subject up once more. So only inboxes are looked up for their first message.
+    fn destination_of_new(
+        &mut self,
+        router: &mut Router,
+        subject: &[u8],
+        memo: &mut Memo,
+    ) -> Destination {
         if subject.len() > SUBJECT_BYTES_MAX {
             self.forget();
-            return Way::General;
+            return Destination::General;
         }
         let (scope, is_alike) = (self.scope, self.turn_to(subject));
         let is_inbox = subject.starts_with(INBOX_PREFIX);
         let has_stem = self.stem_len > 0 && (is_alike || is_inbox);
-        if !has_stem || self.way_of_stem == Way::General || router.interest.hides_subjects() {
-            return Way::Unknown;
+        if !has_stem
+            || self.destination_of_stem == Destination::General
+            || router.interest.hides_subjects()
+        {
+            return Destination::Unknown;
         }
         if router.interest.names(scope, subject) {
             return match is_inbox {
-                true => router.way_of(scope, subject, memo),
-                false => Way::Unknown,
+                true => router.destination_of(scope, subject, memo),
+                false => Destination::Unknown,
             };
         }
-        if self.way_of_stem == Way::Unknown {
+        if self.destination_of_stem == Destination::Unknown {
             let stem = &subject[..self.stem_len];
-            self.way_of_stem = match router.interest.recipients_below(scope, stem, is_alike) {
+            self.destination_of_stem = match router.interest.recipients_below(scope, stem, is_alike)
+            {
                 Some(recipients) => {
-                    let way = Way::to(recipients);
-                    router.if_short(way)
+                    let destination = Destination::to(recipients);
+                    router.if_short(destination)
                 }
-                None if is_alike => Way::General,
-                None => Way::Unknown,
+                None if is_alike => Destination::General,
+                None => Destination::Unknown,
             };
         }
-        match self.way_of_stem {
-            Way::General => Way::Unknown,
-            way => way,
+        match self.destination_of_stem {
+            Destination::General => Destination::Unknown,
+            destination => destination,
         }
     }
 }
 
-impl Way {
+impl Destination {
     #[inline]
-    fn to(recipients: &Recipients) -> Way {
+    fn to(recipients: &Recipients) -> Destination {
         match recipients {
-            Recipients::None => Way::NoRecipient,
-            Recipients::One { slot, subscription } => Way::Client(*slot, *subscription),
+            Recipients::None => Destination::NoRecipient,
+            Recipients::One { slot, subscription } => Destination::Client(*slot, *subscription),
             Recipients::Shards(shards) => match shards.iter().next() {
-                Some(shard) if shards.len() == 1 => Way::Shard(shard),
-                _ => Way::General,
+                Some(shard) if shards.len() == 1 => Destination::Shard(shard),
+                _ => Destination::General,
             },
-            Recipients::Many(fanout) => only_link(fanout).map_or(Way::General, Way::Route),
+            Recipients::Many(fanout) => {
+                only_link(fanout).map_or(Destination::General, Destination::Route)
+            }
         }
     }
 }
@@ -201,7 +227,7 @@ fn only_link(fanout: &Fanout) -> Option<Slot> {
         || !fanout.shards.is_empty()
         || fanout.hops.is_some();
     match fanout.links[..] {
-        [slot] if !has_others && fanout.far_stream == FarStream::None => Some(slot),
+        [slot] if !has_others && fanout.remote_stream == RemoteStream::None => Some(slot),
         _ => None,
     }
 }

@@ -1,8 +1,9 @@
-//! Two servers get the same subscriptions and messages. One uses series, and the other does not.
+//! Two servers get the same subscriptions and messages. One uses delivery batches, and the other
+//! does not.
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{LinkInterest, LinkLayer, RemoteWish, Wish};
+use crate::interest::{LinkInterest, LinkLayer, NewSubscription, RemoteSubscription};
 use crate::lanes::{self, Item, Pause};
 use crate::router::tests::route;
 use crate::router::{Counters, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched};
@@ -40,9 +41,9 @@ struct Server {
     shards: Vec<Router>,
     of_route: LinkInterest,
     subscriptions: Vec<(usize, SubscriptionId)>,
-    uses_series: bool,
-    /// How many messages have taken the way of a series.
-    in_series: usize,
+    uses_delivery_batch: bool,
+    /// How many messages have taken the destination of a delivery batch.
+    in_delivery_batch: usize,
 }
 
 /// All that the clients, the other server and the monitor can see of a shard.
@@ -63,7 +64,7 @@ fn connection(slot: Slot) -> ConnectionId {
 }
 
 impl Server {
-    fn new(uses_series: bool, pending: usize) -> Server {
+    fn new(uses_delivery_batch: bool, pending: usize) -> Server {
         let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).unwrap());
         let limits = OutboxLimits {
             pending,
@@ -82,8 +83,8 @@ impl Server {
             shards,
             of_route: LinkInterest::new(ROUTE, LinkLayer::RoutesAndHubs),
             subscriptions: Vec::new(),
-            uses_series,
-            in_series: 0,
+            uses_delivery_batch,
+            in_delivery_batch: 0,
         }
     }
 
@@ -97,7 +98,7 @@ impl Server {
                 self.shards[shard].unsubscribe(id);
             }
             3 | 4 => {
-                let wish = RemoteWish {
+                let wish = RemoteSubscription {
                     account,
                     pattern,
                     queue,
@@ -111,7 +112,7 @@ impl Server {
                 set.unwrap();
             }
             _ => {
-                let wish = Wish {
+                let wish = NewSubscription {
                     account,
                     slot: Slot(rng.below(ROUTE.0)),
                     pattern,
@@ -132,7 +133,7 @@ impl Server {
         let router = &mut self.shards[pick(&[0, 1], rng)];
         let sender = Sender::stream(router.lanes.shard(), connection(STREAMS));
         let scope = Scope::published(AccountId::GLOBAL);
-        let (mut series, mut memo) = (Series::new(scope, sender), Memo::default());
+        let (mut batch, mut memo) = (DeliveryBatch::new(scope, sender), Memo::default());
         let (mut stem, mut last, mut results) = (STEMS[0], LAST_TOKENS[0], Vec::new());
         for _ in 0..rng.below(40) {
             match rng.below(8) {
@@ -148,11 +149,15 @@ impl Server {
                 headers: pick(&["", "", "NATS/1.0\r\nA: b\r\n\r\n"], rng).as_bytes(),
                 payload: &payload,
             };
-            if self.uses_series
-                && let Some(is_delivered) =
-                    router.publish_in_series(&mut series, (&subject[..], shown), &parts, &mut memo)
+            if self.uses_delivery_batch
+                && let Some(is_delivered) = router.publish_in_delivery_batch(
+                    &mut batch,
+                    (&subject[..], shown),
+                    &parts,
+                    &mut memo,
+                )
             {
-                self.in_series += usize::from(is_delivered);
+                self.in_delivery_batch += usize::from(is_delivered);
                 results.push(is_delivered);
                 continue;
             }
@@ -176,20 +181,20 @@ impl Server {
             let router = &mut self.shards[1 - from];
             router.lanes.begin_drain(|| Now::NEVER);
             while let Some((peer, parcel)) = router.lanes.next_arrival() {
-                let (mut series, mut memo) = (None, Memo::default());
+                let (mut batch, mut memo) = (None, Memo::default());
                 for item in parcel.items() {
                     let (shown, carried) = match item {
-                        Item::Wants(wants) => {
+                        Item::InterestUpdate(wants) => {
                             router.peer_wants(peer, &wants);
                             continue;
                         }
                         Item::Messages(carried) => (None, carried),
                         Item::Shown(shown, carried) => (Some(shown), carried),
-                        Item::InSeries(shown, carried) => {
-                            let new = || Series::new(carried.scope, carried.publisher);
-                            let (series, message) =
-                                (series.get_or_insert_with(new), carried.run.first);
-                            if router.receive_in_series(series, shown, &message, &mut memo) {
+                        Item::InDeliveryBatch(shown, carried) => {
+                            let new = || DeliveryBatch::new(carried.scope, carried.publisher);
+                            let (batch, message) =
+                                (batch.get_or_insert_with(new), carried.uniform.first);
+                            if router.receive_in_delivery_batch(batch, shown, &message, &mut memo) {
                                 continue;
                             }
                             (shown, carried)
@@ -243,16 +248,19 @@ impl Server {
 }
 
 #[test]
-fn a_series_has_the_effects_of_the_general_way() {
-    let (mut in_series, mut to_route) = (0, 0);
+fn a_delivery_batch_has_the_effects_of_the_general_destination() {
+    let (mut in_delivery_batch, mut to_route) = (0, 0);
     for seed in 0..300 {
         let pending = [4000, 20_000, 1 << 20][usize::try_from(seed % 3).unwrap()];
         let [mut short, mut general] = [true, false].map(|uses| Server::new(uses, pending));
         for turn in seed * 12..(seed + 1) * 12 {
             assert_eq!(short.turn(turn), general.turn(turn), "turn {turn}");
         }
-        in_series += short.in_series;
+        in_delivery_batch += short.in_delivery_batch;
         to_route += short.shards[0].counters.to_links.messages;
     }
-    assert!(in_series > 1000 && to_route > 100, "{in_series} {to_route}");
+    assert!(
+        in_delivery_batch > 1000 && to_route > 100,
+        "{in_delivery_batch} {to_route}"
+    );
 }

@@ -1,8 +1,8 @@
-//! Writes a message of a series for its recipient. *Hot path* of the messages of streams.
+//! Writes a message of a delivery batch for its recipient. *Hot path* of the messages of streams.
 //!
 //! Invariant: a function that does not take a message has had no effect.
 
-use super::{Series, Way};
+use super::{DeliveryBatch, Destination};
 use crate::interest::{Memo, SubscriptionId};
 use crate::lanes::Routing;
 use crate::router::Router;
@@ -12,14 +12,14 @@ use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::user_inbox;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, delivery, writer};
 use trunkline_protocols::protocol::tail::{FRAME_BYTES_MAX, Tail};
 
 /// The verb of a line for a route, its blanks, and the mark before the subject that it shows.
 const ROUTE_FRAME_BYTES: usize = 8;
 
-/// A message of a series.
+/// A message of a delivery batch.
 struct Next<'a, T> {
     subject: &'a [u8],
     shown: Option<&'a [u8]>,
@@ -30,9 +30,9 @@ impl Router {
     /// Routes a message for plain subscriptions, which see `shown` if there is one. Returns whether
     /// it has a recipient, without counting it as dropped. `None`: the caller must route it.
     #[inline]
-    pub fn publish_in_series(
+    pub fn publish_in_delivery_batch(
         &mut self,
-        series: &mut Series,
+        batch: &mut DeliveryBatch,
         (subject, shown): (&[u8], Option<&[u8]>),
         tail: &impl Tail,
         memo: &mut Memo,
@@ -42,42 +42,45 @@ impl Router {
             shown,
             tail,
         };
-        match series.way_in(self, subject, memo) {
-            Way::Unknown | Way::General => None,
-            Way::NoRecipient => Some(false),
-            Way::Client(slot, id) => self
-                .write_to_client(series, slot, id, &next)
-                .then_some(true),
-            Way::Route(slot) => self.write_to_route(series, slot, &next).then_some(true),
-            Way::Shard(shard) => {
-                self.write_to_shard(series, shard, &next);
+        match batch.destination_in(self, subject, memo) {
+            Destination::Unknown | Destination::General => None,
+            Destination::NoRecipient => Some(false),
+            Destination::Client(slot, id) => {
+                self.write_to_client(batch, slot, id, &next).then_some(true)
+            }
+            Destination::Route(slot) => self.write_to_route(batch, slot, &next).then_some(true),
+            Destination::Shard(shard) => {
+                self.write_to_shard(batch, shard, &next);
                 Some(true)
             }
         }
     }
 
-    /// Delivers a message that another shard has packed in a series. Returns whether it has.
-    /// Otherwise the caller must give it to [`Router::receive`].
+    /// Delivers a message that another shard has packed in a delivery batch. Returns whether it
+    /// has. Otherwise the caller must give it to [`Router::receive`].
     #[inline]
-    pub fn receive_in_series(
+    pub fn receive_in_delivery_batch(
         &mut self,
-        series: &mut Series,
+        batch: &mut DeliveryBatch,
         shown: Option<&[u8]>,
         message: &Message<'_>,
         memo: &mut Memo,
     ) -> bool {
         let next = Next::of(message, shown);
-        match series.way_in(self, message.subject, memo) {
-            Way::Client(slot, id) => self.write_to_client(series, slot, id, &next),
-            Way::Route(slot) => self.write_to_route(series, slot, &next),
-            Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => false,
+        match batch.destination_in(self, message.subject, memo) {
+            Destination::Client(slot, id) => self.write_to_client(batch, slot, id, &next),
+            Destination::Route(slot) => self.write_to_route(batch, slot, &next),
+            Destination::Unknown
+            | Destination::General
+            | Destination::NoRecipient
+            | Destination::Shard(_) => false,
         }
     }
 
     #[inline(always)]
     fn write_to_client(
         &mut self,
-        series: &Series,
+        batch: &DeliveryBatch,
         slot: Slot,
         id: SubscriptionId,
         next: &Next<'_, impl Tail>,
@@ -115,16 +118,21 @@ impl Router {
         self.interest.count_deliveries(id, 1);
         self.counters.delivered.count(lengths.size);
         if delivered == Delivered::OverShare {
-            self.outboxes.over_share(slot, series.sender);
+            self.outboxes.over_share(slot, batch.sender);
         }
         true
     }
 
     #[inline(always)]
-    fn write_to_shard(&mut self, series: &Series, shard: ShardId, next: &Next<'_, impl Tail>) {
+    fn write_to_shard(
+        &mut self,
+        batch: &DeliveryBatch,
+        shard: ShardId,
+        next: &Next<'_, impl Tail>,
+    ) {
         let routing = Routing {
-            scope: series.scope,
-            publisher: series.sender,
+            scope: batch.scope,
+            publisher: batch.sender,
             plain: true,
             echo: true,
             hops: 0,
@@ -132,7 +140,7 @@ impl Router {
         match next.tail.size() < SHARED_TAIL_BYTES {
             true => {
                 let subjects = (next.subject, next.shown);
-                (self.lanes).send_in_series(shard, subjects, next.tail, routing);
+                (self.lanes).send_in_delivery_batch(shard, subjects, next.tail, routing);
             }
             false => self.share_with_shard(shard, next, routing),
         }
@@ -144,20 +152,25 @@ impl Router {
         let mut tail = Vec::with_capacity(next.tail.len_max());
         next.tail.write_to(&mut tail);
         let tail = Bytes::from(tail);
-        let run = Run::of_one(next.tail.written(next.subject, &tail));
+        let uniform = UniformBatch::of_one(next.tail.written(next.subject, &tail));
         let (shared, picks) = (Some(&tail), std::iter::empty());
         match next.shown {
-            Some(shown) => (self.lanes).send_shown(shard, shown, &run, shared, routing, picks),
-            None => self.lanes.send(shard, &run, shared, routing, picks),
+            Some(shown) => (self.lanes).send_shown(shard, shown, &uniform, shared, routing, picks),
+            None => self.lanes.send(shard, &uniform, shared, routing, picks),
         }
     }
 
     #[inline(never)]
-    fn write_to_route(&mut self, series: &Series, slot: Slot, next: &Next<'_, impl Tail>) -> bool {
+    fn write_to_route(
+        &mut self,
+        batch: &DeliveryBatch,
+        slot: Slot,
+        next: &Next<'_, impl Tail>,
+    ) -> bool {
         let Some(link) = self.links.get(slot) else {
             return false;
         };
-        let (account, tail) = (series.scope.account(), next.tail);
+        let (account, tail) = (batch.scope.account(), next.tail);
         let name = link.name_of(account, self.interest.accounts());
         let shown = next.shown.filter(|_| delivery::is_ack(tail.reply()));
         let words = [next.subject, tail.reply(), shown.unwrap_or_default()];
@@ -187,11 +200,11 @@ impl Router {
         let of_account = self.links.traffic_mut(account, family);
         of_account.sent.count(lengths.size);
         if !self.links.holds.is_empty() {
-            let from = (series.sender, self.outboxes.pending(slot) - pending);
+            let from = (batch.sender, self.outboxes.pending(slot) - pending);
             (self.links.holds).note((account, next.subject), from, &mut self.outboxes);
         }
         if delivered == Delivered::OverShare {
-            self.outboxes.over_share(slot, series.sender);
+            self.outboxes.over_share(slot, batch.sender);
         }
         true
     }

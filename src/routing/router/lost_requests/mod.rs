@@ -8,7 +8,7 @@
 //! Invariants
 //! - While links stay open and their servers up, only a direct get without a replica is lost.
 //! - A request whose answer has passed the link is not lost.
-//! - A link without requests for streams has no trail and no timer.
+//! - A link without requests for streams has no request log and no timer.
 
 mod request_log;
 
@@ -16,10 +16,10 @@ use super::Router;
 use super::delivery::{Copy, Delivering};
 use super::delivery_hooks::Watch;
 use super::link_delivery::HANDED_ON;
-use crate::interest::{Audience, Fanout, FarStream, SYSTEM_QUEUE, is_for_replicas};
+use crate::interest::{Audience, Fanout, RemoteStream, SYSTEM_QUEUE, is_for_replicas};
 use crate::links::LinkKind;
 use crate::router::Links;
-use request_log::{Event, KEPT_FOR, Matching, PAGE_ENTRIES, SUBJECT_BYTES_MAX, Trail};
+use request_log::{Event, KEPT_FOR, Matching, PAGE_ENTRIES, RequestLog, SUBJECT_BYTES_MAX};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -32,7 +32,8 @@ pub use request_log::{LostRequest, RequestKind};
 
 /// A successor may have got a request too. Its answer has this time to come first.
 const LOST_AFTER: Duration = Duration::from_millis(500);
-/// The trails of a shard share so many pages, which take 6 MiB. Each may have some in any case.
+/// The request logs of a shard share so many pages, which take 6 MiB. Each may have some in any
+/// case.
 const PAGES_MAX: usize = 256;
 const PAGES_ASSURED: usize = 8;
 /// Further direct gets without a replica get no answer until these have theirs.
@@ -42,9 +43,9 @@ const CONGESTION_PAUSE: Duration = Duration::from_millis(2);
 
 /// The requests for streams that have lately left on the links of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Awaited {
+pub(super) struct OpenRequests {
     all: Vec<OfLink>,
-    /// The limit of each trail.
+    /// The limit of each request log.
     pages_max: usize,
     /// The open links whose servers count as down.
     down: Vec<Slot>,
@@ -58,7 +59,7 @@ pub(super) struct Awaited {
 pub(super) struct OfLink {
     /// `None` when the link has ended.
     link: Option<Slot>,
-    trail: Trail,
+    request_log: RequestLog,
     /// That of the last request. Its answers are known to come on this link.
     account: AccountId,
     gets: Gets,
@@ -66,7 +67,7 @@ pub(super) struct OfLink {
     lost_at: Now,
 }
 
-/// The direct gets in a trail. They decide which messages may be answers.
+/// The direct gets in a request log. They decide which messages may be answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gets {
     None,
@@ -75,7 +76,7 @@ enum Gets {
     Bare,
 }
 
-impl Awaited {
+impl OpenRequests {
     fn place_of(&self, link: Slot) -> Option<usize> {
         self.all.iter().position(|it| it.link == Some(link))
     }
@@ -92,7 +93,7 @@ impl Awaited {
     fn begin(&mut self, link: Slot, account: AccountId, now: Now) -> usize {
         self.all.push(OfLink {
             link: Some(link),
-            trail: Trail::default(),
+            request_log: RequestLog::default(),
             account,
             gets: Gets::None,
             asked_at: now,
@@ -140,7 +141,7 @@ impl Awaited {
     /// A message for a queue group is dropped, because that has no member left.
     #[cold]
     pub(super) fn miss_group(&mut self, copy: &Copy<'_>, name: &[u8], watch: &impl Watch) {
-        let message = &copy.run.first;
+        let message = &copy.uniform.first;
         if is_for_replicas(message.subject, name)
             && is_request(message, watch)
             && message.reply().len() <= SUBJECT_BYTES_MAX
@@ -167,20 +168,20 @@ impl<W: Watch> Delivering<'_, W> {
         picks: &[(Slot, usize)],
         plain: bool,
     ) {
-        let (message, routing) = (&copy.run.first, &copy.routing);
+        let (message, routing) = (&copy.uniform.first, &copy.routing);
         // The answers to the requests of other servers and clusters do not pass this one.
         let is_own = matches!(routing.scope.audience(), Audience::ALL | Audience::SERVED)
             && routing.hops < HANDED_ON;
         if !is_own || !is_request(message, self.watch) {
             return;
         }
-        let (link, kind) = match fanout.far_stream {
-            FarStream::Stores(link) if plain => (link, RequestKind::Publish),
+        let (link, kind) = match fanout.remote_stream {
+            RemoteStream::Stores(link) if plain => (link, RequestKind::Publish),
             // An ack that asks for the next message is a pull.
-            FarStream::TakesAcks(link) if plain && !message.payload().starts_with(b"+NXT") => {
+            RemoteStream::TakesAcks(link) if plain && !message.payload().starts_with(b"+NXT") => {
                 (link, RequestKind::Ack)
             }
-            FarStream::Reads => {
+            RemoteStream::Reads => {
                 let is_it =
                     |(_, index): &&(Slot, usize)| *fanout.groups[*index].name == *SYSTEM_QUEUE;
                 let Some((link, _)) = picks.iter().find(is_it) else {
@@ -219,7 +220,7 @@ impl<W: Watch> Delivering<'_, W> {
             };
         }
         let to = (account, message.reply());
-        own.trail
+        own.request_log
             .push(to, Event::Asked(kind), awaited.pages_max, now);
         if is_down {
             awaited.lose_soon(place, now);
@@ -251,7 +252,7 @@ impl Router {
         if may_be_answer(message, own.gets) {
             let event = Event::Answered(u16::try_from(count).unwrap_or(u16::MAX));
             let to = (account, message.subject);
-            own.trail.push(to, event, awaited.pages_max, self.now);
+            own.request_log.push(to, event, awaited.pages_max, self.now);
         }
     }
 
@@ -286,7 +287,7 @@ impl Router {
         let ends_at = |it: &OfLink| it.lost_at.min(it.asked_at.after(KEPT_FOR));
         for own in awaited.all.extract_if(.., |it| ends_at(it) <= now) {
             if own.lost_at <= now {
-                awaited.matchings.push_back(Matching::new(own.trail));
+                awaited.matchings.push_back(Matching::new(own.request_log));
             }
         }
         awaited.share_pages();
@@ -326,7 +327,7 @@ fn is_request(message: &Message<'_>, watch: &impl Watch) -> bool {
 }
 
 /// Whether a message looks like an answer of a stream. Most core messages do not, and take no room
-/// in a trail. Statuses, confirmations and the answers within a batch have no payload.
+/// in a request log. Statuses, confirmations and the answers within a batch have no payload.
 #[inline]
 fn may_be_answer(message: &Message<'_>, gets: Gets) -> bool {
     let payload = message.payload();

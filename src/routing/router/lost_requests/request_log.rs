@@ -1,6 +1,6 @@
 //! The requests that went to streams over one link, and the answers that came back, in their order.
-//! *Hot path: [`Trail::push`],* which only copies a subject. The two are matched when the other
-//! server is lost.
+//! *Hot path: [`RequestLog::push`],* which only copies a subject. The two are matched when the
+//! other server is lost.
 //!
 //! Invariant: the oldest entries are forgotten first, and an answer follows its request. So a
 //! request never outlasts its answer.
@@ -41,7 +41,7 @@ pub(super) enum Event {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Trail(VecDeque<Page>);
+pub(super) struct RequestLog(VecDeque<Page>);
 
 #[derive(Debug)]
 struct Page {
@@ -51,17 +51,17 @@ struct Page {
     written_at: Now,
 }
 
-/// Matches the answers of a trail with its requests, from the newest entry to the oldest.
+/// Matches the answers of a request log with its requests, from the newest entry to the oldest.
 #[derive(Debug, Default)]
 pub(super) struct Matching {
-    trail: Trail,
+    request_log: RequestLog,
     /// The numbers of answers whose requests have not been met yet.
     answers: BTreeMap<(AccountId, Box<[u8]>), usize>,
     /// The newest is first.
     lost: Vec<LostRequest>,
 }
 
-impl Trail {
+impl RequestLog {
     /// Appends an entry. The oldest page makes room if there are `pages_max`.
     #[inline]
     pub(super) fn push(
@@ -111,21 +111,21 @@ impl Page {
 }
 
 impl Matching {
-    pub(super) fn new(trail: Trail) -> Matching {
+    pub(super) fn new(request_log: RequestLog) -> Matching {
         Matching {
-            trail,
+            request_log,
             ..Matching::default()
         }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        self.trail.0.is_empty() && self.lost.is_empty()
+        self.request_log.0.is_empty() && self.lost.is_empty()
     }
 
     /// Matches one page. After the last one, returns up to `max` lost requests, oldest first.
     pub(super) fn go_on(&mut self, max: usize, now: Now) -> Vec<LostRequest> {
-        let Some(page) = self.trail.0.pop_back().filter(|it| !it.is_old(now)) else {
-            self.trail = Trail::default();
+        let Some(page) = self.request_log.0.pop_back().filter(|it| !it.is_old(now)) else {
+            self.request_log = RequestLog::default();
             let oldest = self.lost.drain(self.lost.len().saturating_sub(max)..);
             return oldest.rev().collect();
         };
@@ -160,13 +160,13 @@ mod tests {
 
     const ASKED: Event = Event::Asked(RequestKind::Publish);
 
-    fn push(trail: &mut Trail, subject: &str, event: Event, pages_max: usize) {
+    fn push(request_log: &mut RequestLog, subject: &str, event: Event, pages_max: usize) {
         let to = (AccountId::GLOBAL, subject.as_bytes());
-        trail.push(to, event, pages_max, Now::ZERO);
+        request_log.push(to, event, pages_max, Now::ZERO);
     }
 
-    fn lost(trail: Trail, now: Now) -> Vec<String> {
-        let (mut matching, mut all) = (Matching::new(trail), Vec::new());
+    fn lost(request_log: RequestLog, now: Now) -> Vec<String> {
+        let (mut matching, mut all) = (Matching::new(request_log), Vec::new());
         while !matching.is_done() {
             all.extend(matching.go_on(7, now));
         }
@@ -176,36 +176,36 @@ mod tests {
 
     #[test]
     fn a_reply_subject_that_is_used_again_gets_one_error_for_each_missing_answer() {
-        let mut trail = Trail::default();
-        push(&mut trail, "same", Event::Answered(9), 4);
-        (0..5).for_each(|_| push(&mut trail, "same", ASKED, 4));
-        push(&mut trail, "same", Event::Answered(3), 4);
-        push(&mut trail, "other", Event::Answered(1), 4);
-        assert_eq!(lost(trail, Now::ZERO), ["same", "same"]);
+        let mut request_log = RequestLog::default();
+        push(&mut request_log, "same", Event::Answered(9), 4);
+        (0..5).for_each(|_| push(&mut request_log, "same", ASKED, 4));
+        push(&mut request_log, "same", Event::Answered(3), 4);
+        push(&mut request_log, "other", Event::Answered(1), 4);
+        assert_eq!(lost(request_log, Now::ZERO), ["same", "same"]);
     }
 
     #[test]
     fn old_requests_are_forgotten() {
-        let mut trail = Trail::default();
-        push(&mut trail, "old", ASKED, 4);
-        assert!(lost(trail, Now::ZERO.after(KEPT_FOR)).is_empty());
+        let mut request_log = RequestLog::default();
+        push(&mut request_log, "old", ASKED, 4);
+        assert!(lost(request_log, Now::ZERO.after(KEPT_FOR)).is_empty());
     }
 
     #[test]
     fn the_newest_open_requests_are_lost_and_no_answered_one() {
         for (seed, pages_max) in (0..12).zip([1, 3, 100].into_iter().cycle()) {
-            let (mut rng, mut trail) = (Rng::from_seed(seed), Trail::default());
+            let (mut rng, mut request_log) = (Rng::from_seed(seed), RequestLog::default());
             let mut open = Vec::new();
             for number in 0..5000 {
                 open.push(format!("_INBOX.{number:0>40}"));
-                push(&mut trail, &open[open.len() - 1], ASKED, pages_max);
+                push(&mut request_log, &open[open.len() - 1], ASKED, pages_max);
                 if rng.below(10) > 0 {
                     let answered = open.remove(rng.below(u32::MAX) as usize % open.len());
-                    push(&mut trail, &answered, Event::Answered(1), pages_max);
+                    push(&mut request_log, &answered, Event::Answered(1), pages_max);
                 }
-                assert!(trail.0.len() <= pages_max);
+                assert!(request_log.0.len() <= pages_max);
             }
-            let lost = lost(trail, Now::ZERO);
+            let lost = lost(request_log, Now::ZERO);
             assert!(open.ends_with(&lost));
             assert!(pages_max < 100 || lost == open);
         }

@@ -1,14 +1,17 @@
 //! Requests that have come for a subscription which has ended meanwhile. *Off the hot path.*
 //!
-//! The sender of such a *stray* has counted on a recipient, so its client has not been told that
-//! there are no responders. A stream that has lost its lead still owes it an answer. So the stray
-//! is published once more, in the system account and under a prefix. There a former leader listens
-//! for a while, without attracting any message that is meant for its successor.
+//! The sender of such an *orphaned request* has counted on a recipient, so its client has not been
+//! told that there are no responders. A stream that has lost its lead still owes it an answer. So
+//! the orphaned request is published once more, in the system account and under a prefix. There a
+//! former leader listens for a while, without attracting any message that is meant for its
+//! successor.
 //!
 //! The system account has a route of its own. So a server may hear that a subscription has ended
-//! before it hears that the former leader listens. It keeps the strays of its clients for a moment.
+//! before it hears that the former leader listens. It keeps the orphaned requests of its clients
+//! for a moment.
 //!
-//! Invariant: a stray has had no recipient where it is found, and never becomes a stray again.
+//! Invariant: an orphaned request has had no recipient where it is found, and never becomes an
+//! orphaned request again.
 
 use super::delivery::Copy;
 use super::delivery_hooks::{Unwatched, Watch};
@@ -20,7 +23,8 @@ use trunkline_base::clock::Now;
 use trunkline_base::subject::orphans::{self, LISTENING, is_for_leader};
 use trunkline_protocols::protocol::message::Message;
 
-/// How long a stray waits for a listener. Most have none, because they were not for a stream.
+/// How long an orphaned request waits for a listener. Most have none, because they were not for a
+/// stream.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const WAITING_BYTES_MAX: usize = 512 << 10;
@@ -29,15 +33,15 @@ const SUBJECT_BYTES: usize = 1 << 10;
 /// The memory of a reply subject beside its bytes.
 const REPLY_BYTES: usize = 48;
 
-/// The strays for which no listener is known yet.
+/// The orphaned requests for which no listener is known yet.
 #[derive(Debug, Default)]
-pub(super) struct Unheard {
+pub(super) struct WaitingOrphans {
     all: Vec<Waiting>,
     bytes: usize,
     look_at: Option<Now>,
 }
 
-/// Strays that have come together. Their subject has the prefix.
+/// Orphaned requests that have come together. Their subject has the prefix.
 #[derive(Debug)]
 struct Waiting {
     subject: Vec<u8>,
@@ -46,8 +50,8 @@ struct Waiting {
     until: Now,
 }
 
-impl Unheard {
-    /// Keeps a stray, if there is room.
+impl WaitingOrphans {
+    /// Keeps an orphaned request, if there is room.
     fn keep(&mut self, subject: &[u8], reply: &[u8], now: Now) {
         let until = now.after(WAIT_MAX);
         let is_alike = |last: &Waiting| last.until == until && last.subject == subject;
@@ -78,9 +82,9 @@ impl Router {
     /// server in vain.
     #[cold]
     #[inline(never)]
-    pub(super) fn report_strays(&mut self, copy: &Copy<'_>, count: usize, watch: &impl Watch) {
-        let run = copy.run.beginning(count);
-        let (first, account) = (&copy.run.first, copy.routing.scope.account());
+    pub(super) fn report_orphans(&mut self, copy: &Copy<'_>, count: usize, watch: &impl Watch) {
+        let uniform = copy.uniform.beginning(count);
+        let (first, account) = (&copy.uniform.first, copy.routing.scope.account());
         let system = self.interest.accounts().system();
         let is_request = match account == system {
             true => is_for_leader(first.subject),
@@ -93,7 +97,7 @@ impl Router {
         if !is_request
             || !watch.delivers()
             || watch.shown().is_some()
-            || !run.singly().any(|one| is_awaited(&one.first))
+            || !uniform.singly().any(|one| is_awaited(&one.first))
         {
             return;
         }
@@ -108,17 +112,17 @@ impl Router {
         }
         let name = (account != system).then(|| self.interest.accounts().name(account));
         let subject = [orphans::prefix(name).as_bytes(), first.subject].concat();
-        let must_wait = may_wait && !self.has_stray_listener(&subject);
-        // The stray of a local client may have been meant for another server.
+        let must_wait = may_wait && !self.has_orphan_listener(&subject);
+        // The orphaned request of a local client may have been meant for another server.
         let scope = match copy.is_routed() {
             true => Scope::new(system, Audience::ROUTED),
             false => Scope::published(system),
         };
         let (mut tail, mut memo) = (Vec::new(), Memo::default());
-        for one in run.singly().filter(|one| is_awaited(&one.first)) {
+        for one in uniform.singly().filter(|one| is_awaited(&one.first)) {
             if must_wait {
                 self.charge(price::OPERATION);
-                self.unheard.keep(&subject, one.first.reply(), self.now);
+                self.orphans.keep(&subject, one.first.reply(), self.now);
                 continue;
             }
             let payload = match account == system {
@@ -127,39 +131,40 @@ impl Router {
             };
             tail.clear();
             let message = Message::write(&subject, one.first.reply(), b"", payload, &mut tail);
-            self.publish_stray(scope, message, &mut memo);
+            self.publish_orphan(scope, message, &mut memo);
         }
     }
 
-    /// When [`Router::report_waiting_strays`] has something to do.
-    pub fn strays_due_at(&self) -> Option<Now> {
-        self.unheard.look_at
+    /// When [`Router::report_waiting_orphans`] has something to do.
+    pub fn orphans_due_at(&self) -> Option<Now> {
+        self.orphans.look_at
     }
 
-    /// Reports the strays whose listener has become known, and forgets old ones, if it is time.
-    pub fn report_waiting_strays(&mut self) {
-        if self.unheard.look_at.is_none_or(|at| at > self.now) {
+    /// Reports the orphaned requests whose listener has become known, and forgets old ones, if it
+    /// is time.
+    pub fn report_waiting_orphans(&mut self) {
+        if self.orphans.look_at.is_none_or(|at| at > self.now) {
             return;
         }
         let scope = Scope::published(self.interest.accounts().system());
         let (mut tail, mut memo) = (Vec::new(), Memo::default());
-        for waiting in std::mem::take(&mut self.unheard).all {
-            if self.has_stray_listener(&waiting.subject) {
+        for waiting in std::mem::take(&mut self.orphans).all {
+            if self.has_orphan_listener(&waiting.subject) {
                 for reply in &waiting.replies {
                     tail.clear();
                     let message = Message::write(&waiting.subject, reply, b"", b"", &mut tail);
-                    self.publish_stray(scope, message, &mut memo);
+                    self.publish_orphan(scope, message, &mut memo);
                 }
             } else if self.now < waiting.until {
-                self.unheard.bytes += waiting.bytes;
-                self.unheard.all.push(waiting);
-                self.unheard.look_at = Some(self.now.after(LOOK_EVERY));
+                self.orphans.bytes += waiting.bytes;
+                self.orphans.all.push(waiting);
+                self.orphans.look_at = Some(self.now.after(LOOK_EVERY));
             }
         }
     }
 
     /// Whether a former leader on any server listens to a subject that has the prefix.
-    fn has_stray_listener(&mut self, subject: &[u8]) -> bool {
+    fn has_orphan_listener(&mut self, subject: &[u8]) -> bool {
         let system = self.interest.accounts().system();
         self.charge(price::LOOK_UP);
         self.interest
@@ -169,7 +174,7 @@ impl Router {
                 .is_heard(Scope::published(system), subject, &mut Memo::default())
     }
 
-    fn publish_stray(&mut self, scope: Scope, message: Message<'_>, memo: &mut Memo) {
+    fn publish_orphan(&mut self, scope: Scope, message: Message<'_>, memo: &mut Memo) {
         self.charge(price::OPERATION + message.tail.len() / price::COPIED);
         let publisher = Publisher {
             sender: Sender::server(self.lanes.shard()),

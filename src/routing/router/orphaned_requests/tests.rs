@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{Layer, Wants, Wish};
+use crate::interest::{InterestUpdate, Layer, NewSubscription};
 use crate::lanes::{self, Item};
 use crate::router::{OpenLink, OutboxLimits};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::predefined;
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 
 const CLIENT: Slot = Slot(0);
 const LISTENER: Slot = Slot(1);
@@ -23,7 +23,7 @@ fn route() -> OpenLink {
 }
 
 /// The shard with the route, after it has got `count` requests of another shard in vain.
-fn with_strays(count: usize) -> Router {
+fn with_orphans(count: usize) -> Router {
     let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid"));
     let limits = OutboxLimits {
         pending: 1 << 30,
@@ -40,7 +40,7 @@ fn with_strays(count: usize) -> Router {
     let (mut from, mut to) = (routers.next().unwrap(), routers.next().unwrap());
     to.links.add(route());
     let layer = Layer::own(AccountId::GLOBAL);
-    from.peer_wants(ShardId(1), &Wants::new(layer, b"S.a", b"", 1));
+    from.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"S.a", b"", 1));
     for _ in 0..count {
         let (slot, mut tail) = (CLIENT, Vec::new());
         let publisher = Publisher {
@@ -50,7 +50,7 @@ fn with_strays(count: usize) -> Router {
             memo: &mut Memo::default(),
         };
         let request = Message::write(b"S.a", b"inbox", b"", b"hi", &mut tail);
-        from.publish(publisher, &Run::of_one(request), None);
+        from.publish(publisher, &UniformBatch::of_one(request), None);
         from.lanes.push(|| Now::ZERO);
         to.lanes.begin_drain(|| Now::NEVER);
         while let Some((_, parcel)) = to.lanes.next_arrival() {
@@ -68,7 +68,7 @@ fn with_strays(count: usize) -> Router {
 /// A former leader of the stream with these subjects becomes known.
 fn listen(router: &mut Router, subjects: &str) {
     for pattern in [LISTENING, &(orphans::prefix(Some("$G")) + subjects)] {
-        let wish = Wish {
+        let wish = NewSubscription {
             account: AccountId::SYSTEM,
             slot: LISTENER,
             pattern: Pattern::new(pattern.as_bytes()).expect("valid"),
@@ -79,45 +79,46 @@ fn listen(router: &mut Router, subjects: &str) {
     }
 }
 
-/// Runs the router's looks for some time. Returns how many strays the listener has got so far.
+/// Runs the router's looks for some time. Returns how many orphaned requests the listener has got
+/// so far.
 fn wait(router: &mut Router, time: Duration) -> u64 {
     let end = router.now().after(time);
-    while let Some(at) = router.strays_due_at().filter(|at| *at <= end) {
+    while let Some(at) = router.orphans_due_at().filter(|at| *at <= end) {
         router.set_now(at);
-        router.report_waiting_strays();
+        router.report_waiting_orphans();
     }
     router.outboxes.traffic(LISTENER).messages
 }
 
 #[test]
-fn strays_reach_a_listener_that_becomes_known_after_them() {
-    let mut router = with_strays(3);
+fn orphans_reach_a_listener_that_becomes_known_after_them() {
+    let mut router = with_orphans(3);
     assert_eq!(wait(&mut router, WAIT_MAX / 4), 0);
     listen(&mut router, "other.*");
     assert_eq!(wait(&mut router, WAIT_MAX / 4), 0);
     listen(&mut router, "S.*");
     assert_eq!(wait(&mut router, LOOK_EVERY), 3);
-    assert_eq!((router.strays_due_at(), router.unheard.bytes), (None, 0));
+    assert_eq!((router.orphans_due_at(), router.orphans.bytes), (None, 0));
 }
 
 #[test]
-fn strays_without_a_listener_are_forgotten() {
-    let mut router = with_strays(3);
+fn orphans_without_a_listener_are_forgotten() {
+    let mut router = with_orphans(3);
     wait(&mut router, WAIT_MAX);
-    assert_eq!((router.strays_due_at(), router.unheard.bytes), (None, 0));
+    assert_eq!((router.orphans_due_at(), router.orphans.bytes), (None, 0));
     listen(&mut router, "S.*");
     assert_eq!(wait(&mut router, WAIT_MAX), 0);
 }
 
 #[test]
-fn waiting_strays_stay_within_their_limit() {
-    let (mut router, count) = (with_strays(0), WAITING_BYTES_MAX / REPLY_BYTES);
+fn waiting_orphans_stay_within_their_limit() {
+    let (mut router, count) = (with_orphans(0), WAITING_BYTES_MAX / REPLY_BYTES);
     let subject = orphans::prefix(Some("$G")) + "S.a";
     for _ in 0..count {
-        router.unheard.keep(subject.as_bytes(), b"inbox", Now::ZERO);
+        router.orphans.keep(subject.as_bytes(), b"inbox", Now::ZERO);
     }
-    assert!(router.unheard.bytes <= WAITING_BYTES_MAX);
-    let kept = router.unheard.all[0].replies.len();
+    assert!(router.orphans.bytes <= WAITING_BYTES_MAX);
+    let kept = router.orphans.all[0].replies.len();
     assert!((count / 2..count).contains(&kept), "{kept}");
     listen(&mut router, "S.*");
     assert_eq!(wait(&mut router, LOOK_EVERY), kept as u64);

@@ -1,7 +1,7 @@
 //! Gives the batches of outboxes to the runtime, and counts the bytes that it sends. *Hot path.*
 
 use super::{CREDIT_MAX, Outboxes};
-use crate::router::send_batch::Batch;
+use crate::router::send_batch::SendBatch;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, BATCHES_SPARE};
@@ -9,7 +9,7 @@ use trunkline_base::limits::{BATCH_BYTES, BATCHES_SPARE};
 impl Outboxes {
     /// The next batch to send, if there is one and none is in flight. The runtime gives it back
     /// with [`Outboxes::finished`].
-    pub fn take(&mut self, slot: Slot) -> Option<Batch> {
+    pub fn take(&mut self, slot: Slot) -> Option<SendBatch> {
         let outbox = self.boxes.get_mut(slot.index())?;
         outbox.is_heavy = false;
         if outbox.in_flight || outbox.pending == 0 {
@@ -58,7 +58,7 @@ impl Outboxes {
     }
 
     /// The batch in flight is no longer needed. The next one may follow.
-    pub fn finished(&mut self, slot: Slot, batch: Batch) {
+    pub fn finished(&mut self, slot: Slot, batch: SendBatch) {
         let outbox = &mut self.boxes[slot.index()];
         assert!(outbox.in_flight, "a batch comes back once");
         outbox.in_flight = false;
@@ -74,7 +74,7 @@ impl Outboxes {
     }
 
     /// Keeps the buffer of a batch for the next one.
-    pub fn recycle(&mut self, batch: Batch) {
+    pub fn recycle(&mut self, batch: SendBatch) {
         let buffer = batch.into_buffer();
         // A buffer that a large message has made larger is not kept.
         if self.spare.len() < BATCHES_SPARE && buffer.capacity() <= BATCH_BYTES * 2 {

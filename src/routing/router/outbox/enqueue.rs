@@ -1,11 +1,11 @@
 //! Puts deliveries and other bytes into outboxes. *Hot path.*
 
-use super::memory_limit::Pressure;
+use super::memory_limit::MemoryLimit;
 use super::{Delivered, Outbox, Outboxes, Waiting};
 use bytes::Bytes;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_START_BYTES, OUTBOX_FLUSH_BYTES, SHARED_TAIL_BYTES};
-use trunkline_protocols::protocol::message::{COPIED_BEYOND_MAX, Message, Run};
+use trunkline_protocols::protocol::message::{COPIED_BEYOND_MAX, Message, UniformBatch};
 
 impl Outboxes {
     /// Appends something other than a delivery.
@@ -96,36 +96,38 @@ impl Outboxes {
     }
 
     /// Appends deliveries with the same head, as many as the outbox takes. Returns their number.
-    /// `rendered` is what [`Run::write_behind`] writes with that head, if other outboxes get the
-    /// same.
-    pub(in crate::router) fn deliver_run(
+    /// `rendered` is what [`UniformBatch::write_behind`] writes with that head, if other outboxes
+    /// get the same.
+    pub(in crate::router) fn deliver_uniform(
         &mut self,
         slot: Slot,
         head: &[u8],
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         rendered: Option<&[u8]>,
     ) -> (usize, Delivered) {
         let limit = self.limits.pending;
         let outbox = &mut self.boxes[slot.index()];
-        let each = head.len() + run.first.tail.len();
+        let each = head.len() + uniform.first.tail.len();
         if !outbox.accepts {
             return (0, Delivered::No);
         }
-        let mut run = *run;
-        if outbox.counted() + each * run.count > limit {
+        let mut uniform = *uniform;
+        if outbox.counted() + each * uniform.count > limit {
             // One message more than there is room for makes the client a slow consumer.
             let count = limit.saturating_sub(outbox.counted()) / each + 1;
-            run = run.beginning(count.min(run.count));
+            uniform = uniform.beginning(count.min(uniform.count));
         }
-        outbox.traffic.count_run(run.count, run.first.size());
-        let mut left = run;
+        outbox
+            .traffic
+            .count_many(uniform.count, uniform.first.size());
+        let mut left = uniform;
         loop {
             outbox.room(&mut self.spare, &mut self.pressure);
             let count = outbox.open.room_for(each).min(left.count);
             outbox.open.reserve(each * count + COPIED_BEYOND_MAX);
             let copied = outbox.open.copied();
             if let Some(text) = rendered {
-                let start = each * (run.count - left.count);
+                let start = each * (uniform.count - left.count);
                 copied.extend_from_slice(&text[start..][..each * count]);
             } else {
                 left.beginning(count).write_behind(head, copied);
@@ -135,8 +137,8 @@ impl Outboxes {
             }
             left = left.behind(count);
         }
-        outbox.added(each * run.count, slot, &mut self.waiting, limit);
-        (run.count, outbox.load(self.share))
+        outbox.added(each * uniform.count, slot, &mut self.waiting, limit);
+        (uniform.count, outbox.load(self.share))
     }
 }
 
@@ -146,7 +148,7 @@ impl Outbox {
     pub(super) fn room(
         &mut self,
         spare: &mut Vec<Vec<u8>>,
-        pressure: &mut Pressure,
+        pressure: &mut MemoryLimit,
     ) -> &mut Vec<u8> {
         if self.open.is_full() || self.open.has_no_buffer() {
             self.begin_batch(spare, pressure);
@@ -155,7 +157,7 @@ impl Outbox {
     }
 
     #[inline(never)]
-    fn begin_batch(&mut self, spare: &mut Vec<Vec<u8>>, pressure: &mut Pressure) {
+    fn begin_batch(&mut self, spare: &mut Vec<Vec<u8>>, pressure: &mut MemoryLimit) {
         if self.open.is_full() {
             pressure.queued += self.open.len() as u64;
             self.full.push_back(std::mem::take(&mut self.open));

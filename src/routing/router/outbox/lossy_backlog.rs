@@ -1,19 +1,19 @@
 //! The backlog of a client that may lose messages instead of its connection. *Off the hot path*:
 //! only while such a client is behind.
 //!
-//! Its full batches are taken apart and put on a *shelf*, where single messages can be dropped or
-//! replaced. Batches are made of them again when the client has room.
+//! Its full batches are taken apart and put in a *lossy backlog*, where single messages can be
+//! dropped or replaced. Batches are made of them again when the client has room.
 //!
 //! Invariants
-//! - Bytes leave in this order: the fixed batches at the front of the outbox, the shelf, and then
-//!   the other batches.
-//! - While a shelf has bytes, a batch is in flight, or a fixed one waits.
+//! - Bytes leave in this order: the fixed batches at the front of the outbox, the lossy backlog,
+//!   and then the other batches.
+//! - While a lossy backlog has bytes, a batch is in flight, or a fixed one waits.
 //! - Only whole messages are dropped, and no other line of the server.
-//! - The bytes of a shelf are `pending`, and its messages are `excused`.
+//! - The bytes of a lossy backlog are `pending`, and its messages are `excused`.
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
-use crate::router::Batch;
+use crate::router::SendBatch;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
@@ -25,15 +25,15 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::dialect::client::Line;
 use trunkline_protocols::protocol::headers;
 
-/// Entries of a shelf. Each takes memory and time beside its bytes.
+/// Entries of a lossy backlog. Each takes memory and time beside its bytes.
 const ENTRIES_MAX: usize = 100_000;
-/// The steps of a budget for putting one message on a shelf.
+/// The steps of a budget for putting one message in a lossy backlog.
 const ENTRY_STEPS: usize = 2 * price::LOOK_UP;
 
-pub(super) type Shelves = BTreeMap<Slot, Shelf>;
+pub(super) type Shelves = BTreeMap<Slot, LossyBacklog>;
 
 #[derive(Debug, Default)]
-pub(super) struct Shelf {
+pub(super) struct LossyBacklog {
     policy: SlowPolicy,
     /// Lines of the server that were before all entries.
     lines: Vec<u8>,
@@ -67,26 +67,28 @@ pub struct Shelved {
 impl Outboxes {
     /// Sets what happens when the client of a slot does not keep up.
     pub fn set_policy(&mut self, slot: Slot, policy: SlowPolicy) {
-        if policy != SlowPolicy::Close || self.shelves.contains_key(&slot) {
-            self.shelves.entry(slot).or_default().policy = policy;
+        if policy != SlowPolicy::Close || self.lossy_backlogs.contains_key(&slot) {
+            self.lossy_backlogs.entry(slot).or_default().policy = policy;
         }
     }
 
     /// How many messages its policy has dropped.
     pub fn dropped(&self, slot: Slot) -> u64 {
-        self.shelves.get(&slot).map_or(0, |shelf| shelf.dropped)
+        self.lossy_backlogs
+            .get(&slot)
+            .map_or(0, |lossy| lossy.dropped)
     }
 
     /// Has an outbox above its share shelved, if its policy says so. Returns whether. Its
     /// publisher waits only for that work, and never for the client.
     pub(super) fn wants_shelving(&mut self, slot: Slot, publisher: Sender) -> bool {
-        let shelf = self.shelves.get_mut(&slot);
-        let Some(shelf) = shelf.filter(|shelf| shelf.policy != SlowPolicy::Close) else {
+        let lossy = self.lossy_backlogs.get_mut(&slot);
+        let Some(lossy) = lossy.filter(|lossy| lossy.policy != SlowPolicy::Close) else {
             return false;
         };
         let outbox = &self.boxes[slot.index()];
         if outbox.full.back().is_some_and(|batch| !batch.is_fixed) {
-            if !std::mem::replace(&mut shelf.is_listed, true) {
+            if !std::mem::replace(&mut lossy.is_listed, true) {
                 self.waiting.overflowed.push(slot);
             }
             if outbox.counted() > 2 * self.share && publisher.connection().is_some() {
@@ -96,64 +98,64 @@ impl Outboxes {
         true
     }
 
-    /// Puts one batch on the shelf of a slot from [`Outboxes::next_overflowed`]. `None` if the
-    /// slot was not named for that: then its outbox is above its limit.
+    /// Puts one batch in the lossy backlog of a slot from [`Outboxes::next_overflowed`]. `None` if
+    /// the slot was not named for that: then its outbox is above its limit.
     pub fn shelve(&mut self, slot: Slot) -> Option<Shelved> {
         let is_moving = self.has_gate(slot);
-        let shelf = self
-            .shelves
+        let lossy = self
+            .lossy_backlogs
             .get_mut(&slot)
-            .filter(|shelf| shelf.is_listed)?;
+            .filter(|lossy| lossy.is_listed)?;
         let outbox = &mut self.boxes[slot.index()];
         let place = outbox.full.partition_point(|batch| batch.is_fixed);
-        shelf.is_listed = false;
+        lossy.is_listed = false;
         let Some(batch) = (!is_moving).then(|| outbox.full.remove(place)).flatten() else {
             return Some(Shelved::default());
         };
-        let (held, dropped) = (shelf.len() + batch.len(), shelf.dropped);
-        let entries = shelf.add(&batch, outbox.dialect);
-        shelf.drop_beyond(self.limits.pending);
-        outbox.pending -= held - shelf.len();
+        let (held, dropped) = (lossy.len() + batch.len(), lossy.dropped);
+        let entries = lossy.add(&batch, outbox.dialect);
+        lossy.drop_beyond(self.limits.pending);
+        outbox.pending -= held - lossy.len();
         if place < outbox.full.len() {
-            shelf.is_listed = true;
+            lossy.is_listed = true;
             self.waiting.overflowed.push(slot);
         }
         let shelved = Shelved {
-            dropped: shelf.dropped - dropped,
+            dropped: lossy.dropped - dropped,
             steps: entries * ENTRY_STEPS + batch.len() / price::COPIED,
         };
-        shelf.refill(outbox);
+        lossy.refill(outbox);
         self.recycle(batch);
         Some(shelved)
     }
 
-    /// The batch in flight has left, and there may be a shelf.
+    /// The batch in flight has left, and there may be a lossy backlog.
     #[cold]
     pub(super) fn refill(&mut self, slot: Slot) {
-        if let Some(shelf) = self.shelves.get_mut(&slot) {
-            shelf.refill(&mut self.boxes[slot.index()]);
+        if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
+            lossy.refill(&mut self.boxes[slot.index()]);
         }
     }
 
-    /// Drops what is on the shelf of a slot, which takes nothing more.
+    /// Drops what is in the lossy backlog of a slot, which takes nothing more.
     pub(super) fn clear_shelf(&mut self, slot: Slot) {
-        if let Some(shelf) = self.shelves.get_mut(&slot) {
-            self.boxes[slot.index()].pending -= shelf.len();
-            *shelf = Shelf {
-                is_listed: shelf.is_listed,
-                ..Shelf::default()
+        if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
+            self.boxes[slot.index()].pending -= lossy.len();
+            *lossy = LossyBacklog {
+                is_listed: lossy.is_listed,
+                ..LossyBacklog::default()
             };
         }
     }
 }
 
-impl Shelf {
+impl LossyBacklog {
     fn len(&self) -> usize {
         self.lines.len() + self.bytes
     }
 
     /// Adds the messages and lines of a batch. Returns their number.
-    fn add(&mut self, batch: &Batch, dialect: Dialect) -> usize {
+    fn add(&mut self, batch: &SendBatch, dialect: Dialect) -> usize {
         let whole = batch.slices(0).collect::<Vec<_>>().concat();
         let (mut rest, mut count) = (&whole[..], 0);
         while let Some(feed) = memchr::memchr(b'\n', rest) {
@@ -219,7 +221,7 @@ impl Shelf {
     fn refill(&mut self, outbox: &mut Outbox) {
         let has_next = outbox.in_flight || outbox.full.front().is_some_and(|next| next.is_fixed);
         if !has_next && self.len() > 0 {
-            let mut batch = Batch::default();
+            let mut batch = SendBatch::default();
             batch.is_fixed = true;
             *batch.copied() = std::mem::take(&mut self.lines);
             while !batch.is_full()
@@ -232,7 +234,7 @@ impl Shelf {
         if self.entries.is_empty() {
             (self.entries, self.places) = Default::default();
         }
-        // The lines alone must make it look for a shelf too.
+        // The lines alone must make it look for a lossy backlog too.
         outbox.excused = self.bytes.max(self.len().min(1));
     }
 }
@@ -261,7 +263,7 @@ mod tests {
     /// An outbox with a policy, and what its client has got.
     struct Client {
         outboxes: Outboxes,
-        in_flight: Option<Batch>,
+        in_flight: Option<SendBatch>,
         got: Vec<u8>,
     }
 

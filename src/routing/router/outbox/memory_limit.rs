@@ -30,7 +30,7 @@ pub struct BacklogLimits {
 
 /// What a shard remembers between two counts.
 #[derive(Debug, Default)]
-pub(super) struct Pressure {
+pub(super) struct MemoryLimit {
     /// Bytes of full batches since the last count, and how many call for the next one.
     pub(super) queued: u64,
     step: u64,
@@ -88,7 +88,7 @@ impl Outboxes {
             // The sum wraps around, so that adding can subtract.
             sum.fetch_add(own.wrapping_sub(self.pressure.counted), Relaxed);
         }
-        self.pressure = Pressure {
+        self.pressure = MemoryLimit {
             queued: 0,
             step: limits.total / STEP_PART,
             counted: own,

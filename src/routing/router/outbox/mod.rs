@@ -28,10 +28,10 @@ mod zero_copy;
 #[cfg(test)]
 mod tests;
 
-use super::send_batch::Batch;
+use super::send_batch::SendBatch;
 use crate::lanes::{Pause, Sender};
 use lossy_backlog::Shelves;
-use memory_limit::Pressure;
+use memory_limit::MemoryLimit;
 use move_gate::Gate;
 use mqtt_windows::Windows;
 use send_queue::SendQueue;
@@ -41,7 +41,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::limits::{OUTBOX_SHARE_BYTES, PAUSE, PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES};
 use trunkline_protocols::protocol::dialect::Dialect;
-use zero_copy::Borrowing;
+use zero_copy::ZeroCopy;
 
 pub(super) use direct::Lengths;
 pub use lossy_backlog::Shelved;
@@ -75,11 +75,11 @@ pub struct Outboxes {
     gates: Vec<Gate>,
     /// Where the messages were published that are being delivered.
     source: ShardId,
-    borrowing: Borrowing,
-    pressure: Pressure,
+    borrowing: ZeroCopy,
+    pressure: MemoryLimit,
     sinks: Sinks,
     windows: Windows,
-    shelves: Shelves,
+    lossy_backlogs: Shelves,
 }
 
 /// Slots whose outboxes wait for something.
@@ -114,13 +114,13 @@ pub struct OutboxLimits {
 
 #[derive(Debug, Default)]
 struct Outbox {
-    open: Batch,
-    full: VecDeque<Batch>,
+    open: SendBatch,
+    full: VecDeque<SendBatch>,
     pending: usize,
     /// Bytes that wait in the window of an MQTT client.
     held: usize,
     /// Bytes of `pending` that have piled up while the shard was behind with its sends, or that are
-    /// on a shelf.
+    /// in a lossy backlog.
     excused: usize,
     in_flight: bool,
     /// Bytes of the batch in flight that the kernel has not taken.
@@ -160,11 +160,11 @@ impl Outboxes {
             spare: Vec::new(),
             gates: Vec::new(),
             source: ShardId(0),
-            borrowing: Borrowing::default(),
-            pressure: Pressure::default(),
+            borrowing: ZeroCopy::default(),
+            pressure: MemoryLimit::default(),
             sinks: Sinks::default(),
             windows: Windows::default(),
-            shelves: Shelves::new(),
+            lossy_backlogs: Shelves::new(),
         }
     }
 
@@ -225,7 +225,7 @@ impl Outboxes {
         self.remove_gate(slot);
         self.sinks.close(slot, &mut self.resumes);
         self.windows.close(slot);
-        self.shelves.remove(&slot);
+        self.lossy_backlogs.remove(&slot);
         let mut outbox = std::mem::take(&mut self.boxes[slot.index()]);
         self.resumes.append(&mut outbox.feeders);
         outbox
@@ -257,8 +257,8 @@ impl Outboxes {
         self.clear_shelf(slot);
         let outbox = &mut self.boxes[slot.index()];
         outbox.accepts = false;
-        outbox.pending -= outbox.open.len() + outbox.full.iter().map(Batch::len).sum::<usize>();
-        outbox.open = Batch::default();
+        outbox.pending -= outbox.open.len() + outbox.full.iter().map(SendBatch::len).sum::<usize>();
+        outbox.open = SendBatch::default();
         outbox.full = VecDeque::new();
     }
 
@@ -343,7 +343,7 @@ impl Outbox {
 
     /// The batch that is sent next. It may be empty.
     #[inline]
-    fn next_batch(&self) -> &Batch {
+    fn next_batch(&self) -> &SendBatch {
         self.full.front().unwrap_or(&self.open)
     }
 

@@ -121,7 +121,7 @@ impl Outboxes {
         if !rest.open.is_empty() {
             rest.full.push_back(rest.open);
         }
-        // They are older than all that a shelf may have.
+        // They are older than all that a lossy backlog may have.
         for batch in &mut rest.full {
             batch.is_fixed = true;
         }

@@ -12,7 +12,7 @@
 //! - The batch in flight is not in the sample, because the runtime has it.
 
 use super::Outboxes;
-use crate::router::Batch;
+use crate::router::SendBatch;
 use hashbrown::HashMap;
 use std::cmp::Reverse;
 use std::collections::hash_map::RandomState;
@@ -45,9 +45,9 @@ impl Outboxes {
     pub fn filler(&self, slot: Slot) -> Option<Filler> {
         let outbox = self.boxes.get(slot.index())?;
         let dialect = outbox.dialect;
-        let batches: Vec<&Batch> = outbox.full.iter().chain([&outbox.open]).collect();
+        let batches: Vec<&SendBatch> = outbox.full.iter().chain([&outbox.open]).collect();
         let step = batches.len().div_ceil(BATCHES_MAX);
-        let mut sums: HashMap<Sort, usize, RandomState> = HashMap::default();
+        let mut sums: HashMap<MessageKind, usize, RandomState> = HashMap::default();
         // The last batches come first: they hold what was too much.
         for batch in batches.iter().rev().step_by(step) {
             let mut reader = Reader::new(batch, dialect);
@@ -80,7 +80,7 @@ impl Outboxes {
 
 /// Messages with the same subject for the same subscription.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Sort {
+struct MessageKind {
     subject: Box<[u8]>,
     sid: Box<[u8]>,
 }
@@ -93,7 +93,7 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(batch: &'a Batch, dialect: Dialect) -> Reader<'a> {
+    fn new(batch: &'a SendBatch, dialect: Dialect) -> Reader<'a> {
         let mut slices: Vec<&[u8]> = batch.slices(0).collect();
         slices.reverse();
         Reader {
@@ -104,13 +104,13 @@ impl<'a> Reader<'a> {
     }
 
     /// The next message and its size. Skips other lines of the server.
-    fn next_message(&mut self) -> Option<(Sort, usize)> {
+    fn next_message(&mut self) -> Option<(MessageKind, usize)> {
         while self.read_line() {
             let line = std::mem::take(&mut self.line);
             if let Some(delivery) = self.dialect.read_line(&line) {
                 let body = delivery.size + b"\r\n".len();
                 self.skip(body);
-                let sort = Sort {
+                let sort = MessageKind {
                     subject: delivery.subject.into(),
                     sid: delivery.sid.into(),
                 };

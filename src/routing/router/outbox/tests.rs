@@ -38,7 +38,7 @@ proptest! {
     ) {
         let mut outboxes = opened();
         let (mut flat, mut sent) = (Vec::new(), Vec::new());
-        let mut in_flight: Option<(Batch, usize)> = None;
+        let mut in_flight: Option<(SendBatch, usize)> = None;
         let drain = std::iter::repeat_n([(2u8, 40_000usize), (3, 40_000)], 200).flatten();
         for (kind, size) in operations.into_iter().chain(drain) {
             match kind {

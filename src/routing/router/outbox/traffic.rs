@@ -18,7 +18,7 @@ impl Traffic {
 
     /// Counts `count` messages of `size` bytes each.
     #[inline]
-    pub fn count_run(&mut self, count: usize, size: usize) {
+    pub fn count_many(&mut self, count: usize, size: usize) {
         self.messages += count as u64;
         self.bytes += (count * size) as u64;
     }

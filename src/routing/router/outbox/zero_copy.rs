@@ -12,7 +12,7 @@ use trunkline_base::ids::Slot;
 
 /// What outboxes may refer to, and which ones do.
 #[derive(Debug, Default)]
-pub(super) struct Borrowing {
+pub(super) struct ZeroCopy {
     /// The receive buffer with the bytes that are handled now.
     source: Option<Bytes>,
     borrowers: Vec<Slot>,
@@ -37,7 +37,7 @@ impl Outboxes {
     }
 }
 
-impl Borrowing {
+impl ZeroCopy {
     /// Appends a large tail. It stays in its receive buffer if the outbox can be sent in this turn.
     #[inline(never)]
     pub(super) fn put(&mut self, slot: Slot, outbox: &mut Outbox, tail: &[u8]) {

@@ -1,69 +1,77 @@
-//! Routes a train of messages with one decision. *Hot path* of streams.
+//! Routes a batch of messages with one decision. *Hot path* of streams.
 //!
 //! A publisher with a window, and a worker with its acks, send many messages that differ in reply
-//! subject or subject, and all go the same way: into one subscription of a sink, to other shards,
-//! or over one route. The way is looked up for the first message. The others follow it if they have
-//! its subject or branch, or else if their own answer names the same way.
+//! subject or subject, and all go to the same destination: into one subscription of a sink, to
+//! other shards, or over one route. The destination is looked up for the first message. The others
+//! follow it if they have its subject or branch, or else if their own answer names the same
+//! destination.
 //!
 //! Invariants
-//! - A train has the same effects as its messages one by one. It ends before a message that might
-//!   fare differently, and the caller routes that one like any other.
-//! - No decision outlasts a call. Another shard decides anew about the train that it gets.
+//! - A batch has the same effects as its messages one by one. It ends before a message that
+//!   might fare differently, and the caller routes that one like any other.
+//! - No decision outlasts a call. Another shard decides anew about the batch that it gets.
 
 mod route_writer;
 
 use super::outbox::sink_key;
 use super::{OpenLink, Origin, Publisher, Router, Traffic};
-use crate::interest::{Branch, FarStream, Memo, Recipients, Scope, SubscriptionId, is_for_train};
-use crate::lanes::{CarriedTrain, Routing};
+use crate::interest::{
+    Branch, Memo, Recipients, RemoteStream, Scope, SubscriptionId, is_for_publish_batch,
+};
+use crate::lanes::{CarriedPublishBatch, Routing};
 use trunkline_base::budget::{Budget, price};
 use trunkline_base::bytes::same;
 use trunkline_base::ids::{ShardSet, Slot};
-use trunkline_protocols::protocol::message::{Message, Run};
-use trunkline_protocols::protocol::publish_batch::{Train, TrainReader, Verbs};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
+use trunkline_protocols::protocol::publish_batch::{PublishBatch, PublishBatchReader, Verbs};
 
 const MESSAGES_MAX: usize = 512;
-/// A shorter train costs about as much as its messages one by one.
+/// A shorter publish batch costs about as much as its messages one by one.
 const WORTH_IT_FROM: usize = 4;
-/// After a train that was not worth it, so many messages go one by one. The number doubles.
+/// After a batch that was not worth it, so many messages go one by one. The number doubles.
 const SKIPPED_MIN: usize = 8;
 const SKIPPED_MAX: usize = 64;
 
-/// The messages that a train has taken from a connection.
+/// The messages that a batch has taken from a connection.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TrainTaken {
+pub struct PublishBatchTaken {
     /// Their bytes on the wire.
     pub len: usize,
     pub traffic: Traffic,
 }
 
-/// Decides where in one buffer a train is tried, so that other traffic pays little for the tries.
+/// Decides where in one buffer a batch is tried, so that other traffic pays little for the
+/// tries.
 #[derive(Debug, Default)]
-pub struct TrainTries {
+pub struct PublishBatchTries {
     from: usize,
     skipped: usize,
 }
 
-impl TrainTries {
+impl PublishBatchTries {
     /// Whether to try it with messages of `len` bytes at the offset `at`, in `all` bytes.
     #[inline(always)]
-    pub fn is_due(&self, run: &Run<'_>, (at, len, all): (usize, usize, usize)) -> bool {
-        let subject = run.first.subject;
-        (run.first.reply_len > 0 || subject.first() == Some(&b'$'))
+    pub fn is_due(
+        &self,
+        uniform: &UniformBatch<'_>,
+        (at, len, all): (usize, usize, usize),
+    ) -> bool {
+        let subject = uniform.first.subject;
+        (uniform.first.reply_len > 0 || subject.first() == Some(&b'$'))
             && all - at >= WORTH_IT_FROM * len
             && at >= self.from
-            && run.count == 1
-            && is_for_train(subject)
+            && uniform.count == 1
+            && is_for_publish_batch(subject)
     }
 
     /// Notes a try at the offset `at`, where messages have about `len` bytes.
     #[inline]
-    pub fn note(&mut self, taken: &TrainTaken, (at, len): (usize, usize)) {
+    pub fn note(&mut self, taken: &PublishBatchTaken, (at, len): (usize, usize)) {
         let count = usize::try_from(taken.traffic.messages).unwrap_or(usize::MAX);
         self.from = at + self.to_skip(count) * len;
     }
 
-    /// How many messages go one by one after a train of `count`.
+    /// How many messages go one by one after a batch of `count`.
     #[inline]
     pub fn to_skip(&mut self, count: usize) -> usize {
         self.skipped = match count < WORTH_IT_FROM {
@@ -74,17 +82,17 @@ impl TrainTries {
     }
 }
 
-/// The only recipients of a train. They take all of its messages.
+/// The only recipients of a batch. They take all of its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Destination {
     Sink(Slot, SubscriptionId),
     Shards(ShardSet),
-    Route(Slot, FarStream),
+    Route(Slot, RemoteStream),
 }
 
-/// A way, and the subjects that are known to take it.
-struct Course<'a> {
-    way: Way,
+/// A destination, and the subjects that are known to take it.
+struct BatchRoute<'a> {
+    destination: Destination,
     scope: Scope,
     /// The last subject that was looked up.
     subject: &'a [u8],
@@ -94,31 +102,31 @@ struct Course<'a> {
 }
 
 impl Router {
-    /// Publishes the first messages of `reader`, as long as they go the way of `subject`, which is
-    /// that of the first one. These may be none. `admits` says whether the session has nothing to
-    /// do for a message, and pays for finding that out.
+    /// Publishes the first messages of `reader`, as long as they have the destination of `subject`,
+    /// which is that of the first one. These may be none. `admits` says whether the session has
+    /// nothing to do for a message, and pays for finding that out.
     #[inline]
-    pub fn publish_train<'a>(
+    pub fn publish_batch<'a>(
         &mut self,
         publisher: Publisher<'_>,
         subject: &'a [u8],
-        mut reader: TrainReader<'a, impl Verbs>,
+        mut reader: PublishBatchReader<'a, impl Verbs>,
         mut admits: impl FnMut(&Message<'_>, &mut Budget) -> bool,
-    ) -> TrainTaken {
+    ) -> PublishBatchTaken {
         let Publisher {
             sender,
             scope,
             echo,
             memo,
         } = publisher;
-        let Some(mut course) = self.course(scope, subject, memo) else {
-            return TrainTaken::default();
+        let Some(mut route) = self.route(scope, subject, memo) else {
+            return PublishBatchTaken::default();
         };
         let mut places = std::mem::take(&mut self.places);
         let mut traffic = Traffic::default();
         for (message, place) in reader.by_ref() {
             if !admits(&message, &mut self.interest.budget)
-                || !course.follows(self, message.subject, memo)
+                || !route.follows(self, message.subject, memo)
             {
                 break;
             }
@@ -129,8 +137,8 @@ impl Router {
                 break;
             }
         }
-        let train = reader.train(&places);
-        let len = train.bytes.len();
+        let batch = reader.batch(&places);
+        let len = batch.bytes.len();
         let routing = Routing {
             scope,
             publisher: sender,
@@ -139,30 +147,35 @@ impl Router {
             hops: 0,
         };
         if len > 0 {
-            self.send_train(&course, train, (routing, traffic), memo);
+            self.send_publish_batch(&route, batch, (routing, traffic), memo);
         }
         if sender.origin() == Origin::Link && self.links.awaits_answers() {
-            for message in train.messages() {
+            for message in batch.messages() {
                 self.note_answers((sender.slot(), scope.account()), &message, 1);
             }
         }
         places.clear();
         self.places = places;
-        TrainTaken { len, traffic }
+        PublishBatchTaken { len, traffic }
     }
 
-    /// Delivers the first messages of a train from another shard, as long as they go one way.
-    /// Returns their number, which may be 0.
-    pub fn receive_train(&mut self, carried: &CarriedTrain<'_>, memo: &mut Memo) -> usize {
-        let (train, scope) = (carried.train, carried.scope);
-        let first = train.subjects().next();
-        let course = first.and_then(|(subject, _)| self.course(scope, subject, memo));
-        let Some(mut course) = course.filter(|it| !matches!(it.way, Way::Shards(_))) else {
+    /// Delivers the first messages of a batch from another shard, as long as they go to one
+    /// destination. Returns their number, which may be 0.
+    pub fn receive_publish_batch(
+        &mut self,
+        carried: &CarriedPublishBatch<'_>,
+        memo: &mut Memo,
+    ) -> usize {
+        let (batch, scope) = (carried.batch, carried.scope);
+        let first = batch.subjects().next();
+        let route = first.and_then(|(subject, _)| self.route(scope, subject, memo));
+        let Some(mut route) = route.filter(|it| !matches!(it.destination, Destination::Shards(_)))
+        else {
             return 0;
         };
         let (mut traffic, mut count) = (Traffic::default(), 0);
-        for (subject, size) in train.subjects() {
-            if !course.follows(self, subject, memo) {
+        for (subject, size) in batch.subjects() {
+            if !route.follows(self, subject, memo) {
                 break;
             }
             traffic.count(size);
@@ -179,19 +192,19 @@ impl Router {
             echo: carried.echo,
             hops: 1,
         };
-        self.send_train(&course, train.beginning(count), (routing, traffic), memo);
+        self.send_publish_batch(&route, batch.beginning(count), (routing, traffic), memo);
         count
     }
 
     #[inline]
-    fn course<'a>(
+    fn route<'a>(
         &mut self,
         scope: Scope,
         subject: &'a [u8],
         memo: &mut Memo,
-    ) -> Option<Course<'a>> {
-        Some(Course {
-            way: self.way_for_train(scope, subject, memo)?,
+    ) -> Option<BatchRoute<'a>> {
+        Some(BatchRoute {
+            destination: self.destination_of_batch(scope, subject, memo)?,
             scope,
             subject,
             branch: None,
@@ -199,9 +212,14 @@ impl Router {
         })
     }
 
-    /// The way of a subject, if it is one that a train can take.
-    fn way_for_train(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Way> {
-        if !is_for_train(subject) {
+    /// The destination of a subject, if it is one that a batch can take.
+    fn destination_of_batch(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+        memo: &mut Memo,
+    ) -> Option<Destination> {
+        if !is_for_publish_batch(subject) {
             return None;
         }
         let known = self.interest.answer(scope, subject, memo)?;
@@ -209,51 +227,51 @@ impl Router {
             _ if known.answer.is_filtered() => None,
             Recipients::None => None,
             &Recipients::One { slot, subscription } => {
-                let takes_all =
-                    self.outboxes.takes_train(slot) && !known.tallies.is_limited(subscription);
-                takes_all.then_some(Way::Sink(slot, subscription))
+                let takes_all = self.outboxes.takes_publish_batch(slot)
+                    && !known.delivery_counts.is_limited(subscription);
+                takes_all.then_some(Destination::Sink(slot, subscription))
             }
-            Recipients::Shards(shards) => Some(Way::Shards(*shards)),
+            Recipients::Shards(shards) => Some(Destination::Shards(*shards)),
             Recipients::Many(fanout) => {
                 let is_short = |link: &Slot| !self.links.relays() && !self.links.moving.has(*link);
                 let link = fanout.only_link().filter(is_short)?;
                 let exports_all =
                     |it: &OpenLink| it.terms.permissions.is_none() && it.terms.border.is_none();
                 let takes_all = self.links.get(link).is_some_and(exports_all);
-                takes_all.then_some(Way::Route(link, fanout.far_stream))
+                takes_all.then_some(Destination::Route(link, fanout.remote_stream))
             }
         }
     }
 
-    fn send_train(
+    fn send_publish_batch(
         &mut self,
-        course: &Course<'_>,
-        train: Train<'_>,
+        route: &BatchRoute<'_>,
+        batch: PublishBatch<'_>,
         (routing, traffic): (Routing, Traffic),
         memo: &mut Memo,
     ) {
-        match course.way {
-            Way::Sink(slot, id) => {
+        match route.destination {
+            Destination::Sink(slot, id) => {
                 let key = sink_key(self.interest.subscription(id).sid.as_slice());
                 self.outboxes
-                    .deliver_train_to_sink(slot, (key, routing.publisher), train);
-                self.interest.count_deliveries(id, train.places.len());
+                    .deliver_publish_batch_to_sink(slot, (key, routing.publisher), batch);
+                self.interest.count_deliveries(id, batch.places.len());
                 self.counters.delivered.add(traffic);
             }
-            Way::Shards(shards) => {
+            Destination::Shards(shards) => {
                 for shard in shards.iter() {
-                    self.lanes.send_train(shard, train, routing);
+                    self.lanes.send_publish_batch(shard, batch, routing);
                 }
             }
-            Way::Route(link, _) => {
-                self.forward_train((course, link), train, (routing, traffic), memo)
+            Destination::Route(link, _) => {
+                self.forward_publish_batch((route, link), batch, (routing, traffic), memo)
             }
         }
     }
 }
 
-impl<'a> Course<'a> {
-    /// Whether the messages of a subject take the way of a self.
+impl<'a> BatchRoute<'a> {
+    /// Whether the messages of a subject have the destination of this batch.
     #[inline(always)]
     fn follows(&mut self, router: &mut Router, subject: &'a [u8], memo: &mut Memo) -> bool {
         self.branch
@@ -271,11 +289,12 @@ impl<'a> Course<'a> {
                 return true;
             }
         }
-        let is_same_way = router.way_for_train(self.scope, subject, memo) == Some(self.way);
-        if is_same_way {
+        let is_same_destination =
+            router.destination_of_batch(self.scope, subject, memo) == Some(self.destination);
+        if is_same_destination {
             self.subject = subject;
         }
-        is_same_way
+        is_same_destination
     }
 }
 

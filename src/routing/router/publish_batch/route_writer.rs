@@ -1,17 +1,18 @@
-//! Writes a train to a route. *Hot path* of clients whose stream leads on another server.
+//! Writes a batch to a route. *Hot path* of clients whose stream leads on another server.
 //!
-//! Each message gets a line of its own, and an entry in the trail if a stream owes it an answer.
+//! Each message gets a line of its own, and an entry in the request log if a stream owes it an
+//! answer.
 
-use super::Course;
-use crate::interest::{FarStream, Memo, Recipients};
+use super::BatchRoute;
+use crate::interest::{Memo, Recipients, RemoteStream};
 use crate::lanes::Routing;
 use crate::router::delivery::{Copy, Delivering, delivering};
 use crate::router::delivery_hooks::Unwatched;
 use crate::router::outbox::{Delivered, Lengths};
 use crate::router::{Router, Traffic};
 use trunkline_base::ids::Slot;
-use trunkline_protocols::protocol::message::Run;
-use trunkline_protocols::protocol::publish_batch::{TRAIN_BYTES_MAX, Train};
+use trunkline_protocols::protocol::message::UniformBatch;
+use trunkline_protocols::protocol::publish_batch::{PUBLISH_BATCH_BYTES_MAX, PublishBatch};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
 /// The verb, and the blanks behind it, the account and the subject.
@@ -19,32 +20,38 @@ const FRAME_BYTES: usize = 7;
 
 impl Router {
     #[inline(never)]
-    pub(super) fn forward_train(
+    pub(super) fn forward_publish_batch(
         &mut self,
-        (course, link): (&Course<'_>, Slot),
-        train: Train<'_>,
+        (route, link): (&BatchRoute<'_>, Slot),
+        batch: PublishBatch<'_>,
         (routing, traffic): (Routing, Traffic),
         memo: &mut Memo,
     ) {
-        let known = self.interest.answer(course.scope, course.subject, memo);
+        let known = self.interest.answer(route.scope, route.subject, memo);
         let known = known.expect("the subject has had an answer");
         let Recipients::Many(fanout) = known.answer.recipients() else {
             unreachable!("no interest changes during a train");
         };
         let each = fanout.price_here(0);
-        known.budget.charge(each * train.places.len());
+        known.budget.charge(each * batch.places.len());
         let mut watch = Unwatched;
-        let mut delivering = delivering!(self, known.tallies, known.subscribers, None, &mut watch);
-        let is_written = delivering.write_train(link, train, (routing, traffic));
-        for message in train.messages() {
+        let mut delivering = delivering!(
+            self,
+            known.delivery_counts,
+            known.subscribers,
+            None,
+            &mut watch
+        );
+        let is_written = delivering.write_publish_batch(link, batch, (routing, traffic));
+        for message in batch.messages() {
             let copy = Copy {
-                run: &Run::of_one(message),
+                uniform: &UniformBatch::of_one(message),
                 shared: None,
                 routing,
             };
             if !is_written {
                 delivering.deliver_to_links(&copy, fanout, true);
-            } else if message.reply_len > 0 && fanout.far_stream != FarStream::None {
+            } else if message.reply_len > 0 && fanout.remote_stream != RemoteStream::None {
                 delivering.await_answer(&copy, fanout, &[], true);
             }
         }
@@ -53,11 +60,12 @@ impl Router {
 
 impl Delivering<'_, Unwatched> {
     /// Writes all messages, if the route takes them as they are and no publisher is held for a
-    /// stream. Returns whether it has. The words of a train have no blanks or control characters.
-    fn write_train(
+    /// stream. Returns whether it has. The words of a batch have no blanks or control
+    /// characters.
+    fn write_publish_batch(
         &mut self,
         slot: Slot,
-        train: Train<'_>,
+        batch: PublishBatch<'_>,
         (routing, traffic): (Routing, Traffic),
     ) -> bool {
         let Some(link) = self.links.get(slot) else {
@@ -66,11 +74,11 @@ impl Delivering<'_, Unwatched> {
         let account = routing.scope.account();
         let name = link.name_of(account, self.subscribers.accounts());
         let head_max = FRAME_BYTES + name.len();
-        let bytes_max = train.bytes.len() + train.places.len() * head_max;
+        let bytes_max = batch.bytes.len() + batch.places.len() * head_max;
         let takes_all = link.has_headers
             && self.links.holds.is_empty()
             && !self.observed.as_ref().is_some_and(|all| all.observes(slot))
-            && head_max + TRAIN_BYTES_MAX <= LINE_BYTES_MAX
+            && head_max + PUBLISH_BATCH_BYTES_MAX <= LINE_BYTES_MAX
             && self.outboxes.pending(slot) + bytes_max <= link.terms.pending_max
             && writer::are_words([name, b"", b""]);
         if !takes_all {
@@ -78,7 +86,7 @@ impl Delivering<'_, Unwatched> {
         }
         // With this much room, an outbox takes all messages or none.
         let delivered = link.fill(self.outboxes, |outboxes| {
-            train.messages().fold(Delivered::No, |_, message| {
+            batch.messages().fold(Delivered::No, |_, message| {
                 let lengths = Lengths {
                     size: message.size(),
                     written_max: head_max + message.subject.len() + message.tail.len(),

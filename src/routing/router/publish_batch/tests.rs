@@ -1,8 +1,9 @@
-//! Trains have the same effects as their messages one by one, on one shard and across shards.
+//! Publish batches have the same effects as their messages one by one, on one shard and across
+//! shards.
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{LinkInterest, LinkLayer, RemoteWish, Wish};
+use crate::interest::{LinkInterest, LinkLayer, NewSubscription, RemoteSubscription};
 use crate::lanes::{self, Item, Sender};
 use crate::router::tests::route;
 use crate::router::{Counters, LostRequest, OutboxLimits, SinkGate};
@@ -43,14 +44,14 @@ const PATTERNS: [&str; 12] = [
 /// Two shards with a client and a sink each. The client of shard 0 publishes.
 struct Server {
     routers: Vec<Router>,
-    takes_trains: bool,
-    /// How many messages have been in a train on the publisher's shard.
-    in_trains: u64,
+    takes_publish_batches: bool,
+    /// How many messages have been in a batch on the publisher's shard.
+    in_publish_batches: u64,
     seconds: u64,
 }
 
 impl Server {
-    fn new(takes_trains: bool) -> Server {
+    fn new(takes_publish_batches: bool) -> Server {
         let accounts = Accounts::compile(&predefined(), AccountId::SYSTEM);
         let accounts = Arc::new(accounts.expect("they are valid"));
         let limits = OutboxLimits {
@@ -67,14 +68,14 @@ impl Server {
         };
         Server {
             routers: lanes::build(2, 4).into_iter().map(router).collect(),
-            takes_trains,
-            in_trains: 0,
+            takes_publish_batches,
+            in_publish_batches: 0,
             seconds: 0,
         }
     }
 
     fn subscribe(&mut self, (shard, slot): (usize, Slot), pattern: &str, key: u32) -> u32 {
-        let subscribed = self.routers[shard].subscribe(&Wish {
+        let subscribed = self.routers[shard].subscribe(&NewSubscription {
             account: AccountId::GLOBAL,
             slot,
             pattern: Pattern::new(pattern.as_bytes()).expect("valid"),
@@ -91,7 +92,7 @@ impl Server {
         router.links.add(route(slot, pending_max));
         let mut wanted = LinkInterest::new(slot, LinkLayer::RoutesAndHubs);
         for (text, index) in patterns.iter().zip(0..) {
-            let wish = RemoteWish {
+            let wish = RemoteSubscription {
                 account,
                 pattern: Pattern::new(text.as_bytes()).expect("valid"),
                 queue: b"",
@@ -118,7 +119,7 @@ impl Server {
         (bytes, lost)
     }
 
-    /// Publishes with a budget of `steps` for each train.
+    /// Publishes with a budget of `steps` for each batch.
     fn publish(&mut self, mut bytes: &[u8], steps: u32) {
         let (router, mut memo) = (&mut self.routers[0], Memo::default());
         let (slot, reuse) = (CLIENT, 0);
@@ -131,15 +132,16 @@ impl Server {
                 memo,
             };
             router.grant(Budget::of(steps));
-            let (reader, mut first) = (TrainReader::new(bytes, OfClient, LIMITS), memo);
-            let admits = |one: &Message<'_>, _: &mut Budget| self.takes_trains && one.size() != 7;
+            let (reader, mut first) = (PublishBatchReader::new(bytes, OfClient, LIMITS), memo);
+            let admits =
+                |one: &Message<'_>, _: &mut Budget| self.takes_publish_batches && one.size() != 7;
             let taken =
-                router.publish_train(publisher(&mut first), message.subject, reader, admits);
-            self.in_trains += taken.traffic.messages;
+                router.publish_batch(publisher(&mut first), message.subject, reader, admits);
+            self.in_publish_batches += taken.traffic.messages;
             bytes = &bytes[taken.len..];
             if taken.len == 0 {
                 let mut second = memo;
-                router.publish(publisher(&mut second), &Run::of_one(message), None);
+                router.publish(publisher(&mut second), &UniformBatch::of_one(message), None);
                 bytes = &bytes[len..];
             }
             memo = first;
@@ -185,12 +187,12 @@ impl Server {
 fn take_in(router: &mut Router, from: ShardId, item: Item<'_>, steps: u32) {
     let mut memo = Memo::default();
     match item {
-        Item::Wants(wants) => router.peer_wants(from, &wants),
+        Item::InterestUpdate(wants) => router.peer_wants(from, &wants),
         Item::Messages(carried) => _ = router.receive(&carried, &mut memo),
-        Item::Train(mut rest) => {
+        Item::PublishBatch(mut rest) => {
             while let Some(first) = rest.singly().next() {
                 router.grant(Budget::of(steps));
-                let count = router.receive_train(&rest, &mut memo);
+                let count = router.receive_publish_batch(&rest, &mut memo);
                 if count == 0 {
                     router.receive(&first, &mut memo);
                 }
@@ -223,11 +225,11 @@ fn wire(rng: &mut Rng, count: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_train_has_the_effects_of_its_messages() {
-    let mut in_trains = 0;
+fn a_publish_batch_has_the_effects_of_its_messages() {
+    let mut in_publish_batches = 0;
     for seed in 0..200 {
-        let [(expected, _), (effects, count)] = [false, true].map(|takes_trains| {
-            let (mut server, mut rng) = (Server::new(takes_trains), Rng::from_seed(seed));
+        let [(expected, _), (effects, count)] = [false, true].map(|takes_publish_batches| {
+            let (mut server, mut rng) = (Server::new(takes_publish_batches), Rng::from_seed(seed));
             server
                 .routers
                 .iter_mut()
@@ -250,20 +252,20 @@ fn a_train_has_the_effects_of_its_messages() {
                 server.publish(&wire(&mut rng, count), steps);
                 server.exchange(steps);
             }
-            (server.effects(), server.in_trains)
+            (server.effects(), server.in_publish_batches)
         });
         assert_eq!(effects, expected, "seed {seed}");
-        in_trains += count;
+        in_publish_batches += count;
     }
-    assert!(in_trains > 1000, "{in_trains}");
+    assert!(in_publish_batches > 1000, "{in_publish_batches}");
 }
 
 #[test]
 fn a_route_gets_the_same_lines_and_has_the_same_trail() {
-    let (mut in_trains, mut lost) = (0, 0);
+    let (mut in_publish_batches, mut lost) = (0, 0);
     for seed in 0..200 {
-        let [(expected, _), (effects, count)] = [false, true].map(|takes_trains| {
-            let (mut server, mut rng) = (Server::new(takes_trains), Rng::from_seed(seed));
+        let [(expected, _), (effects, count)] = [false, true].map(|takes_publish_batches| {
+            let (mut server, mut rng) = (Server::new(takes_publish_batches), Rng::from_seed(seed));
             let patterns = [(); 3].map(|()| PATTERNS[rng.below(12) as usize]);
             let (shard, room) = (rng.below(2) as usize, [900, 1 << 20][rng.below(2) as usize]);
             server.add_route(shard, &patterns, room);
@@ -272,13 +274,16 @@ fn a_route_gets_the_same_lines_and_has_the_same_trail() {
             server.exchange(1 << 20);
             (
                 (server.effects(), server.end_route(shard)),
-                server.in_trains,
+                server.in_publish_batches,
             )
         });
         assert_eq!(effects, expected, "seed {seed}");
-        (in_trains, lost) = (in_trains + count, lost + effects.1.1.len());
+        (in_publish_batches, lost) = (in_publish_batches + count, lost + effects.1.1.len());
     }
-    assert!(in_trains > 1000 && lost > 100, "{in_trains} {lost}");
+    assert!(
+        in_publish_batches > 1000 && lost > 100,
+        "{in_publish_batches} {lost}"
+    );
 }
 
 #[test]
@@ -292,7 +297,7 @@ fn acks_and_the_subjects_of_a_stream_are_not_looked_up_one_by_one() {
             let line = |number| format!("PUB {start}.{number} 0\r\n\r\n");
             server.publish((0..500).map(line).collect::<String>().as_bytes(), 1 << 20);
             server.exchange(1 << 20);
-            assert_eq!(server.in_trains, 500);
+            assert_eq!(server.in_publish_batches, 500);
             assert_eq!(server.effects()[shard].0.len(), 500);
             let misses = |router: &Router| router.interest.usage().misses;
             assert!(server.routers.iter().all(|router| misses(router) <= 1));
@@ -301,7 +306,7 @@ fn acks_and_the_subjects_of_a_stream_are_not_looked_up_one_by_one() {
 }
 
 #[test]
-fn a_closed_gate_keeps_a_train_out() {
+fn a_closed_gate_keeps_a_publish_batch_out() {
     let mut server = Server::new(true);
     server.subscribe((0, SINK), "a", 3);
     let gate = SinkGate {

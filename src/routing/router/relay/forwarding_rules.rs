@@ -12,7 +12,7 @@ use crate::router::{Outboxes, SystemApi, Watch};
 use std::borrow::Cow;
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, Slot};
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::route::delivery::is_ack;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
@@ -80,14 +80,14 @@ impl Links {
 
     /// The mark in front of a reply subject on a link.
     fn mark_for(&self, link: &OpenLink, copy: &Copy<'_>, outboxes: &Outboxes) -> Option<Mark> {
-        let (relay, reply) = (self.relay.as_ref()?, copy.run.first.reply());
+        let (relay, reply) = (self.relay.as_ref()?, copy.uniform.first.reply());
         if reply.is_empty() || is_ack(reply) {
             return None;
         }
         match link.kind {
             // A service import has replaced the reply subject.
             LinkKind::Route if copy.routing.scope.audience() == Audience::SERVED => None,
-            // The other server has a way back of its own.
+            // The other server has a reply route of its own.
             LinkKind::Route => relay
                 .passing
                 .mark
@@ -117,7 +117,7 @@ impl OpenLink {
         queue: &[u8],
         accounts: &Accounts,
     ) -> bool {
-        let (account, subject) = (copy.routing.scope.account(), copy.run.first.subject);
+        let (account, subject) = (copy.routing.scope.account(), copy.uniform.first.subject);
         match self.importer_from(account) {
             None => self.terms.exports(account, subject, queue),
             Some(own) => imported(accounts, own, account, subject)
@@ -154,7 +154,7 @@ impl<W: Watch> Delivering<'_, W> {
         let Some(link) = link.filter(|link| self.links.may_pass(link, &copy.routing)) else {
             return false;
         };
-        let (account, first) = (copy.routing.scope.account(), &copy.run.first);
+        let (account, first) = (copy.routing.scope.account(), &copy.uniform.first);
         if let Some(importer) = link.importer_from(account) {
             return self.import_to_leaf(copy, slot, importer, &names.collect::<Vec<_>>());
         }
@@ -170,7 +170,7 @@ impl<W: Watch> Delivering<'_, W> {
             return self.ask_hub(copy, slot, &names.collect::<Vec<_>>());
         }
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
-        let of_subject = self.links.way_back(link, account, first.subject);
+        let of_subject = self.links.reply_route(link, account, first.subject);
         let sender = match link.kind {
             // In this account it is from no leaf node.
             _ if copy.routing.scope.audience() == Audience::SERVED => None,
@@ -185,7 +185,7 @@ impl<W: Watch> Delivering<'_, W> {
             .map(|edge| edge.origin.clone());
         let origin = origin.as_deref().unwrap_or_default();
         if of_reply.is_none() && of_subject.is_none() {
-            if link.kind.is_leaf() && may_have_copies(copy.run) {
+            if link.kind.is_leaf() && may_have_copies(copy.uniform) {
                 let copied = link.terms.outgoing_copy(account, first.subject);
                 return self.write_with_note(copy, slot, &names, copied);
             }
@@ -197,14 +197,14 @@ impl<W: Watch> Delivering<'_, W> {
             marked(of_subject, first.subject),
             marked(of_reply, first.reply()),
         );
-        for one in copy.run.singly() {
+        for one in copy.uniform.singly() {
             let (mut tail, headers, payload) =
                 (Vec::new(), one.first.headers(), one.first.payload());
-            let run = Run::of_one(Message::write(
+            let uniform = UniformBatch::of_one(Message::write(
                 &subject, &reply, headers, payload, &mut tail,
             ));
             let copy = Copy {
-                run: &run,
+                uniform: &uniform,
                 shared: None,
                 routing: copy.routing,
             };
@@ -222,9 +222,9 @@ impl<W: Watch> Delivering<'_, W> {
         importer: AccountId,
         mut names: &[&[u8]],
     ) -> bool {
-        let (accounts, first) = (self.subscribers.accounts(), &copy.run.first);
+        let (accounts, first) = (self.subscribers.accounts(), &copy.uniform.first);
         let (exporter, mut is_wanted) = (copy.routing.scope.account(), false);
-        let has_qos = may_have_copies(copy.run);
+        let has_qos = may_have_copies(copy.uniform);
         let lacks_copy = has_qos && !imports_copy(accounts, importer, exporter, first.subject);
         for subject in imported(accounts, importer, exporter, first.subject) {
             let link = self.links.get(slot);
@@ -233,12 +233,15 @@ impl<W: Watch> Delivering<'_, W> {
             if names.is_empty() && !is_plain {
                 continue;
             }
-            let run = copy.run.with_first(Message {
+            let uniform = copy.uniform.with_first(Message {
                 subject: &subject,
                 ..*first
             });
             let groups = std::mem::take(&mut names).iter().copied();
-            let copy = Copy { run: &run, ..*copy };
+            let copy = Copy {
+                uniform: &uniform,
+                ..*copy
+            };
             let copied = link.filter(|_| has_qos).map(|link| match lacks_copy {
                 true => Copied::Missing,
                 false => link.terms.outgoing_copy(importer, &subject),

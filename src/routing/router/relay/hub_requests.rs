@@ -16,7 +16,7 @@ use std::sync::Arc;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
 impl Links {
     /// The link of `account` that leads to the same hub as `link`, or to another server of its
@@ -63,7 +63,7 @@ impl<W: Watch> Delivering<'_, W> {
         let audience = copy.routing.scope.audience();
         let may_name_account = audience == Audience::SERVED || audience.is_of_peer();
         let mut is_sent = false;
-        for one in copy.run.singly() {
+        for one in copy.uniform.singly() {
             let (message, accounts) = (&one.first, self.subscribers.accounts());
             // The hub may find the header in lines that are read in another way here.
             let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
@@ -81,7 +81,7 @@ impl<W: Watch> Delivering<'_, W> {
             let (subject, reply, mut tail) = (message.subject, message.reply(), Vec::new());
             let renamed = Message::write(subject, reply, &block, message.payload(), &mut tail);
             let copy = Copy {
-                run: &Run::of_one(renamed),
+                uniform: &UniformBatch::of_one(renamed),
                 shared: None,
                 routing: copy.routing,
             };

@@ -2,7 +2,7 @@
 //! ends.*
 //!
 //! What a link is told is a sum over the sources that it hears of, without its own origin. So the
-//! book has no copy for each link.
+//! interest table has no copy for each link.
 
 use crate::links::{LinkKind, Source};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const LEAFS: [Source; 3] = [Source::RoutedSpoke, Source::Spoke, Source::Hub];
 /// A name is a pattern, and behind a blank the queue group if there is one. The subscriptions of
 /// leaf nodes are apart, so that the list for an isolated one need not pass them.
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct InterestTable {
     inner: BTreeMap<Box<[u8]>, [u64; INNER.len()]>,
     leafs: BTreeMap<Box<[u8]>, OfLeafs>,
 }
@@ -46,7 +46,7 @@ pub(super) struct Listener<'a> {
 
 /// One source has `after` subscriptions of a name instead of `before`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shift<'a> {
+pub(super) struct WeightChange<'a> {
     pub(super) name: &'a [u8],
     pub(super) source: Source,
     /// For the sources that are leaf nodes.
@@ -55,14 +55,14 @@ pub(super) struct Shift<'a> {
     pub(super) after: u32,
 }
 
-/// How far a list of the book has come.
+/// How far a list of the interest table has come.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BookCursor {
+pub(super) struct TableCursor {
     is_among_leafs: bool,
     last: Box<[u8]>,
 }
 
-/// See [`Book`].
+/// See [`InterestTable`].
 pub(in crate::router) type Name = Box<[u8]>;
 
 pub(in crate::router) fn name_of(pattern: &[u8], queue: &[u8]) -> Name {
@@ -89,7 +89,7 @@ impl Listener<'_> {
     }
 
     /// Whether a shift changes its weight.
-    pub(super) fn is_concerned_by(self, shift: &Shift<'_>) -> bool {
+    pub(super) fn is_concerned_by(self, shift: &WeightChange<'_>) -> bool {
         let is_own = |origin: &Arc<[u8]>| self.kind.is_leaf() && **origin == *self.origin;
         self.hears(shift.name, shift.source) && !shift.origin.is_some_and(is_own)
     }
@@ -107,7 +107,7 @@ impl OfLeafs {
     }
 }
 
-impl Book {
+impl InterestTable {
     pub(super) fn is_empty(&self) -> bool {
         self.inner.is_empty() && self.leafs.is_empty()
     }
@@ -123,7 +123,7 @@ impl Book {
 
     /// Notes a shift. Returns whether other subscriptions cover it for every link, if it is one of
     /// plain subscriptions.
-    pub(super) fn note(&mut self, shift: &Shift<'_>) -> bool {
+    pub(super) fn note(&mut self, shift: &WeightChange<'_>) -> bool {
         let place = place_of(shift.source);
         let shifted =
             |sum: &mut u64| *sum = *sum + u64::from(shift.after) - u64::from(shift.before);
@@ -194,7 +194,7 @@ impl Book {
     }
 
     /// The next name of a link's list. A name may come twice.
-    pub(super) fn next(&self, cursor: &mut BookCursor, listener: Listener<'_>) -> Option<&[u8]> {
+    pub(super) fn next(&self, cursor: &mut TableCursor, listener: Listener<'_>) -> Option<&[u8]> {
         fn after<'b, T>(all: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
             let mut later = all.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
             later.next().map(|(name, _)| &**name)
@@ -236,9 +236,15 @@ mod tests {
         })
     }
 
-    fn note(book: &mut Book, name: &[u8], source: Source, origin: &[u8], both: [u32; 2]) -> bool {
+    fn note(
+        table: &mut InterestTable,
+        name: &[u8],
+        source: Source,
+        origin: &[u8],
+        both: [u32; 2],
+    ) -> bool {
         let origin = Arc::from(origin);
-        book.note(&Shift {
+        table.note(&WeightChange {
             name,
             source,
             origin: Some(&origin).filter(|_| source.is_leaf()),
@@ -249,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_leaf_node_hears_nothing_of_its_own_origin_and_an_isolated_one_of_none() {
-        let mut book = Book::default();
+        let mut table = InterestTable::default();
         let name = name_of(b"a", b"q");
         assert_eq!(split(&name), (&b"a"[..], &b"q"[..]));
         for (source, origin, weight) in [
@@ -260,7 +266,7 @@ mod tests {
             (Source::Spoke, "y", 16),
             (Source::Hub, "z", 32),
         ] {
-            note(&mut book, &name, source, origin.as_bytes(), [0, weight]);
+            note(&mut table, &name, source, origin.as_bytes(), [0, weight]);
         }
         for (kind, origin, is_isolated, weight) in [
             (LinkKind::Spoke, "x", false, 1 + 2 + 16 + 32),
@@ -273,12 +279,12 @@ mod tests {
                 origin: origin.as_bytes(),
                 is_isolated,
             };
-            assert_eq!(book.weight(&name, listener), weight, "{listener:?}");
+            assert_eq!(table.weight(&name, listener), weight, "{listener:?}");
         }
-        let spokes: Vec<_> = book.spokes(&name).collect();
+        let spokes: Vec<_> = table.spokes(&name).collect();
         assert_eq!(spokes, [(ORIGINS[0], 4), (ORIGINS[1], 16)]);
         assert_eq!(
-            (book.of_clients(&name), book.of_spokes(&name, b"x")),
+            (table.of_clients(&name), table.of_spokes(&name, b"x")),
             (1, 4)
         );
     }
@@ -290,30 +296,30 @@ mod tests {
             changes in prop::collection::vec((0..2_usize, 0..7_usize, 0..3_usize), 0..40),
             first_name in 0..2_usize,
         ) {
-            let (mut book, mut held) = (Book::default(), BTreeSet::new());
+            let (mut table, mut held) = (InterestTable::default(), BTreeSet::new());
             let sources = [&INNER[..], &LEAFS[..]].concat();
-            let heard = |book: &Book, name| -> Vec<bool> {
-                listeners().map(|it| book.weight(name, it) > 0).collect()
+            let heard = |table: &InterestTable, name| -> Vec<bool> {
+                listeners().map(|it| table.weight(name, it) > 0).collect()
             };
             for change @ (name, source, origin) in changes {
                 let both = if held.remove(&change) { [1, 0] } else { [0, 1] };
                 held.extend((both[1] > 0).then_some(change));
                 let name = NAMES[first_name + name];
-                let before = heard(&book, name);
-                let is_covered = note(&mut book, name, sources[source], ORIGINS[origin], both);
-                prop_assert!(!is_covered || heard(&book, name) == before);
+                let before = heard(&table, name);
+                let is_covered = note(&mut table, name, sources[source], ORIGINS[origin], both);
+                prop_assert!(!is_covered || heard(&table, name) == before);
             }
             for listener in listeners() {
-                let mut cursor = BookCursor::default();
+                let mut cursor = TableCursor::default();
                 let listed: Vec<_> =
-                    std::iter::from_fn(|| book.next(&mut cursor, listener)).collect();
-                let is_missing = |name| book.weight(name, listener) > 0 && !listed.contains(&name);
+                    std::iter::from_fn(|| table.next(&mut cursor, listener)).collect();
+                let is_missing = |name| table.weight(name, listener) > 0 && !listed.contains(&name);
                 prop_assert!(!NAMES.into_iter().any(is_missing));
             }
             for (name, source, origin) in held {
-                note(&mut book, NAMES[first_name + name], sources[source], ORIGINS[origin], [1, 0]);
+                note(&mut table, NAMES[first_name + name], sources[source], ORIGINS[origin], [1, 0]);
             }
-            prop_assert!(book.is_empty());
+            prop_assert!(table.is_empty());
         }
     }
 }

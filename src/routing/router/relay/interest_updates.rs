@@ -1,9 +1,9 @@
-//! The lines of interest that follow from the book. *When a subscription begins or ends.*
+//! The lines of interest that follow from the interest table. *When a subscription begins or ends.*
 //!
 //! Invariant: a line is written only if it changes what the other server knows. While a link gets
 //! its list, a line may come twice.
 
-use super::interest_table::{self, Book, BookCursor, Name, Shift};
+use super::interest_table::{self, InterestTable, Name, TableCursor, WeightChange};
 use super::{Links, OpenLink};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::Entry;
@@ -21,7 +21,7 @@ use trunkline_protocols::protocol::route::writer;
 #[derive(Clone, Debug, Default)]
 pub struct RelayCursor {
     account: AccountId,
-    book: BookCursor,
+    table: TableCursor,
 }
 
 /// The patterns that an account takes from leaf nodes without a subscription.
@@ -48,12 +48,12 @@ impl Announcer<'_> {
     }
 
     pub(super) fn relay_clients(&mut self, account: AccountId, name: &[u8], after: u32) {
-        let book = self
+        let table = self
             .links
             .relay
             .as_ref()
-            .and_then(|it| it.books.get(&account));
-        let before = book.map_or(0, |book| book.of_clients(name));
+            .and_then(|it| it.tables.get(&account));
+        let before = table.map_or(0, |table| table.of_clients(name));
         self.shift_inner(account, name, Source::Clients, [before, after]);
     }
 
@@ -64,7 +64,7 @@ impl Announcer<'_> {
         source: Source,
         [before, after]: [u32; 2],
     ) {
-        let shift = Shift {
+        let shift = WeightChange {
             name,
             source,
             origin: None,
@@ -138,14 +138,14 @@ impl Announcer<'_> {
     }
 
     /// Notes a shift, and tells the links for which it is news.
-    pub(super) fn shift(&mut self, account: AccountId, shift: &Shift<'_>) {
+    pub(super) fn shift(&mut self, account: AccountId, shift: &WeightChange<'_>) {
         let Some(mut relay) = self.links.relay.take_if(|_| shift.before != shift.after) else {
             return;
         };
         self.links.note_for_moving(account, shift);
         let entry = entry_of(account, shift.name);
-        let book = relay.books.entry(account).or_default();
-        let is_covered = book.note(shift) && entry.queue.is_empty();
+        let table = relay.tables.entry(account).or_default();
+        let is_covered = table.note(shift) && entry.queue.is_empty();
         let is_own = matches!(shift.source, Source::Clients | Source::Spoke);
         if is_own && shift.before == 0 && relay.gateway.is_some() {
             relay.subscribed_at.insert(account, self.now);
@@ -154,7 +154,7 @@ impl Announcer<'_> {
             let isolated = (!shift.source.is_leaf()).then_some(&leafs.isolated);
             leafs.open.iter().chain(isolated.into_iter().flatten())
         });
-        let mut telling = Telling {
+        let mut telling = InterestLine {
             accounts: self.interest.accounts(),
             outboxes: &mut self.outboxes,
             gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
@@ -164,9 +164,9 @@ impl Announcer<'_> {
             telling.steps += price::OPERATION;
             let link = self.links.get_mut(*slot);
             if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
-                let weight = book.weight(shift.name, link.listener());
-                // A name can move from a part of the book that the list has not reached to one that
-                // it has passed.
+                let weight = table.weight(shift.name, link.listener());
+                // A name can move from a part of the interest table that the list has not reached
+                // to one that it has passed.
                 let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
                 // The list will have it. A link hears of its account before that begins.
                 let is_early = shift.source == Source::Account
@@ -180,7 +180,7 @@ impl Announcer<'_> {
             }
         }
         if let Some(origin) = shift.origin.filter(|_| shift.source == Source::Spoke) {
-            let weight = book.of_spokes(shift.name, origin);
+            let weight = table.of_spokes(shift.name, origin);
             if is_news(LinkKind::Route, entry, shift, weight) {
                 for route in self.links.iter() {
                     telling.tell_route(route, entry, origin, weight);
@@ -188,8 +188,8 @@ impl Announcer<'_> {
             }
         }
         let steps = telling.steps;
-        if book.is_empty() {
-            relay.books.remove(&account);
+        if table.is_empty() {
+            relay.tables.remove(&account);
         }
         self.links.relay = Some(relay);
         self.interest.budget.charge(steps);
@@ -210,9 +210,9 @@ impl Announcer<'_> {
         let of_clients = u64::from(self.weight_on_links(entry).max(of_responses));
         let is_fading = self.links.is_fading(entry);
         let relay = self.links.relay.take();
-        let book = relay.as_ref().and_then(|relay| relay.books.get(&account));
+        let table = relay.as_ref().and_then(|relay| relay.tables.get(&account));
         let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
-        let mut telling = Telling {
+        let mut telling = InterestLine {
             accounts: self.interest.accounts(),
             outboxes: &mut self.outboxes,
             gateway: gateway.map_or("", |(name, _)| name),
@@ -222,8 +222,8 @@ impl Announcer<'_> {
             let weight = match (link.kind, origin) {
                 // Its subscriber may just be moving. The link is told when that is clear.
                 (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
-                (_, Some(origin)) => Some(book.map_or(0, |book| book.of_spokes(name, origin))),
-                (_, None) => Some(book.map_or(0, |book| book.weight(name, link.listener()))),
+                (_, Some(origin)) => Some(table.map_or(0, |table| table.of_spokes(name, origin))),
+                (_, None) => Some(table.map_or(0, |table| table.weight(name, link.listener()))),
             };
             match weight.filter(|weight| *weight > 0 || takes_back) {
                 Some(weight) if link.kind == LinkKind::Route => {
@@ -238,8 +238,8 @@ impl Announcer<'_> {
         self.interest.budget.charge(steps);
     }
 
-    /// Tells a link of the next name in the books. Takes it back if only the permissions `before`
-    /// have imported it. Returns `false` at the end.
+    /// Tells a link of the next name in the interest tables. Takes it back if only the permissions
+    /// `before` have imported it. Returns `false` at the end.
     pub fn tell_relayed_next(
         &mut self,
         slot: Slot,
@@ -249,13 +249,13 @@ impl Announcer<'_> {
         let Some(relay) = self.links.relay.take() else {
             return false;
         };
-        let mut telling = Telling {
+        let mut telling = InterestLine {
             accounts: self.interest.accounts(),
             outboxes: &mut self.outboxes,
             gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
             steps: price::LOOK_UP,
         };
-        let has_more = telling.list_next(&relay.books, &mut self.links, slot, cursor, before);
+        let has_more = telling.list_next(&relay.tables, &mut self.links, slot, cursor, before);
         let steps = telling.steps;
         self.links.relay = Some(relay);
         self.interest.budget.charge(steps);
@@ -276,7 +276,7 @@ impl Links {
 
     /// Notes a shift for the links that are between two shards, and hear of it.
     #[inline]
-    fn note_for_moving(&mut self, account: AccountId, shift: &Shift<'_>) {
+    fn note_for_moving(&mut self, account: AccountId, shift: &WeightChange<'_>) {
         for slot in self.moving.slots() {
             let Some(link) = self.get(slot) else {
                 continue;
@@ -294,12 +294,12 @@ impl Links {
 }
 
 /// Whether a link that has this weight after a shift must hear of it. Gateways hear no weights.
-fn is_news(kind: LinkKind, entry: Entry<'_>, shift: &Shift<'_>, weight: u64) -> bool {
+fn is_news(kind: LinkKind, entry: Entry<'_>, shift: &WeightChange<'_>, weight: u64) -> bool {
     let has_weight = !entry.queue.is_empty() && kind != LinkKind::GatewayIn;
     has_weight || weight == 0 || shift.before == 0 && weight == u64::from(shift.after)
 }
 
-struct Telling<'a> {
+struct InterestLine<'a> {
     accounts: &'a Accounts,
     outboxes: &'a mut Outboxes,
     /// The name of this server's gateway.
@@ -307,10 +307,10 @@ struct Telling<'a> {
     steps: usize,
 }
 
-impl Telling<'_> {
+impl InterestLine<'_> {
     fn list_next(
         &mut self,
-        books: &BTreeMap<AccountId, Book>,
+        tables: &BTreeMap<AccountId, InterestTable>,
         links: &mut Links,
         slot: Slot,
         cursor: &mut RelayCursor,
@@ -321,22 +321,22 @@ impl Telling<'_> {
             .filter(|it| it.kind != LinkKind::GatewayOut)?;
         let only = link.edge.as_ref().and_then(|edge| edge.account);
         let first = only.map_or(cursor.account, |only| only.max(cursor.account));
-        let (account, book) = books.range(first..).next()?;
+        let (account, table) = tables.range(first..).next()?;
         if only.is_some_and(|only| only != *account) {
             return None;
         }
         if cursor.account != *account {
-            (cursor.account, cursor.book) = (*account, BookCursor::default());
+            (cursor.account, cursor.table) = (*account, TableCursor::default());
         }
-        let Some(name) = book.next(&mut cursor.book, link.listener()) else {
-            (cursor.account, cursor.book) = (AccountId(account.0 + 1), BookCursor::default());
+        let Some(name) = table.next(&mut cursor.table, link.listener()) else {
+            (cursor.account, cursor.table) = (AccountId(account.0 + 1), TableCursor::default());
             return Some(());
         };
         let entry = entry_of(*account, name);
         if link.kind == LinkKind::Route {
             let imports = |terms: &LinkTerms| terms.imports(entry.account, entry.pattern);
             let is_withdrawn = before.is_some_and(imports) && !imports(&link.terms);
-            for (origin, weight) in book.spokes(name) {
+            for (origin, weight) in table.spokes(name) {
                 if is_withdrawn {
                     self.steps += price::LOOK_UP + entry.pattern.len() / price::COPIED;
                     link.tell(entry, origin, 0, self.accounts, self.outboxes);
@@ -344,7 +344,7 @@ impl Telling<'_> {
                     self.tell_route(link, entry, origin, weight);
                 }
             }
-        } else if let weight @ 1.. = book.weight(name, link.listener()) {
+        } else if let weight @ 1.. = table.weight(name, link.listener()) {
             self.tell(link, entry, weight);
         }
         Some(())

@@ -1,13 +1,13 @@
 //! Interest and messages from link to link, on a server with leaf nodes or gateways. Each of its
-//! shards has a [`Relay`], and those that are prepared for links have the books too
+//! shards has a [`Relay`], and those that are prepared for links have the interest tables too
 //! (docs/decisions/0026).
 //!
 //! | file | what |
 //! |---|---|
 //! | this one | which links there are |
 //! | `interest_table` | all subscriptions by name, with where they are |
-//! | `remote_subscriptions` | what a link puts into the books of all shards |
-//! | `interest_updates` | the lines of interest that follow from the book |
+//! | `remote_subscriptions` | what a link puts into the interest tables of all shards |
+//! | `interest_updates` | the lines of interest that follow from the interest table |
 //! | `forwarding_rules` | whether a message may go on a link, and in which form |
 //! | `message_origin` | what the line of a message has said beside it |
 //! | `mqtt_copies` | whether the copy of an MQTT message goes along with it |
@@ -35,10 +35,10 @@ use crate::links::LinkKind;
 use crate::router::announcer::Announcer;
 use crate::router::link_directory::LinkRegistry;
 use crate::router::link_preparation::LinkPreparer;
-use interest_table::{Book, Listener};
+use interest_table::{InterestTable, Listener};
 use interest_updates::ImplicitInterest;
 use message_origin::Passing;
-use reply_routes::WaysBack;
+use reply_routes::ReplyRoutes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub(super) use reply_routes::ReplyRouter;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    books: BTreeMap<AccountId, Book>,
+    tables: BTreeMap<AccountId, InterestTable>,
     leafs: BTreeMap<AccountId, Leafs>,
     inbound: BTreeSet<Slot>,
     outbound: BTreeSet<Slot>,
@@ -66,7 +66,7 @@ pub(super) struct Relay {
     gateway: Option<(String, Mark)>,
     /// When each account has last got a subscription of which gateways are told.
     subscribed_at: BTreeMap<AccountId, Now>,
-    ways_back: WaysBack,
+    reply_routes: ReplyRoutes,
     /// Of the message that is being routed.
     passing: Passing,
     /// Of the next message from each shard.
@@ -233,8 +233,8 @@ impl LinkPreparer<'_> {
 }
 
 impl Announcer<'_> {
-    /// Puts the clients' subscriptions of the next pattern into the books. Returns `false` at the
-    /// end.
+    /// Puts the clients' subscriptions of the next pattern into the interest tables. Returns
+    /// `false` at the end.
     pub(super) fn book_next_clients(&mut self, cursor: &mut Cursor) -> bool {
         let mut found = Vec::new();
         let has_more = self.interest.walk_ledger(cursor, |entry, weight| {

@@ -14,7 +14,7 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::config::mqtt::is_copy;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, with_subject_of_copy};
 
 /// The subjects by which the devices on one side of a link can use a session store on the other
@@ -83,8 +83,8 @@ impl<W: Watch> Delivering<'_, W> {
         let link = self.links.get(slot);
         let limit = link.and_then(|link| Some(link.terms.border.as_ref()?.size_limit));
         let mut is_wanted = false;
-        for one in copy.run.singly() {
-            let kept = self.noted_tail(&one.first, copied, copy.run.count == 1);
+        for one in copy.uniform.singly() {
+            let kept = self.noted_tail(&one.first, copied, copy.uniform.count == 1);
             let noted = kept.as_ref().map(|kept| Message {
                 tail: &kept.tail[..],
                 line_len: kept.line_len,
@@ -98,7 +98,7 @@ impl<W: Watch> Delivering<'_, W> {
                     Some(_) => tail.filter(|tail| tail.len() >= SHARED_TAIL_BYTES),
                     None => copy.shared,
                 },
-                run: &Run::of_one(noted.unwrap_or(one.first)),
+                uniform: &UniformBatch::of_one(noted.unwrap_or(one.first)),
                 routing: copy.routing,
             };
             is_wanted |= self.write_to_link(&copy, slot, names.clone(), b"");
@@ -107,7 +107,7 @@ impl<W: Watch> Delivering<'_, W> {
     }
 
     /// The tail of a message with a note, if it needs one. For a message that `is_alone` in its
-    /// run, the tail is written once for all links.
+    /// uniform batch, the tail is written once for all links.
     fn noted_tail(
         &mut self,
         message: &Message<'_>,

@@ -1,24 +1,24 @@
-//! The subscriptions behind a link, in the books of all shards. *When a subscription begins or ends
-//! behind it.*
+//! The subscriptions behind a link, in the interest tables of all shards. *When a subscription
+//! begins or ends behind it.*
 //!
-//! Each shard that is prepared for links has books of its own, and is a *reader*. It hears of the
-//! clients of other shards as any shard does. Of their links it hears by the announcements here,
-//! which arrive before any message that is published later.
+//! Each shard that is prepared for links has interest tables of its own, and is a *reader*. It
+//! hears of the clients of other shards as any shard does. Of their links it hears by the
+//! announcements here, which arrive before any message that is published later.
 //!
 //! Invariant: a reader hears of a change only if it has the weight before it. A new reader gets the
 //! names of a link in their order, and the changes of those that it has got.
 
-use super::interest_table::{self, Name, Shift};
+use super::interest_table::{self, Name, WeightChange};
 use super::interest_updates::entry_of;
 use super::{Links, Router};
 use crate::interest::Interest;
 use crate::interest::LinkInterest;
-use crate::interest::RemoteWish;
-use crate::interest::{Entry, Layer, Wants};
+use crate::interest::RemoteSubscription;
+use crate::interest::{Entry, InterestUpdate, Layer};
 use crate::lanes::Lanes;
 use crate::links::{LinkKind, Source};
+use crate::router::LimitExceeded;
 use crate::router::Outboxes;
-use crate::router::TooMuch;
 use crate::router::announcer::Announcer;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -28,14 +28,14 @@ use trunkline_base::clock::Now;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::{AccountId, ShardSet};
 
-/// The weights that one link has put into the books, so that they can be taken out.
+/// The weights that one link has put into the interest tables, so that they can be taken out.
 #[derive(Debug)]
 pub struct Relayed {
     kind: LinkKind,
     origin: Arc<[u8]>,
     /// For what stream imports make of a leaf node's subscriptions. It is another origin, so that
     /// the same leaf node hears of these in the exporting account.
-    origin_of_shadows: Arc<[u8]>,
+    origin_of_imported: Arc<[u8]>,
     weights: BTreeMap<Tagged, u32>,
     /// The readers that have all of them.
     informed: ShardSet,
@@ -60,7 +60,7 @@ impl Relayed {
     pub fn new(kind: LinkKind, origin: Arc<[u8]>) -> Relayed {
         Relayed {
             kind,
-            origin_of_shadows: [&*origin, b"+"].concat().into(),
+            origin_of_imported: [&*origin, b"+"].concat().into(),
             origin,
             weights: BTreeMap::new(),
             informed: ShardSet::EMPTY,
@@ -86,7 +86,7 @@ impl Relayed {
             LinkKind::Route if tag.is_empty() => (Source::Route, None),
             LinkKind::Route => (Source::RoutedSpoke, Some(tag.into())),
             LinkKind::Spoke if tag.is_empty() => (Source::Spoke, Some(Arc::clone(&self.origin))),
-            LinkKind::Spoke => (Source::Spoke, Some(Arc::clone(&self.origin_of_shadows))),
+            LinkKind::Spoke => (Source::Spoke, Some(Arc::clone(&self.origin_of_imported))),
             LinkKind::Hub => (Source::Hub, Some(Arc::clone(&self.origin))),
             LinkKind::GatewayIn | LinkKind::GatewayOut => (Source::Gateway, None),
         }
@@ -102,7 +102,7 @@ impl Relayed {
 }
 
 impl Links {
-    /// The shards whose books need the subscriptions behind a kind of link.
+    /// The shards whose interest tables need the subscriptions behind a kind of link.
     fn readers_for(&self, kind: LinkKind) -> ShardSet {
         let is_heard = |may_have_leafs| may_have_leafs || kind != LinkKind::GatewayOut;
         match &self.relay {
@@ -199,7 +199,7 @@ impl RemoteSubscriptions<'_> {
         }
     }
 
-    /// Changes a weight in the books of these shards.
+    /// Changes a weight in the interest tables of these shards.
     fn share_shift(
         &mut self,
         relayed: &Relayed,
@@ -217,12 +217,12 @@ impl RemoteSubscriptions<'_> {
             let mut facts = Vec::new();
             facts.numbers(&[readers.bits(), number, before.into()]);
             facts.extend_from_slice(origin.as_deref().unwrap_or_default());
-            let wants = Wants::new(Layer::book(*account), name, &facts, after);
+            let wants = InterestUpdate::new(Layer::interest_table(*account), name, &facts, after);
             self.lanes.announce_change(&wants);
             self.interest.budget.charge(price::SUBSCRIPTION);
         }
         if readers.contains(own) {
-            let shift = Shift {
+            let shift = WeightChange {
                 name,
                 source,
                 origin: origin.as_ref(),
@@ -234,7 +234,7 @@ impl RemoteSubscriptions<'_> {
     }
 
     /// Follows what another shard has announced in `share_shift`.
-    pub(in crate::router) fn note_shift(&mut self, wants: &Wants<'_>) {
+    pub(in crate::router) fn note_shift(&mut self, wants: &InterestUpdate<'_>) {
         let mut facts = wants.queue;
         let [readers, source, before] = facts.numbers().expect("a shard has packed them");
         if !ShardSet::from_bits(readers).contains(self.lanes.shard()) {
@@ -242,7 +242,7 @@ impl RemoteSubscriptions<'_> {
         }
         let source = SOURCES[usize::try_from(source).unwrap_or(usize::MAX)];
         let origin = source.is_leaf().then(|| Arc::from(facts));
-        let shift = Shift {
+        let shift = WeightChange {
             name: wants.pattern,
             source,
             origin: origin.as_ref(),
@@ -262,9 +262,9 @@ impl RemoteSubscriptions<'_> {
     pub fn set_link_interest(
         &mut self,
         wanted: &mut LinkInterest,
-        wish: &RemoteWish<'_>,
+        wish: &RemoteSubscription<'_>,
         weight: u32,
-    ) -> Result<bool, TooMuch> {
+    ) -> Result<bool, LimitExceeded> {
         let Self {
             interest, lanes, ..
         } = self;

@@ -1,8 +1,8 @@
 //! Replies that must find a subscription of which no link has told yet. *Off the hot path.*
 //!
 //! Between clusters, interest and messages take different connections. So a request can overtake
-//! the subscription for its reply, and its server marks the reply subject. A **way back** stands in
-//! for that subscription until it comes, or for two seconds. What takes it gets the mark again.
+//! the subscription for its reply, and its server marks the reply subject. A **reply route** stands
+//! in for that subscription until it comes, or for two seconds. What takes it gets the mark again.
 //!
 //! nats-server gives a marked reply to that one gateway only, and the requester's server publishes
 //! it for all others. Trunkline publishes it as usual. So the marked reply of a Trunkline is not
@@ -10,12 +10,13 @@
 //! it goes to that gateway alone, and the others get what the requester's server publishes.
 //!
 //! The request, the link and the responder may be on three shards. So the shard of the request
-//! announces the way back before it passes the request on, and each shard ends it at the same time.
+//! announces the reply route before it passes the request on, and each shard ends it at the same
+//! time.
 
 use super::forwarding_rules::UNKNOWN_FOR;
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Interest;
-use crate::interest::{Layer, Memo, Recipients, Scope, Wants, WayBack};
+use crate::interest::{InterestUpdate, Layer, Memo, Recipients, ReplyRoute, Scope};
 use crate::lanes::Lanes;
 use crate::links::{LinkKind, Source};
 use crate::router::Outboxes;
@@ -30,12 +31,12 @@ use trunkline_base::subject::{Pattern, is_imported_reply, matches};
 use trunkline_protocols::protocol::route::marks::Mark;
 
 /// A further one ends the oldest.
-const WAYS_MAX: usize = 4096;
+const ROUTES_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct WaysBack {
+pub(super) struct ReplyRoutes {
     /// By reply subject. Few subjects have more than one.
-    all: BTreeMap<Box<[u8]>, Vec<Way>>,
+    all: BTreeMap<Box<[u8]>, Vec<PendingRoute>>,
     /// How many each link has.
     counts: BTreeMap<LinkName, usize>,
     /// When each ends. Some have ended already.
@@ -43,58 +44,66 @@ pub(super) struct WaysBack {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Way {
+struct PendingRoute {
     link: LinkName,
     account: AccountId,
     mark: Mark,
     /// It lasts for its whole time. A reply that is between two shards when its detour ends would
     /// miss the subscribers on the first one.
     is_detour: bool,
-    /// The shard has had books when it began.
+    /// The shard has had interest tables when it began.
     is_in_book: bool,
 }
 
-impl WaysBack {
+impl ReplyRoutes {
     #[inline]
-    fn find(&self, link: LinkName, account: AccountId, reply: &[u8]) -> Option<&Way> {
-        let mut ways = self.all.get(reply)?.iter();
-        ways.find(|way| way.link == link && way.account == account)
+    fn find(&self, link: LinkName, account: AccountId, reply: &[u8]) -> Option<&PendingRoute> {
+        let mut routed_replies = self.all.get(reply)?.iter();
+        routed_replies.find(|route| route.link == link && route.account == account)
     }
 }
 
 impl Links {
-    /// The mark of a subject on a link, if it takes a way back there.
+    /// The mark of a subject on a link, if it takes a reply route there.
     #[inline]
-    pub(super) fn way_back(
+    pub(super) fn reply_route(
         &self,
         link: &OpenLink,
         account: AccountId,
         subject: &[u8],
     ) -> Option<Mark> {
-        let ways = self.ways_back().filter(|ways| !ways.all.is_empty())?;
-        Some(ways.find(link.name(), account, subject)?.mark)
+        let routed_replies = self
+            .reply_routes()
+            .filter(|routed_replies| !routed_replies.all.is_empty())?;
+        Some(routed_replies.find(link.name(), account, subject)?.mark)
     }
 
-    /// When `end_old_ways_back` has something to do.
+    /// When `end_old_reply_routes` has something to do.
     #[inline]
-    pub fn way_back_ends_at(&self) -> Option<Now> {
-        Some(self.ways_back()?.ends.front()?.0)
+    pub fn reply_route_ends_at(&self) -> Option<Now> {
+        Some(self.reply_routes()?.ends.front()?.0)
     }
 
-    /// The subjects of an account's ways back. The books of two shards may differ in these.
-    pub(in crate::router) fn ways_back_in(&self, account: AccountId) -> Vec<Box<[u8]>> {
-        let all = self.ways_back().into_iter().flat_map(|ways| &ways.all);
-        let own = all.filter(|(_, ways)| ways.iter().any(|way| way.account == account));
+    /// The subjects of an account's reply routes. The interest tables of two shards may differ in
+    /// these.
+    pub(in crate::router) fn reply_routes_in(&self, account: AccountId) -> Vec<Box<[u8]>> {
+        let all = self
+            .reply_routes()
+            .into_iter()
+            .flat_map(|routed_replies| &routed_replies.all);
+        let own = all.filter(|(_, routed_replies)| {
+            routed_replies.iter().any(|route| route.account == account)
+        });
         own.map(|(reply, _)| reply.clone()).collect()
     }
 
     #[inline]
-    fn ways_back(&self) -> Option<&WaysBack> {
-        Some(&self.relay.as_ref()?.ways_back)
+    fn reply_routes(&self) -> Option<&ReplyRoutes> {
+        Some(&self.relay.as_ref()?.reply_routes)
     }
 }
 
-/// Begins, renews and ends the ways back.
+/// Begins, renews and ends the reply routes.
 #[derive(Debug)]
 pub struct ReplyRouter<'a> {
     pub(in crate::router) interest: &'a mut Interest,
@@ -129,7 +138,7 @@ impl ReplyRouter<'_> {
     }
 
     /// A message with a marked reply subject has come on the link `from`.
-    pub fn begin_way_back(&mut self, from: Slot, account: AccountId, reply: &[u8], mark: Mark) {
+    pub fn begin_reply_route(&mut self, from: Slot, account: AccountId, reply: &[u8], mark: Mark) {
         let is_it =
             |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
         let gateway = self.links.peers().find(is_it);
@@ -142,11 +151,12 @@ impl ReplyRouter<'_> {
         let (name, is_gateway) = (link.name(), leaf.is_none());
         // nats-server does not do that with the responses of service imports.
         let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
-        // Only the shard of the link knows whether the way back has been replaced.
+        // Only the shard of the link knows whether the reply route has been replaced.
         let is_here = self.links.named(name).is_some();
-        let ways = self.links.ways_back();
-        if ways.is_none_or(|ways| is_here && ways.find(name, account, reply).is_some())
-            || !is_here && self.is_told_elsewhere(name, account, reply)
+        let routed_replies = self.links.reply_routes();
+        if routed_replies.is_none_or(|routed_replies| {
+            is_here && routed_replies.find(name, account, reply).is_some()
+        }) || !is_here && self.is_told_elsewhere(name, account, reply)
         {
             return;
         }
@@ -159,9 +169,9 @@ impl ReplyRouter<'_> {
         let flags = [name.is_accepted_leaf, publishes_anew && has_others].map(u64::from);
         let ends_at = self.now.after(UNKNOWN_FOR).nanos();
         facts.numbers(&[name.number.0, flags[0], flags[1], ends_at]);
-        let wants = Wants::new(Layer::ways_back(account), reply, &facts, 1);
+        let wants = InterestUpdate::new(Layer::reply_routes(account), reply, &facts, 1);
         self.lanes.announce_change(&wants);
-        self.note_way_back(&wants);
+        self.note_reply_route(&wants);
     }
 
     /// Whether the gateway of another shard is known to have told of exactly this subject. That
@@ -198,8 +208,8 @@ impl ReplyRouter<'_> {
         }
     }
 
-    /// Follows what `begin_way_back` has announced, on any shard.
-    pub(in crate::router) fn note_way_back(&mut self, wants: &Wants<'_>) {
+    /// Follows what `begin_reply_route` has announced, on any shard.
+    pub(in crate::router) fn note_reply_route(&mut self, wants: &InterestUpdate<'_>) {
         let (account, reply) = (wants.layer.account(), wants.pattern);
         let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
         let numbers = facts.numbers().expect("they follow the mark");
@@ -210,138 +220,161 @@ impl ReplyRouter<'_> {
             is_accepted_leaf: is_accepted_leaf > 0,
         };
         let is_in_book = self.links.keeps_books();
-        let ways = self.links.relay.as_mut().map(|relay| &mut relay.ways_back);
+        let routed_replies = self
+            .links
+            .relay
+            .as_mut()
+            .map(|relay| &mut relay.reply_routes);
         // A shard without sessions may have slept through it.
-        let ways = ways.filter(|_| self.now < ends_at);
-        let Some(ways) = ways.filter(|ways| ways.find(link, account, reply).is_none()) else {
+        let routed_replies = routed_replies.filter(|_| self.now < ends_at);
+        let Some(routed_replies) = routed_replies
+            .filter(|routed_replies| routed_replies.find(link, account, reply).is_none())
+        else {
             return;
         };
-        ways.all.entry(reply.into()).or_default().push(Way {
-            link,
-            account,
-            mark,
-            is_detour: is_detour > 0,
-            is_in_book,
-        });
-        *ways.counts.entry(link).or_default() += 1;
-        ways.ends.push_back((ends_at, link, account, reply.into()));
-        self.renew_way_back(account, reply);
+        routed_replies
+            .all
+            .entry(reply.into())
+            .or_default()
+            .push(PendingRoute {
+                link,
+                account,
+                mark,
+                is_detour: is_detour > 0,
+                is_in_book,
+            });
+        *routed_replies.counts.entry(link).or_default() += 1;
+        routed_replies
+            .ends
+            .push_back((ends_at, link, account, reply.into()));
+        self.renew_reply_route(account, reply);
         self.announcer()
             .shift_inner(account, reply, Source::Gateway, [0, is_in_book.into()]);
-        self.end_old_ways_back();
+        self.end_old_reply_routes();
     }
 
-    pub fn end_old_ways_back(&mut self) {
+    pub fn end_old_reply_routes(&mut self) {
         while let Some(relay) = &mut self.links.relay {
-            let ends = &mut relay.ways_back.ends;
-            let is_due = ends.len() > WAYS_MAX || ends.front().is_some_and(|it| it.0 <= self.now);
+            let ends = &mut relay.reply_routes.ends;
+            let is_due = ends.len() > ROUTES_MAX || ends.front().is_some_and(|it| it.0 <= self.now);
             let Some((_, link, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
                 return;
             };
-            self.end_way_back(link, account, &reply);
+            self.end_reply_route(link, account, &reply);
         }
     }
 
-    /// A link has told of a plain subscription: the ways back that it serves are not needed.
+    /// A link has told of a plain subscription: the reply routes that it serves are not needed.
     #[inline]
-    pub fn replace_ways_back(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
-        if self.links.way_back_ends_at().is_some() {
-            self.end_served_ways(slot, account, pattern);
+    pub fn replace_reply_routes(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
+        if self.links.reply_route_ends_at().is_some() {
+            self.end_served_routes(slot, account, pattern);
         }
     }
 
     #[inline(never)]
-    fn end_served_ways(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
+    fn end_served_routes(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
         let Some(link) = self.links.get(slot).map(OpenLink::name) else {
             return;
         };
         if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-            let way = (self.links.ways_back()).and_then(|all| all.find(link, account, pattern));
-            if way.is_some_and(|way| !way.is_detour) {
-                self.end_way_back(link, account, pattern);
+            let route =
+                (self.links.reply_routes()).and_then(|all| all.find(link, account, pattern));
+            if route.is_some_and(|route| !route.is_detour) {
+                self.end_reply_route(link, account, pattern);
             }
             return;
         }
-        let is_served = |way: &Way, reply: &[u8]| {
-            way.account == account && !way.is_detour && matches(pattern, reply)
+        let is_served = |route: &PendingRoute, reply: &[u8]| {
+            route.account == account && !route.is_detour && matches(pattern, reply)
         };
-        for (account, reply) in self.ways_back_on(link, is_served) {
-            self.end_way_back(link, account, &reply);
+        for (account, reply) in self.reply_routes_on(link, is_served) {
+            self.end_reply_route(link, account, &reply);
         }
     }
 
     /// A link has begun, ended or moved.
-    pub(in crate::router) fn renew_ways_back_on(&mut self, link: LinkName) {
-        for (account, reply) in self.ways_back_on(link, |_, _| true) {
-            self.renew_way_back(account, &reply);
+    pub(in crate::router) fn renew_reply_routes_on(&mut self, link: LinkName) {
+        for (account, reply) in self.reply_routes_on(link, |_, _| true) {
+            self.renew_reply_route(account, &reply);
         }
     }
 
-    /// The accounts and subjects of some ways back of a link.
-    fn ways_back_on(
+    /// The accounts and subjects of some reply routes of a link.
+    fn reply_routes_on(
         &mut self,
         link: LinkName,
-        is_wanted: impl Fn(&Way, &[u8]) -> bool,
+        is_wanted: impl Fn(&PendingRoute, &[u8]) -> bool,
     ) -> Vec<(AccountId, Box<[u8]>)> {
-        let ways = self.links.ways_back();
-        let Some(ways) = ways.filter(|ways| ways.counts.contains_key(&link)) else {
+        let routed_replies = self.links.reply_routes();
+        let Some(routed_replies) =
+            routed_replies.filter(|routed_replies| routed_replies.counts.contains_key(&link))
+        else {
             return Vec::new();
         };
         let mut found = Vec::new();
-        for (reply, all) in &ways.all {
+        for (reply, all) in &routed_replies.all {
             let own = all
                 .iter()
                 .filter(|it| it.link == link && is_wanted(it, reply));
-            found.extend(own.map(|way| (way.account, reply.clone())));
+            found.extend(own.map(|route| (route.account, reply.clone())));
         }
-        self.interest.budget.charge(ways.all.len() * price::NODE);
+        self.interest
+            .budget
+            .charge(routed_replies.all.len() * price::NODE);
         found
     }
 
-    /// Lets the messages of a subject go where the links of its ways back are now.
-    fn renew_way_back(&mut self, account: AccountId, reply: &[u8]) {
+    /// Lets the messages of a subject go where the links of its reply routes are now.
+    fn renew_reply_route(&mut self, account: AccountId, reply: &[u8]) {
         let links = &self.links;
-        let all = links.ways_back().and_then(|ways| ways.all.get(reply));
-        let mut found: Option<WayBack> = None;
-        for way in all.into_iter().flatten().filter(|it| it.account == account) {
-            let slot = links.named(way.link).map(|link| link.id.slot);
-            let shard = links.shard_of(way.link);
+        let all = links
+            .reply_routes()
+            .and_then(|routed_replies| routed_replies.all.get(reply));
+        let mut found: Option<ReplyRoute> = None;
+        for route in all.into_iter().flatten().filter(|it| it.account == account) {
+            let slot = links.named(route.link).map(|link| link.id.slot);
+            let shard = links.shard_of(route.link);
             if slot.is_none() && shard.is_none() {
                 continue;
             }
             let found = found.get_or_insert_default();
-            if way.is_detour {
-                *found = WayBack::default();
+            if route.is_detour {
+                *found = ReplyRoute::default();
             }
             found.links.extend(slot);
             shard.into_iter().for_each(|it| found.shards.insert(it));
-            if way.is_detour {
+            if route.is_detour {
                 found.is_detour = true;
                 break;
             }
         }
-        self.interest.set_way_back(account, reply, found);
+        self.interest.set_reply_route(account, reply, found);
     }
 
-    fn end_way_back(&mut self, link: LinkName, account: AccountId, reply: &[u8]) {
+    fn end_reply_route(&mut self, link: LinkName, account: AccountId, reply: &[u8]) {
         let Some(relay) = &mut self.links.relay else {
             return;
         };
-        let WaysBack { all, counts, .. } = &mut relay.ways_back;
-        let Some(ways) = all.get_mut(reply) else {
+        let ReplyRoutes { all, counts, .. } = &mut relay.reply_routes;
+        let Some(routed_replies) = all.get_mut(reply) else {
             return;
         };
-        let is_it = |way: &mut Way| way.link == link && way.account == account;
-        let Some(way) = ways.extract_if(.., is_it).next() else {
+        let is_it = |route: &mut PendingRoute| route.link == link && route.account == account;
+        let Some(route) = routed_replies.extract_if(.., is_it).next() else {
             return;
         };
-        if ways.is_empty() {
+        if routed_replies.is_empty() {
             all.remove(reply);
         }
         let left = counts.remove(&link).map_or(0, |count| count - 1);
         counts.extend((left > 0).then_some((link, left)));
-        self.renew_way_back(account, reply);
-        self.announcer()
-            .shift_inner(account, reply, Source::Gateway, [way.is_in_book.into(), 0]);
+        self.renew_reply_route(account, reply);
+        self.announcer().shift_inner(
+            account,
+            reply,
+            Source::Gateway,
+            [route.is_in_book.into(), 0],
+        );
     }
 }

@@ -77,8 +77,8 @@ impl Client {
         for _ in 0..AHEAD_MAX {
             let left = Some(&bytes[at..]).filter(|left| !left.is_empty())?;
             context.router.charge(price::NODE);
-            let (size, len) = match parser::next_run(left, &limits, &mut memo, false) {
-                Some((run, len)) => (Some(run.first.size()), len),
+            let (size, len) = match parser::next_uniform(left, &limits, &mut memo, false) {
+                Some((uniform, len)) => (Some(uniform.first.size()), len),
                 None => match parser::parse_other(left, &limits) {
                     Ok(Step::Op(Op::Publish(message), len)) => (Some(message.size()), len),
                     Ok(Step::Op(Op::PublishLoose(loose), len)) => {

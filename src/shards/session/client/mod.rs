@@ -43,7 +43,7 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::info::Occasion;
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, Limits, LineMemo, ParseError, Step};
 use trunkline_protocols::protocol::refused;
@@ -51,7 +51,7 @@ use trunkline_protocols::protocol::reply::{self, ErrorReply};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_protocols::wire::listener::TlsOffer;
 use trunkline_routing::interest::{Lookahead, Scope};
-use trunkline_routing::router::{Traffic, TrainTries};
+use trunkline_routing::router::{PublishBatchTries, Traffic};
 
 #[derive(Debug)]
 pub struct Client {
@@ -161,9 +161,9 @@ impl Client {
         let mut limits = self.parse_limits(context);
         let mut memo = LineMemo::default();
         let mut lookahead = Lookahead::default();
-        let mut tries = TrainTries::default();
+        let mut tries = PublishBatchTries::default();
         let mut taken = 0;
-        let mut takes_runs = whole.is_none() && self.takes_runs(context);
+        let mut takes_uniform_batches = whole.is_none() && self.takes_uniform_batches(context);
         let sees_each = self.must_see_each(context);
         self.user.expire_passes(context);
         while taken < bytes.len() {
@@ -175,35 +175,40 @@ impl Client {
                 }
                 limits = self.parse_limits(context);
             }
-            if let Some((run, len)) = parser::next_run(left, &limits, &mut memo, takes_runs) {
-                if tries.is_due(&run, (taken, len, bytes.len())) && takes_runs && !sees_each {
-                    let start = (left, run.first.subject);
-                    let train = self.user.publish_train(start, limits, context);
-                    tries.note(&train, (taken, len));
-                    published.add(train.traffic);
-                    taken += train.len;
-                    match train.len {
+            if let Some((uniform, len)) =
+                parser::next_uniform(left, &limits, &mut memo, takes_uniform_batches)
+            {
+                if tries.is_due(&uniform, (taken, len, bytes.len()))
+                    && takes_uniform_batches
+                    && !sees_each
+                {
+                    let start = (left, uniform.first.subject);
+                    let batch = self.user.publish_batch(start, limits, context);
+                    tries.note(&batch, (taken, len));
+                    published.add(batch.traffic);
+                    taken += batch.len;
+                    match batch.len {
                         0 => {}
                         _ if context.router.is_spent() => break,
                         _ => continue,
                     }
                 }
                 if (sees_each || self.user.has_grants())
-                    && self.waits_for_jetstream(&run.first, sees_each, context)
+                    && self.waits_for_jetstream(&uniform.first, sees_each, context)
                 {
                     break;
                 }
-                let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
+                let shared = whole.map(|whole| whole.slice_ref(uniform.first.tail));
                 if context.log.trace {
-                    trace::publish(&self.user.endpoint, "PUB", &run.first, context);
+                    trace::publish(&self.user.endpoint, "PUB", &uniform.first, context);
                 }
-                published.count_run(run.count, run.first.size());
+                published.count_many(uniform.count, uniform.first.size());
                 lookahead.hint(&mut self.user.member.memo);
-                self.user.publish(&run, shared.as_ref(), context);
+                self.user.publish(&uniform, shared.as_ref(), context);
                 taken += len;
-                context.router.charge(run.count * price::OPERATION);
+                context.router.charge(uniform.count * price::OPERATION);
                 if context.router.is_spent() {
-                    taken -= held_back(&run, len, context, published);
+                    taken -= held_back(&uniform, len, context, published);
                     break;
                 }
                 let scope = Scope::published(self.user.account());
@@ -222,7 +227,7 @@ impl Client {
                 Ok(Step::Op(op, len)) => {
                     self.handle(op, context, published)?;
                     limits = self.parse_limits(context);
-                    takes_runs = whole.is_none() && self.takes_runs(context);
+                    takes_uniform_batches = whole.is_none() && self.takes_uniform_batches(context);
                     memo = LineMemo::default();
                     taken += len;
                     if !self.intake.is_open() || context.router.is_spent() {
@@ -244,9 +249,9 @@ impl Client {
         Ok(taken)
     }
 
-    /// Whether messages may be handled a run at a time. That is so if nothing is sent or logged for
-    /// each of them.
-    fn takes_runs(&self, context: &Context<'_>) -> bool {
+    /// Whether messages may be handled a uniform batch at a time. That is so if nothing is sent or
+    /// logged for each of them.
+    fn takes_uniform_batches(&self, context: &Context<'_>) -> bool {
         let options = &self.user.profile.options;
         !options.verbose && !context.log.trace
     }
@@ -276,13 +281,15 @@ impl Client {
         match op {
             Op::Publish(message) => {
                 published.count(message.size());
-                self.user.publish(&Run::of_one(message), None, context);
+                self.user
+                    .publish(&UniformBatch::of_one(message), None, context);
             }
             Op::PublishLoose(loose) => {
                 let mut scratch = Vec::new();
                 let message = loose.tighten(&mut scratch);
                 published.count(message.size());
-                self.user.publish(&Run::of_one(message), None, context);
+                self.user
+                    .publish(&UniformBatch::of_one(message), None, context);
             }
             Op::Subscribe {
                 subject,
@@ -477,18 +484,18 @@ impl Ingest for Client {
     }
 }
 
-/// Takes back the bytes, and the counts, of messages at the end of a run that the budget was not
-/// enough for.
+/// Takes back the bytes, and the counts, of messages at the end of a uniform batch that the budget
+/// was not enough for.
 #[cold]
 fn held_back(
-    run: &Run<'_>,
+    uniform: &UniformBatch<'_>,
     len: usize,
     context: &mut Context<'_>,
     published: &mut Traffic,
 ) -> usize {
     let held_back = context.router.take_held_back();
-    published.take_back(held_back, run.first.size());
-    len / run.count * held_back
+    published.take_back(held_back, uniform.first.size());
+    len / uniform.count * held_back
 }
 
 /// The price of an operation, besides the price of what follows from it.

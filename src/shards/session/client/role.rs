@@ -127,8 +127,8 @@ impl Role for Client {
         }
         let (ends_at, reason) = self.login.ends;
         if ends_at <= context.now {
-            if let Some(farewell) = reason.farewell() {
-                let text = farewell.text();
+            if let Some(error_reply) = reason.error_reply() {
+                let text = error_reply.text();
                 context.log.debug(|| self.user.endpoint.line(&text));
             }
             return Err(reason);
@@ -227,8 +227,8 @@ impl Role for Client {
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
         if self.device.is_some() {
             self.mqtt().end_device(ending.reason, context);
-        } else if let Some(farewell) = ending.reason.farewell() {
-            self.user.endpoint.send_error(&farewell, context);
+        } else if let Some(error_reply) = ending.reason.error_reply() {
+            self.user.endpoint.send_error(&error_reply, context);
         }
         let have_ended = self.end_subscriptions(context);
         self.give_back_deliveries(context);

@@ -7,7 +7,7 @@
 use super::Client;
 use crate::session::role::Context;
 use std::collections::BTreeSet;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::delivery::{DISCONNECTED, is_ack};
 
 /// A worker that never answers loses its oldest subjects when it has two such sets.
@@ -53,7 +53,8 @@ impl Client {
         for subject in all.iter().flat_map(|it| it.iter().flatten()) {
             tail.clear();
             let message = Message::write(subject, b"", b"", DISCONNECTED, &mut tail);
-            self.user.route(&Run::of_one(message), None, context);
+            self.user
+                .route(&UniformBatch::of_one(message), None, context);
         }
     }
 }

@@ -10,7 +10,7 @@
 //! - The event about a slow consumer says what was too much for it. nats-server's does not.
 
 use super::ConnectedUser;
-use crate::session::client_event::{Amount, CONNECT, ClientEvent, DISCONNECT, Farewell};
+use crate::session::client_event::{Amount, CONNECT, ClientEvent, DISCONNECT, DisconnectDetails};
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Ending};
 use crate::session::slow_consumer::SlowConsumer;
@@ -193,7 +193,7 @@ fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_
         },
         server: EventServer::new(&settings.info, status.events.next_number(), &time),
         client: &info,
-        farewell: reason.as_deref().map(|reason| Farewell {
+        details: reason.as_deref().map(|reason| DisconnectDetails {
             sent: amount(user.member.published),
             received: amount(sent),
             reason,

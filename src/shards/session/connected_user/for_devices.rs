@@ -11,7 +11,7 @@ use trunkline_base::subject::{
     IMPORTED_REPLY_PREFIX, Mapped, is_for_replication, is_imported_reply, is_publishable,
 };
 use trunkline_mqtt::records::{Added, Content, Request};
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::envelope;
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
 use trunkline_protocols::protocol::route::delivery::is_ack;
@@ -111,29 +111,34 @@ impl ConnectedUser {
     /// Publishes the messages of a NATS client, if they have headers of MQTT that the server must
     /// act on. Returns whether they do.
     #[inline(never)]
-    pub(super) fn publish_for_devices(&mut self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
-        let has_own = |one: Run<'_>| memchr::memmem::find(one.first.headers(), b"Nmqtt-").is_some();
-        if !run.singly().any(has_own) {
+    pub(super) fn publish_for_devices(
+        &mut self,
+        uniform: &UniformBatch<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let has_own =
+            |one: UniformBatch<'_>| memchr::memmem::find(one.first.headers(), b"Nmqtt-").is_some();
+        if !uniform.singly().any(has_own) {
             return false;
-        } else if run.count > 1 {
-            for (one, done) in run.singly().zip(1..) {
+        } else if uniform.count > 1 {
+            for (one, done) in uniform.singly().zip(1..) {
                 self.publish_checked(&one, None, context);
-                if context.router.holds_back(run, done) {
+                if context.router.holds_back(uniform, done) {
                     break;
                 }
             }
             return true;
         }
-        let message = &run.first;
+        let message = &uniform.first;
         let (reply, headers, payload) = (message.reply(), message.headers(), message.payload());
         context.router.charge(headers.len() / price::HEADER_BYTES);
         if let Some(headers) = envelope::without_claims(headers) {
             context.router.charge(payload.len() / price::COPIED);
             let mut tail = Vec::new();
             let message = Message::write(message.subject, reply, &headers, payload, &mut tail);
-            self.publish_checked(&Run::of_one(message), None, context);
+            self.publish_checked(&UniformBatch::of_one(message), None, context);
         } else if !envelope::asks_for_store(headers)
-            || self.may_ask_for_trace(run)
+            || self.may_ask_for_trace(uniform)
             || NOT_FOR_STORE
                 .iter()
                 .any(|it| message.subject.starts_with(it))

@@ -15,7 +15,7 @@ use trunkline_base::subject::Mapped;
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
 use trunkline_protocols::protocol::dialect::client;
-use trunkline_protocols::protocol::message::{Message, Run, write_tail};
+use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::auth::grants::is_of_jetstream;
 use trunkline_routing::auth::{Check, Finding, Inquiry, Purpose, Topic};
@@ -173,19 +173,19 @@ impl ConnectedUser {
     #[inline]
     pub(super) fn enforce_grants<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
-        let attempt = Attempt::from(&run.first);
+        let attempt = Attempt::from(&uniform.first);
         let granted = self.granted.as_deref().expect("it has grants");
-        let are_alike = run.count == 1 || run.first.header_len.is_none();
+        let are_alike = uniform.count == 1 || uniform.first.header_len.is_none();
         if are_alike && granted.has_pass(attempt) {
-            return self.publish_qualified::<TRACED>(run, context);
-        } else if run.count > 1 {
-            for (one, done) in run.singly().zip(1..) {
+            return self.publish_qualified::<TRACED>(uniform, context);
+        } else if uniform.count > 1 {
+            for (one, done) in uniform.singly().zip(1..) {
                 self.publish_unmapped::<false>(&one, shared, context);
-                if context.router.holds_back(run, done) {
+                if context.router.holds_back(uniform, done) {
                     break;
                 }
             }
@@ -193,7 +193,7 @@ impl ConnectedUser {
         }
         match self.decide(attempt, context) {
             Ok(Ruling::Route | Ruling::Pass(..)) => {
-                return self.publish_qualified::<TRACED>(run, context);
+                return self.publish_qualified::<TRACED>(uniform, context);
             }
             Ok(Ruling::Rewrite(body)) => {
                 let (reply, mut tail) = (self.qualified_reply(attempt.reply, context), Vec::new());
@@ -204,7 +204,7 @@ impl ConnectedUser {
                     &body,
                     &mut tail,
                 );
-                self.publish_allowed::<TRACED>(&Run::of_one(message), None, context);
+                self.publish_allowed::<TRACED>(&UniformBatch::of_one(message), None, context);
             }
             Ok(Ruling::Answer(body)) => _ = self.answer(attempt.reply, b"", &body, context),
             Err(error) => self.refuse_attempt(attempt, error, context),

@@ -12,7 +12,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::subject::{is_publishable, user_inbox};
 use trunkline_protocols::protocol::headers;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::tracing::request::{DESTINATION, DISABLED, TraceRequest};
 use trunkline_routing::tracing::{Connection, Traced};
@@ -28,16 +28,17 @@ enum Treatment {
 }
 
 impl ConnectedUser {
-    /// Whether a message of the run may ask to be traced.
+    /// Whether a message of the uniform batch may ask to be traced.
     #[inline]
-    pub(super) fn may_ask_for_trace(&self, run: &Run<'_>) -> bool {
-        let first = &run.first;
+    pub(super) fn may_ask_for_trace(&self, uniform: &UniformBatch<'_>) -> bool {
+        let first = &uniform.first;
         let (start, len) = (
             first.line_len as usize,
             first.header_len.unwrap_or(0) as usize,
         );
         let context = self.member.rules.traces_contexts;
-        run.tails()
+        uniform
+            .tails()
             .any(|tail| TraceRequest::may_be_in(&tail[start..start + len], context))
     }
 
@@ -45,11 +46,11 @@ impl ConnectedUser {
     #[cold]
     pub(super) fn publish_perhaps_traced(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        for (one, done) in run.singly().zip(1..) {
+        for (one, done) in uniform.singly().zip(1..) {
             let message = &one.first;
             let header_bytes = message.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             context
@@ -66,7 +67,7 @@ impl ConnectedUser {
                     let (reply, payload) = (message.reply(), message.payload());
                     let message =
                         Message::write(message.subject, reply, &block, payload, &mut tail);
-                    self.publish_further::<false>(&Run::of_one(message), None, context);
+                    self.publish_further::<false>(&UniformBatch::of_one(message), None, context);
                 }
                 Treatment::Traced(traced) => {
                     let (mut one, mut shared, mut tail) = (one, shared, Vec::new());
@@ -77,7 +78,7 @@ impl ConnectedUser {
                         let (reply, payload) = (message.reply(), message.payload());
                         let own =
                             Message::write(message.subject, reply, &block, payload, &mut tail);
-                        (one, shared) = (Run::of_one(own), None);
+                        (one, shared) = (UniformBatch::of_one(own), None);
                     }
                     context.traces.begin(*traced, context.now);
                     self.publish_further::<true>(&one, shared, context);
@@ -85,7 +86,7 @@ impl ConnectedUser {
                 }
             }
             context.router.charge(price::ERROR);
-            if context.router.holds_back(run, done) {
+            if context.router.holds_back(uniform, done) {
                 break;
             }
         }

@@ -211,7 +211,7 @@ impl ConnectedUser {
         context
             .router
             .interest
-            .limit_sight(slot, with_grants.cloned());
+            .set_delivery_permissions(slot, with_grants.cloned());
         if with_grants.is_some() && context.router.interest.gives_aliases(slot) != had_aliases {
             for id in self.member.subscriptions.ids() {
                 context.router.renew(id);
@@ -250,8 +250,8 @@ impl ConnectedUser {
         reason: CloseReason,
         context: &mut Context<'_>,
     ) -> CloseReason {
-        if let Some(farewell) = reason.farewell() {
-            let line = self.endpoint.line(&farewell.text());
+        if let Some(error_reply) = reason.error_reply() {
+            let line = self.endpoint.line(&error_reply.text());
             context.log.add(Level::Error, line);
         }
         reason
@@ -343,7 +343,10 @@ impl ConnectedUser {
         if !interest.subscriptions_in(id..id + 1).any(is_own) {
             return false;
         }
-        let (pattern, queue) = (interest.wish_of(id).1, interest.queue_of(id));
+        let (pattern, queue) = (
+            interest.pattern_of_subscription(id).1,
+            interest.queue_of(id),
+        );
         let known = user_inbox::unqualified(pattern);
         let pattern = known.as_deref().unwrap_or(pattern);
         if permissions.may_subscribe(pattern, queue) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use trunkline_base::subject::{self, Mapped, user_inbox};
 use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_protocols::protocol::dialect::client;
-use trunkline_protocols::protocol::message::{Message, Run, write_tail};
+use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
 use trunkline_routing::interest::Memo;
 use trunkline_routing::router::{Published, Publisher, Router};
@@ -23,27 +23,27 @@ impl ConnectedUser {
     #[inline(always)]
     pub(in crate::session) fn publish(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.member.rules.stamps_sender && !needs_no_stamp(&run.first) {
-            return self.publish_stamped(run, context);
+        if self.member.rules.stamps_sender && !needs_no_stamp(&uniform.first) {
+            return self.publish_stamped(uniform, context);
         }
-        self.publish_as_it_is(run, shared, context);
+        self.publish_as_it_is(uniform, shared, context);
     }
 
     #[inline(always)]
     pub(super) fn publish_as_it_is(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.profile.options.pedantic && !subject::is_pedantic_publish(run.first.subject) {
-            return self.publish_with_errors(run, shared, context);
+        if self.profile.options.pedantic && !subject::is_pedantic_publish(uniform.first.subject) {
+            return self.publish_with_errors(uniform, shared, context);
         }
-        self.publish_checked(run, shared, context);
+        self.publish_checked(uniform, shared, context);
     }
 
     /// A pedantic client gets an error for each message with an invalid subject. As in nats-server,
@@ -52,15 +52,15 @@ impl ConnectedUser {
     #[inline(never)]
     fn publish_with_errors(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        for (one, done) in run.singly().zip(1..) {
+        for (one, done) in uniform.singly().zip(1..) {
             self.endpoint
                 .send_error(&ErrorReply::InvalidPublishSubject, context);
             self.publish_checked(&one, shared, context);
-            if context.router.holds_back(run, done) {
+            if context.router.holds_back(uniform, done) {
                 break;
             }
         }
@@ -69,100 +69,102 @@ impl ConnectedUser {
     #[inline(always)]
     pub(super) fn publish_checked(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if run.first.header_len.is_some() {
-            if self.member.rules.has_mqtt && self.publish_for_devices(run, context) {
+        if uniform.first.header_len.is_some() {
+            if self.member.rules.has_mqtt && self.publish_for_devices(uniform, context) {
                 return;
-            } else if self.may_ask_for_trace(run) {
-                return self.publish_perhaps_traced(run, shared, context);
+            } else if self.may_ask_for_trace(uniform) {
+                return self.publish_perhaps_traced(uniform, shared, context);
             }
         }
-        self.publish_further::<false>(run, shared, context);
+        self.publish_further::<false>(uniform, shared, context);
     }
 
     #[inline]
     pub(super) fn publish_further<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
         if self.member.rules.has_mappings {
-            return self.publish_mapped::<TRACED>(run, shared, context);
+            return self.publish_mapped::<TRACED>(uniform, shared, context);
         }
-        self.publish_unmapped::<TRACED>(run, shared, context);
+        self.publish_unmapped::<TRACED>(uniform, shared, context);
     }
 
     /// Publishes under the subject that the account's mappings give.
     #[cold]
     fn publish_mapped<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
         let accounts = &context.settings.accounts;
         let account = accounts.get(self.member.rules.account);
-        let steps = account.map_or(0, |account| account.mappings.price(run.first.subject));
-        let Some(mapping) = account.and_then(|account| account.mappings.find(run.first.subject))
+        let steps = account.map_or(0, |account| account.mappings.price(uniform.first.subject));
+        let Some(mapping) =
+            account.and_then(|account| account.mappings.find(uniform.first.subject))
         else {
             context.router.charge(steps);
-            return self.publish_unmapped::<TRACED>(run, shared, context);
+            return self.publish_unmapped::<TRACED>(uniform, shared, context);
         };
-        let mut map = |run: &Run<'_>, context: &mut Context<'_>| {
+        let mut map = |uniform: &UniformBatch<'_>, context: &mut Context<'_>| {
             context.router.charge(steps);
-            let subject =
-                match mapping.map(run.first.subject, &mut |below| context.router.draw(below)) {
-                    Mapped::To(subject) => subject,
-                    // nats-server publishes to an empty subject, which nothing can subscribe to.
-                    Mapped::Nowhere => Vec::new(),
-                };
-            trace_mapping(&self.endpoint, run.first.subject, &subject, context);
+            let subject = match mapping.map(uniform.first.subject, &mut |below| {
+                context.router.draw(below)
+            }) {
+                Mapped::To(subject) => subject,
+                // nats-server publishes to an empty subject, which nothing can subscribe to.
+                Mapped::Nowhere => Vec::new(),
+            };
+            trace_mapping(&self.endpoint, uniform.first.subject, &subject, context);
             context.traces.note_mapping(&subject);
             let first = Message {
                 subject: &subject,
-                ..run.first
+                ..uniform.first
             };
-            self.publish_unmapped::<TRACED>(&run.with_first(first), shared, context);
+            self.publish_unmapped::<TRACED>(&uniform.with_first(first), shared, context);
         };
         if mapping.is_random() {
-            for (one, done) in run.singly().zip(1..) {
+            for (one, done) in uniform.singly().zip(1..) {
                 map(&one, context);
-                if context.router.holds_back(run, done) {
+                if context.router.holds_back(uniform, done) {
                     break;
                 }
             }
         } else {
-            map(run, context);
+            map(uniform, context);
         }
     }
 
     #[inline]
     pub(super) fn publish_unmapped<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        if self.granted.is_none() || !self.enforce_permissions::<TRACED>(run, shared, context) {
-            self.publish_allowed::<TRACED>(run, shared, context);
+        if self.granted.is_none() || !self.enforce_permissions::<TRACED>(uniform, shared, context) {
+            self.publish_allowed::<TRACED>(uniform, shared, context);
         }
     }
 
     #[inline(always)]
     pub(super) fn publish_allowed<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
-        let message = &run.first;
+        let message = &uniform.first;
         let may_be_special = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
         if (may_be_special(message.subject) || may_be_special(message.reply()))
-            && self.handle_special(run, context)
+            && self.handle_special(uniform, context)
         {
             return;
         }
@@ -173,7 +175,7 @@ impl ConnectedUser {
         let reached = if TRACED {
             self.publish_traced(message, shared, context)
         } else {
-            self.route(run, shared, context)
+            self.route(uniform, shared, context)
         };
         if !reached && message.reply_len > 0 {
             self.answer_unheard(message, context);
@@ -184,7 +186,7 @@ impl ConnectedUser {
     #[inline(always)]
     pub(in crate::session) fn route(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
@@ -195,10 +197,10 @@ impl ConnectedUser {
             &mut self.member.memo,
             context.router,
         );
-        match context.router.publish(publisher, run, shared) {
+        match context.router.publish(publisher, uniform, shared) {
             Published::Delivered => true,
             Published::Undelivered => false,
-            Published::Imported => self.publish_imported(run, shared, context),
+            Published::Imported => self.publish_imported(uniform, shared, context),
         }
     }
 
@@ -213,7 +215,7 @@ impl ConnectedUser {
     #[cold]
     fn publish_imported(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
@@ -223,14 +225,15 @@ impl ConnectedUser {
         let describe = |detail| self.info(detail, settings, status);
         context
             .services
-            .publish(context.router, publisher, run, shared, &describe)
+            .publish(context.router, publisher, uniform, shared, &describe)
     }
 
-    /// Refuses what the client may not publish. A run of responses is published message by message.
+    /// Refuses what the client may not publish. A uniform batch of responses is published message
+    /// by message.
     #[inline(never)]
     fn enforce_permissions<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> bool {
@@ -238,18 +241,18 @@ impl ConnectedUser {
             return false;
         };
         if granted.grants.is_some() {
-            return self.enforce_grants::<TRACED>(run, shared, context);
+            return self.enforce_grants::<TRACED>(uniform, shared, context);
         }
-        let subject = run.first.subject;
+        let subject = uniform.first.subject;
         let is_allowed = granted.may_always_publish(subject);
         context.router.charge(granted.take_steps());
         if is_allowed {
             return false;
         }
-        if run.count > 1 && granted.may_respond() {
-            for (one, done) in run.singly().zip(1..) {
+        if uniform.count > 1 && granted.may_respond() {
+            for (one, done) in uniform.singly().zip(1..) {
                 self.publish_unmapped::<false>(&one, shared, context);
-                if context.router.holds_back(run, done) {
+                if context.router.holds_back(uniform, done) {
                     break;
                 }
             }
@@ -260,11 +263,11 @@ impl ConnectedUser {
         }
         let error = ErrorReply::PublishRefused(subject);
         context.traces.note_refusal(&error.text());
-        for done in 1..=run.count {
+        for done in 1..=uniform.count {
             self.endpoint.send_error(&error, context);
             let text = format!("Publish Violation - Subject {}", quoted(subject));
             self.endpoint.log_seldom(&text, context);
-            if context.router.holds_back(run, done) {
+            if context.router.holds_back(uniform, done) {
                 break;
             }
         }
@@ -274,8 +277,8 @@ impl ConnectedUser {
     /// Refuses subjects and replies that are reserved for the server, and returns whether it has.
     /// Before some other messages, it says who publishes them.
     #[inline(never)]
-    fn handle_special(&self, run: &Run<'_>, context: &mut Context<'_>) -> bool {
-        let message = &run.first;
+    fn handle_special(&self, uniform: &UniformBatch<'_>, context: &mut Context<'_>) -> bool {
+        let message = &uniform.first;
         let subject = message.subject;
         if self.is_server_subject(subject, context) {
             let text = format!("Publish Violation - Subject {}", quoted(subject));

@@ -1,7 +1,8 @@
-//! Publishes a train: the messages of a window, or a worker's acks. *Hot path* of streams.
+//! Publishes a batch: the messages of a window, or a worker's acks. *Hot path* of streams.
 //!
-//! Invariant: a train ends before any message for which `publish` would do more than route it.
-//! The router takes no subject that is reserved for the server, or that introduces its publisher.
+//! Invariant: a publish batch ends before any message for which `publish` would do more than route
+//! it. The router takes no subject that is reserved for the server, or that introduces its
+//! publisher.
 
 use super::stamps::needs_no_stamp;
 use super::{ConnectedUser, is_reserved_reply};
@@ -11,34 +12,34 @@ use trunkline_base::budget::Budget;
 use trunkline_base::subject::is_pedantic_publish;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::publish_batch::{OfClient, TrainReader};
-use trunkline_routing::router::TrainTaken;
+use trunkline_protocols::protocol::publish_batch::{OfClient, PublishBatchReader};
+use trunkline_routing::router::PublishBatchTaken;
 use trunkline_routing::tracing::request::TraceRequest;
 
 impl ConnectedUser {
-    /// Publishes the train that `bytes` begin with, if there is one. `subject` is that of its
-    /// first message. The client is not verbose, and its operations are not logged.
+    /// Publishes the batch that `bytes` begin with, if there is one. `subject` is that of
+    /// its first message. The client is not verbose, and its operations are not logged.
     #[inline]
-    pub(in crate::session) fn publish_train(
+    pub(in crate::session) fn publish_batch(
         &mut self,
         (bytes, subject): (&[u8], &[u8]),
         limits: Limits,
         context: &mut Context<'_>,
-    ) -> TrainTaken {
+    ) -> PublishBatchTaken {
         match self.has_grants() {
-            true => self.publish_qualified_train(bytes, limits, context),
-            false => self.route_train((bytes, subject), limits, context),
+            true => self.publish_qualified_batch(bytes, limits, context),
+            false => self.route_publish_batch((bytes, subject), limits, context),
         }
     }
 
     /// The user's grants, if it has any, allow all of `bytes`.
     #[inline(never)]
-    pub(super) fn route_train(
+    pub(super) fn route_publish_batch(
         &mut self,
         (bytes, subject): (&[u8], &[u8]),
         limits: Limits,
         context: &mut Context<'_>,
-    ) -> TrainTaken {
+    ) -> PublishBatchTaken {
         let (rules, options) = (self.member.rules, &self.profile.options);
         let account = context.settings.accounts.get(rules.account);
         let mappings = account
@@ -75,7 +76,7 @@ impl ConnectedUser {
         };
         let (router, memo) = (&mut *context.router, &mut self.member.memo);
         let publisher = publisher(&self.endpoint, rules.account, options.echo, memo, router);
-        let reader = TrainReader::new(bytes, OfClient, limits);
-        router.publish_train(publisher, subject, reader, admits)
+        let reader = PublishBatchReader::new(bytes, OfClient, limits);
+        router.publish_batch(publisher, subject, reader, admits)
     }
 }

@@ -8,15 +8,15 @@ use crate::session::role::Context;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::count_dots;
 use trunkline_jetstream::consumer::read_ack;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::publish_batch::{OfClient, TrainReader, offsets};
-use trunkline_routing::router::TrainTaken;
+use trunkline_protocols::protocol::publish_batch::{OfClient, PublishBatchReader, offsets};
+use trunkline_routing::router::PublishBatchTaken;
 
 const ACK: &[u8] = b"$JS.ACK.";
 const NEXT: &[u8] = b"+NXT";
-/// The bytes that are copied for one train. The router may take only a few of its messages.
-const TRAIN_BYTES: usize = 8 << 10;
+/// The bytes that are copied for one publish batch. The router may take only a few of its messages.
+const PUBLISH_BATCH_BYTES: usize = 8 << 10;
 
 /// The place in the subject of an ack, or of an answer to flow control, where it lacks its domain
 /// and account.
@@ -78,10 +78,10 @@ impl ConnectedUser {
     #[inline]
     pub(super) fn publish_qualified<const TRACED: bool>(
         &mut self,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         context: &mut Context<'_>,
     ) -> bool {
-        let message = &run.first;
+        let message = &uniform.first;
         let reply = self.qualified_reply(message.reply(), context);
         let state = self.granted.as_ref().and_then(|it| it.grants.as_ref());
         let (subject, mut pull) = (message.subject, None);
@@ -110,18 +110,18 @@ impl ConnectedUser {
         let subject = with_origin.as_deref().unwrap_or(subject);
         if reply.is_none() && pull.is_none() {
             if with_origin.is_some() {
-                let run = run.with_first(Message {
+                let uniform = uniform.with_first(Message {
                     subject,
                     ..*message
                 });
-                self.publish_allowed::<TRACED>(&run, None, context);
+                self.publish_allowed::<TRACED>(&uniform, None, context);
             }
             return with_origin.is_some();
         }
         let (mut payload, mut tail) = (message.payload(), Vec::new());
         if pull.is_some() {
             let ack = Message::write(subject, b"", b"", b"+ACK", &mut tail);
-            self.route(&Run::of_one(ack), None, context);
+            self.route(&UniformBatch::of_one(ack), None, context);
             payload = payload[NEXT.len()..].trim_ascii();
             tail.clear();
         }
@@ -129,23 +129,25 @@ impl ConnectedUser {
         let subject = pull.as_deref().unwrap_or(subject);
         let reply = reply.as_deref().unwrap_or_else(|| message.reply());
         let message = Message::write(subject, reply, message.headers(), payload, &mut tail);
-        self.publish_allowed::<TRACED>(&Run::of_one(message), None, context);
+        self.publish_allowed::<TRACED>(&UniformBatch::of_one(message), None, context);
         true
     }
 
-    /// Publishes a copy of the train that `bytes` begin with, as far as its messages have passes.
-    pub(super) fn publish_qualified_train(
+    /// Publishes a copy of the publish batch that `bytes` begin with, as far as its messages have
+    /// passes.
+    pub(super) fn publish_qualified_batch(
         &mut self,
         bytes: &[u8],
         limits: Limits,
         context: &mut Context<'_>,
-    ) -> TrainTaken {
+    ) -> PublishBatchTaken {
         let granted = self.granted.as_deref().expect("it has grants");
         let state = granted.grants.as_deref().expect("it has grants");
-        let (mut copy, mut ends, mut start) = (Vec::with_capacity(2 * TRAIN_BYTES), Vec::new(), 0);
-        for (message, place) in TrainReader::new(bytes, OfClient, limits) {
+        let (mut copy, mut ends, mut start) =
+            (Vec::with_capacity(2 * PUBLISH_BATCH_BYTES), Vec::new(), 0);
+        for (message, place) in PublishBatchReader::new(bytes, OfClient, limits) {
             let inbox = state.inbox.parts(message.reply());
-            if copy.len() > TRAIN_BYTES
+            if copy.len() > PUBLISH_BATCH_BYTES
                 || !granted.has_pass((&message).into())
                 || asks_for_next(&message)
                 || inbox.is_some() && !state.is_own_inbox(message.reply())
@@ -171,12 +173,12 @@ impl ConnectedUser {
             start = end;
         }
         context.router.charge(copy.len() / price::COPIED);
-        let Some((first, _)) = TrainReader::new(&copy, OfClient, limits).next() else {
-            return TrainTaken::default();
+        let Some((first, _)) = PublishBatchReader::new(&copy, OfClient, limits).next() else {
+            return PublishBatchTaken::default();
         };
-        let taken = self.route_train((&copy, first.subject), limits, context);
+        let taken = self.route_publish_batch((&copy, first.subject), limits, context);
         let last = ends.iter().rfind(|(in_copy, _)| *in_copy == taken.len);
-        TrainTaken {
+        PublishBatchTaken {
             len: last.map_or(0, |(_, end)| *end),
             ..taken
         }

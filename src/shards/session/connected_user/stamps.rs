@@ -9,7 +9,7 @@ use crate::session::role::Context;
 use crate::session::settings::Settings;
 use trunkline_base::budget::price;
 use trunkline_configuration::model::Auth;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::sender;
 
 /// Whether only JetStream reads a message, and it has no header that could pass for a stamp. Acks
@@ -62,9 +62,13 @@ impl ConnectedUser {
     }
 
     #[inline(never)]
-    pub(super) fn publish_stamped(&mut self, run: &Run<'_>, context: &mut Context<'_>) {
+    pub(super) fn publish_stamped(
+        &mut self,
+        uniform: &UniformBatch<'_>,
+        context: &mut Context<'_>,
+    ) {
         let (mut headers, mut tail) = (Vec::new(), Vec::new());
-        for (one, done) in run.singly().zip(1..) {
+        for (one, done) in uniform.singly().zip(1..) {
             let own = &one.first;
             headers.clear();
             tail.clear();
@@ -77,8 +81,8 @@ impl ConnectedUser {
             context.router.charge(price::OPERATION + steps);
             let message =
                 Message::write(own.subject, own.reply(), &headers, own.payload(), &mut tail);
-            self.publish_as_it_is(&Run::of_one(message), None, context);
-            if context.router.holds_back(run, done) {
+            self.publish_as_it_is(&UniformBatch::of_one(message), None, context);
+            if context.router.holds_back(uniform, done) {
                 break;
             }
         }

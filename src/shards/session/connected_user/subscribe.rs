@@ -94,7 +94,7 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) {
         let interest = &context.router.interest;
-        let (account, pattern) = interest.wish_of(id);
+        let (account, pattern) = interest.pattern_of_subscription(id);
         let renamed = match grants {
             Some(grants) => user_inbox(grants).qualified(pattern),
             None => subject::user_inbox::unqualified(pattern),

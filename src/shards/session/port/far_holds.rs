@@ -36,7 +36,7 @@ impl Port {
         };
         let mut notice = Vec::new();
         notice.string(context.settings.accounts.name(self.account).as_bytes());
-        notice.string(context.router.interest.wish_of(own).1);
+        notice.string(context.router.interest.pattern_of_subscription(own).1);
         notice.number(credit.map_or(0, |bytes| bytes + 1));
         self.publish_in_system(SUBJECT, &notice, context);
     }

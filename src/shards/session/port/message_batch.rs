@@ -1,16 +1,17 @@
 //! Runs in a sink: the messages that follow one for the same subscription. *Hot path.*
 //!
-//! A run ends before a message that is traced or refused, and before one whose publisher is of
-//! another kind. Several clients share a run, so those that wait for each answer gain too.
+//! A message batch ends before a message that is traced or refused, and before one whose publisher
+//! is of another kind. Several clients share a message batch, so those that wait for each answer
+//! gain too.
 
 use trunkline_base::budget::price;
-use trunkline_jetstream::stream::{Publication, Run};
+use trunkline_jetstream::stream::{MessageBatch, Publication};
 use trunkline_routing::router::SinkBatch;
 
-/// Messages of one run. They take some 30 µs, by which a budget may be overdrawn.
+/// Messages of one message batch. They take some 30 µs, by which a budget may be overdrawn.
 const RUN_MESSAGES_MAX: usize = 256;
 
-/// The messages of a batch that may follow the first one of a run.
+/// The messages of a batch that may follow the first one of a message batch.
 #[derive(Clone, Debug)]
 pub(in crate::session) struct SinkRun<'a> {
     batch: &'a SinkBatch,
@@ -23,7 +24,7 @@ pub(in crate::session) struct SinkRun<'a> {
 }
 
 impl<'a> SinkRun<'a> {
-    /// The run that begins with the message at this index of the batch.
+    /// The message batch that begins with the message at this index of the batch.
     #[inline]
     pub(super) fn behind(batch: &'a SinkBatch, index: usize) -> SinkRun<'a> {
         SinkRun {
@@ -68,7 +69,7 @@ impl<'a> Iterator for SinkRun<'a> {
     }
 }
 
-impl<'a> Run<'a> for SinkRun<'a> {
+impl<'a> MessageBatch<'a> for SinkRun<'a> {
     #[inline]
     fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         self.clone()

@@ -294,7 +294,7 @@ impl Port {
             let sid = interest.subscription(id).sid.as_slice();
             Ended {
                 sid: sid.into(),
-                pattern: interest.wish_of(id).1.into(),
+                pattern: interest.pattern_of_subscription(id).1.into(),
                 kind: if self.shared.contains(sid) {
                     Kind::Shared
                 } else {

@@ -8,13 +8,13 @@ use trunkline_jetstream::stream::{Outgoing, Outlet};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::tail::Parts;
 use trunkline_routing::interest::Scope;
-use trunkline_routing::router::{Published, Publisher, Sender, Series};
+use trunkline_routing::router::{DeliveryBatch, Published, Publisher, Sender};
 
 /// Sends consecutive messages of a port. It has the context, so no subscription changes meanwhile.
 pub(in crate::session) struct PortOutlet<'a, 'c> {
     port: &'a mut Port,
     context: &'a mut Context<'c>,
-    series: Series,
+    batch: DeliveryBatch,
 }
 
 impl Port {
@@ -25,7 +25,7 @@ impl Port {
     ) -> PortOutlet<'a, 'c> {
         let sender = Sender::stream(context.router.lanes.shard(), self.id);
         PortOutlet {
-            series: Series::new(Scope::published(self.account), sender),
+            batch: DeliveryBatch::new(Scope::published(self.account), sender),
             port: self,
             context,
         }
@@ -51,7 +51,7 @@ impl Outlet for PortOutlet<'_, '_> {
         };
         router.charge(price::OPERATION + (tail.headers.len() + tail.payload.len()) / price::COPIED);
         let subjects = (to, message.shown);
-        match router.publish_in_series(&mut self.series, subjects, &tail, &mut port.memo) {
+        match router.publish_in_delivery_batch(&mut self.batch, subjects, &tail, &mut port.memo) {
             Some(is_delivered) => is_delivered,
             None => self.publish(message),
         }
@@ -85,7 +85,7 @@ impl PortOutlet<'_, '_> {
             Published::Delivered => true,
             Published::Undelivered => false,
             Published::Imported => {
-                self.series.forget();
+                self.batch.forget();
                 services.publish_shown(router, port.account, sender, &message, shown)
             }
         }

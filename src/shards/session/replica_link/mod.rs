@@ -28,7 +28,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_consensus::Signs;
+use trunkline_consensus::PeerLiveness;
 use trunkline_consensus::link::Sink;
 use trunkline_routing::links::{Family, LinkNews, ReplicaLinkFacts};
 use trunkline_routing::router::Outboxes;
@@ -41,7 +41,7 @@ pub use table::{ReplicaLinkCounts, ReplicaLinks};
 pub struct ReplicaLink {
     endpoint: Endpoint,
     server_name: String,
-    signs: Signs,
+    signs: PeerLiveness,
     watch: Watch,
     ping_at: Now,
     /// Intervals between pings that have ended since the last byte came.

@@ -18,7 +18,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_consensus::link::{Address, Arrival, Channel, Malformed};
-use trunkline_consensus::{Body, CopyStep, Frame, Peer, Signs};
+use trunkline_consensus::{Body, Frame, Peer, PeerLiveness, SnapshotStep};
 use trunkline_routing::links::{LinkNews, ReplicaLinkFacts};
 use trunkline_routing::router::{Outboxes, Router};
 
@@ -100,14 +100,15 @@ impl ReplicaLinks {
                 context.requests.links.push((ClientNumber(0), news));
             }
             // The leader repeats its offer.
-            if let Body::Copy(_, CopyStep::Offer { .. } | CopyStep::Accept { .. }) = frame.body
+            if let Body::Snapshot(_, SnapshotStep::Offer { .. } | SnapshotStep::Accept { .. }) =
+                frame.body
                 && waited < COPY_WAIT
             {
                 return None;
             }
             way = links.open.iter().position(|it| it.peer == peer);
         }
-        if let Body::Copy(copy, CopyStep::Piece { .. }) = frame.body {
+        if let Body::Snapshot(copy, SnapshotStep::Piece { .. }) = frame.body {
             let best = way.map(|place| links.open[place].id);
             let kept = links.places.way_of_copy((to.stream, peer), copy, best);
             way = kept.and_then(|id| links.place_of(id).or(way));
@@ -169,7 +170,7 @@ impl ReplicaLinks {
         &mut self,
         id: ConnectionId,
         bytes: &[u8],
-        signs: &Signs,
+        signs: &PeerLiveness,
         router: &mut Router,
         now: Now,
     ) -> Result<usize, Malformed> {

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::Signs;
+use trunkline_consensus::PeerLiveness;
 
 /// Watches one link for silence. The table of links starts its timer, and the session runs it.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(super) enum Finding {
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The beats of a paused server are late well before this, so its link is not given up.
-const SILENCE_MIN: Duration = Signs::LATE_AFTER.saturating_mul(2);
+const SILENCE_MIN: Duration = PeerLiveness::LATE_AFTER.saturating_mul(2);
 
 impl Timer {
     /// Returns whether the session has a new deadline.

@@ -1,24 +1,25 @@
 //! Consecutive messages of a route for one client: deliveries of JetStream, and replies. *Hot
 //! path* in a cluster.
 //!
-//! Invariant: the series of a route ends with the bytes that it handles, and with each operation
-//! that is no message. Interest may change then.
+//! Invariant: the delivery batch of a route ends with the bytes that it handles, and with each
+//! operation that is no message. Interest may change then.
 
 use super::Route;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::INBOX_PREFIX;
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::route::Groups;
 use trunkline_protocols::protocol::tail::Tail;
 use trunkline_routing::interest::{Audience, Scope};
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::{Router, Sender, Series};
+use trunkline_routing::router::{DeliveryBatch, Router, Sender};
 
 impl Route {
-    /// Routes a message in the series of the route. Returns whether it has, and to a recipient.
+    /// Routes a message in the delivery batch of the route. Returns whether it has, and to a
+    /// recipient.
     #[inline(never)]
-    pub(super) fn route_in_series(
+    pub(super) fn route_in_delivery_batch(
         &mut self,
         (account, groups): (AccountId, Groups<'_>),
         subjects: (&[u8], Option<&[u8]>),
@@ -30,21 +31,21 @@ impl Route {
         }
         let scope = Scope::new(account, Audience::ROUTED);
         let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
-        if (self.series.as_ref()).is_some_and(|series| !series.is_of(scope, sender)) {
-            self.series = None;
+        if (self.batch.as_ref()).is_some_and(|batch| !batch.is_of(scope, sender)) {
+            self.batch = None;
         }
-        let series = self
-            .series
-            .get_or_insert_with(|| Series::new(scope, sender));
-        router.publish_in_series(series, subjects, tail, &mut self.memo) == Some(true)
+        let batch = self
+            .batch
+            .get_or_insert_with(|| DeliveryBatch::new(scope, sender));
+        router.publish_in_delivery_batch(batch, subjects, tail, &mut self.memo) == Some(true)
     }
 }
 
-/// Whether a run is one small reply. A large one is better sent from its receive buffer.
+/// Whether a uniform batch is one small reply. A large one is better sent from its receive buffer.
 #[inline]
-pub(super) fn is_small_reply(run: &Run<'_>) -> bool {
-    let first = &run.first;
+pub(super) fn is_small_reply(uniform: &UniformBatch<'_>) -> bool {
+    let first = &uniform.first;
     first.subject.starts_with(INBOX_PREFIX)
-        && run.count == 1
+        && uniform.count == 1
         && first.tail.len() < SHARED_TAIL_BYTES
 }

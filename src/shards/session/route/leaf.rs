@@ -24,7 +24,7 @@ use trunkline_base::subject::{Mapped, Pattern};
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 use trunkline_configuration::model::{self, SubjectRules};
 use trunkline_protocols::events::server_hash;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
 use trunkline_protocols::protocol::route::parser::RouteError;
@@ -51,15 +51,15 @@ pub(super) struct Leaf {
     api_group: Vec<u8>,
     /// The other server listens to requests to JetStream in the system account.
     pub(super) answers_itself: bool,
-    /// The account has other stream imports than those that have made its shadows.
-    pub(super) has_old_shadows: bool,
+    /// The account has other stream imports than those that have made its import subscriptions.
+    pub(super) has_old_imported: bool,
     /// The last `-ERR` of the other server, and when it came.
     last_error: Option<(String, Now)>,
 }
 
 /// A subscription that a stream import makes in the exporting account: the account, the pattern
 /// there, the queue group, and the pattern of the leaf node.
-type Shadow = (AccountId, Vec<u8>, Vec<u8>, Vec<u8>);
+type ImportSubscription = (AccountId, Vec<u8>, Vec<u8>, Vec<u8>);
 
 impl Leaf {
     pub(super) fn new(client: Box<Client>) -> Leaf {
@@ -67,7 +67,7 @@ impl Leaf {
             client,
             api_group: Vec::new(),
             answers_itself: false,
-            has_old_shadows: false,
+            has_old_imported: false,
             last_error: None,
         }
     }
@@ -241,14 +241,14 @@ impl Route {
     pub(super) fn publish_of_leaf(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         if self
             .own_size_limit()
-            .is_some_and(|own| !own.admits(&run.first))
+            .is_some_and(|own| !own.admits(&uniform.first))
         {
             self.failure = Some(self.refuse(&RouteError::PayloadTooLarge.to_string(), context));
             return 1;
@@ -258,9 +258,9 @@ impl Route {
             .as_ref()
             .is_some_and(|it| it.user().member.rules.stamps_sender)
         {
-            return self.stamp_and_publish(account, &run.first, groups, context);
+            return self.stamp_and_publish(account, &uniform.first, groups, context);
         }
-        self.publish_in_turn(account, run, shared, groups, context)
+        self.publish_in_turn(account, uniform, shared, groups, context)
     }
 
     /// Publishes one message of a leaf node that may name no sender but its own user.
@@ -299,7 +299,13 @@ impl Route {
             message.payload(),
             &mut tail,
         );
-        self.publish_in_turn(account, &Run::of_one(stamped), None, groups, context)
+        self.publish_in_turn(
+            account,
+            &UniformBatch::of_one(stamped),
+            None,
+            groups,
+            context,
+        )
     }
 
     /// Tells the router whether a request to JetStream is this server's to answer.
@@ -307,21 +313,21 @@ impl Route {
     fn publish_in_turn(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         let own_group = self.leaf.as_ref().map_or(&[][..], |leaf| &leaf.api_group);
         if own_group.is_empty() {
-            return self.admit_and_map(account, run, shared, groups, context);
+            return self.admit_and_map(account, uniform, shared, groups, context);
         }
         let turn = match groups.names().any(|name| name == own_group) {
             true => ApiTurn::Own,
             false => ApiTurn::OfAnother,
         };
         context.router.line_facts().set_api_turn(turn);
-        let count = self.admit_and_map(account, run, shared, groups, context);
+        let count = self.admit_and_map(account, uniform, shared, groups, context);
         context.router.line_facts().set_api_turn(ApiTurn::Alone);
         count
     }
@@ -330,13 +336,13 @@ impl Route {
     fn admit_and_map(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         let (subject, link) = (
-            run.first.subject,
+            uniform.first.subject,
             context.router.links.get(self.endpoint.id.slot),
         );
         let terms = link.map(|link| &link.terms);
@@ -346,14 +352,14 @@ impl Route {
         let border = terms.and_then(|terms| terms.border.as_ref());
         let is_for_hub = border.is_some_and(|it| it.carries(SystemApi::Answers, subject));
         context.router.charge(steps);
-        let one = run.beginning(1);
-        let run = match is_allowed {
-            true => run,
+        let one = uniform.beginning(1);
+        let uniform = match is_allowed {
+            true => uniform,
             false if self.admit_response(subject, context) => &one,
             false => return 1,
         };
         if is_for_hub {
-            self.take_system_request(&run.first, groups, context);
+            self.take_system_request(&uniform.first, groups, context);
             return 1;
         }
         let own = context
@@ -362,11 +368,11 @@ impl Route {
             .get(account)
             .filter(|own| !own.mappings.is_empty());
         let Some(own) = own else {
-            return self.dispatch(account, run, shared, groups, context);
+            return self.dispatch(account, uniform, shared, groups, context);
         };
         context.router.charge(own.mappings.price(subject));
         let Some(mapping) = own.mappings.find(subject) else {
-            return self.dispatch(account, run, shared, groups, context);
+            return self.dispatch(account, uniform, shared, groups, context);
         };
         // The servers of a JetStream cluster take the requests to their domain in a queue group.
         // Each of them gets a copy for the mapping, and only one copy names that group.
@@ -375,13 +381,19 @@ impl Route {
         if let Mapped::To(subject) = mapping.map(subject, &mut |below| context.router.draw(below)) {
             let message = Message {
                 subject: &subject,
-                ..run.first
+                ..uniform.first
             };
             // The other server cannot know the queue groups of the new subject.
             if groups.is_empty() && !is_picked_for {
-                self.publish_mapped(account, (run.first.subject, &message), context);
+                self.publish_mapped(account, (uniform.first.subject, &message), context);
             } else {
-                self.dispatch(account, &Run::of_one(message), shared, groups, context);
+                self.dispatch(
+                    account,
+                    &UniformBatch::of_one(message),
+                    shared,
+                    groups,
+                    context,
+                );
             }
         }
         1
@@ -479,17 +491,17 @@ impl Route {
             .remote_interest
             .note(&announced, Some(account), context.router);
         if noted.is_ok() && !finds_loops {
-            for shadow in shadows_of(account, pattern, queue, context) {
-                self.note_shadow(&shadow, announced.weight, context);
+            for import_subscription in imported_of(account, pattern, queue, context) {
+                self.note_imported(&import_subscription, announced.weight, context);
             }
         }
         self.log_ignored(noted, context);
         Ok(())
     }
 
-    fn note_shadow(
+    fn note_imported(
         &mut self,
-        (exporter, pattern, queue, own): &Shadow,
+        (exporter, pattern, queue, own): &ImportSubscription,
         weight: u32,
         context: &mut Context<'_>,
     ) {
@@ -506,14 +518,18 @@ impl Route {
         self.log_ignored(noted, context);
     }
 
-    /// Gives its subscriptions the stream imports of now. New shadows begin before old ones end.
-    pub(super) fn renew_shadows(&mut self, context: &mut Context<'_>) {
+    /// Gives its subscriptions the stream imports of now. New import subscriptions begin before old
+    /// ones end.
+    pub(super) fn renew_imported(&mut self, context: &mut Context<'_>) {
         let Some(leaf) = &mut self.leaf else {
             return;
         };
-        leaf.has_old_shadows = false;
+        leaf.has_old_imported = false;
         let account = leaf.account();
-        let (mut new, mut old) = (BTreeMap::<Shadow, u32>::new(), Vec::<Shadow>::new());
+        let (mut new, mut old) = (
+            BTreeMap::<ImportSubscription, u32>::new(),
+            Vec::<ImportSubscription>::new(),
+        );
         for (entry, own, weight) in self.remote_interest.relayed().iter() {
             if !own.is_empty() {
                 old.push((
@@ -525,15 +541,22 @@ impl Route {
             } else if let Some(pattern) =
                 Pattern::new(entry.pattern).filter(|_| !entry.pattern.starts_with(LOOP_PREFIX))
             {
-                let shadows = shadows_of(account, pattern, entry.queue, context);
-                new.extend(shadows.into_iter().map(|shadow| (shadow, weight)));
+                let imported = imported_of(account, pattern, entry.queue, context);
+                new.extend(
+                    imported
+                        .into_iter()
+                        .map(|import_subscription| (import_subscription, weight)),
+                );
             }
         }
-        for (shadow, weight) in &new {
-            self.note_shadow(shadow, *weight, context);
+        for (import_subscription, weight) in &new {
+            self.note_imported(import_subscription, *weight, context);
         }
-        for shadow in old.iter().filter(|shadow| !new.contains_key(*shadow)) {
-            self.note_shadow(shadow, 0, context);
+        for import_subscription in old
+            .iter()
+            .filter(|import_subscription| !new.contains_key(*import_subscription))
+        {
+            self.note_imported(import_subscription, 0, context);
         }
     }
 
@@ -554,10 +577,10 @@ impl Route {
         if self.stage == Stage::Waiting {
             return Ok(());
         }
-        leaf.has_old_shadows |= !settings
+        leaf.has_old_imported |= !settings
             .accounts
             .has_streams_like(&before.accounts, account);
-        let renews_shadows = leaf.has_old_shadows && self.stage == Stage::Open;
+        let renews_imported = leaf.has_old_imported && self.stage == Stage::Open;
         self.tell_size_limit(payload_max, context);
         let terms = self.leaf_terms(settings);
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
@@ -568,8 +591,8 @@ impl Route {
             .link_registry()
             .share_link(self.endpoint.id.slot);
         renew_implicit_interest(account, settings, context.router);
-        if renews_shadows {
-            self.renew_shadows(context);
+        if renews_imported {
+            self.renew_imported(context);
         }
         Ok(())
     }
@@ -669,12 +692,12 @@ fn loop_subject(account: AccountId, settings: &Settings) -> Vec<u8> {
     [LOOP_PREFIX, names.map(server_hash).concat().as_bytes()].concat()
 }
 
-fn shadows_of(
+fn imported_of(
     account: AccountId,
     pattern: Pattern<'_>,
     queue: &[u8],
     context: &mut Context<'_>,
-) -> Vec<Shadow> {
+) -> Vec<ImportSubscription> {
     let imports = context
         .settings
         .accounts
@@ -684,7 +707,7 @@ fn shadows_of(
     context
         .router
         .charge(imports.len() * (price::NODE + text.len() / price::COPIED));
-    let shadows = imports
+    let imported = imports
         .iter()
         .filter(|import| import.from != account)
         .filter_map(|import| {
@@ -695,7 +718,7 @@ fn shadows_of(
                 text.to_vec(),
             ))
         });
-    shadows.collect()
+    imported.collect()
 }
 
 /// The entries of another server's list that are patterns. One that names a queue group says

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
@@ -33,19 +33,19 @@ impl Route {
     pub(super) fn publish(
         &mut self,
         account: &[u8],
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        let (mut count, first) = (run.count, &run.first);
+        let (mut count, first) = (uniform.count, &uniform.first);
         if let Some(account) = self.account_named(account, context) {
             let is_marked = || may_be_marked(first.subject) || may_be_marked(first.reply());
             count = if context.router.links.relays() && is_marked() {
                 self.publish_marked(account, first, groups, context);
                 1
             } else {
-                self.publish_unmarked(account, run, shared, groups, context)
+                self.publish_unmarked(account, uniform, shared, groups, context)
             };
             if context.router.links.awaits_answers() {
                 let from = (self.endpoint.id.slot, account);
@@ -55,7 +55,7 @@ impl Route {
                 .router
                 .links
                 .traffic_mut(account, self.kind.family());
-            traffic.received.count_run(count, first.size());
+            traffic.received.count_many(count, first.size());
         } else if self.forward_unloaded(account, first, context) {
             count = 1;
         } else {
@@ -69,8 +69,8 @@ impl Route {
             .router
             .counters
             .from_links
-            .count_run(count, first.size());
-        self.received.count_run(count, first.size());
+            .count_many(count, first.size());
+        self.received.count_many(count, first.size());
         count
     }
 
@@ -105,18 +105,19 @@ impl Route {
     fn publish_unmarked(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
         if self.kind.is_leaf() {
-            if let Some(copied) = self.forbidden_copies(account, run, context.router) {
-                return self.publish_without_copies(account, (run, copied), groups, context);
+            if let Some(copied) = self.forbidden_copies(account, uniform, context.router) {
+                return self.publish_without_copies(account, (uniform, copied), groups, context);
             }
-            return self.publish_of_leaf(account, run, shared, groups, context);
+            return self.publish_of_leaf(account, uniform, shared, groups, context);
         }
-        let (router, services, first) = (&mut *context.router, &mut *context.services, &run.first);
+        let (router, services, first) =
+            (&mut *context.router, &mut *context.services, &uniform.first);
         if is_measured(first.reply()) {
             services.note_arrival(router, account, first.reply());
         }
@@ -124,7 +125,7 @@ impl Route {
             services.take_half(router, first.payload());
             return 1;
         }
-        self.dispatch(account, run, shared, groups, context)
+        self.dispatch(account, uniform, shared, groups, context)
     }
 
     /// The fate of the copies of these messages, if they are of MQTT and the link forbids those.
@@ -132,15 +133,15 @@ impl Route {
     fn forbidden_copies(
         &self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         router: &Router,
     ) -> Option<Copied> {
-        run.first.header_len?;
+        uniform.first.header_len?;
         let (terms, subject) = (
             &router.links.get(self.endpoint.id.slot)?.terms,
-            run.first.subject,
+            uniform.first.subject,
         );
-        (terms.permissions.is_some() && may_have_copies(run) && terms.imports(account, subject))
+        (terms.permissions.is_some() && may_have_copies(uniform) && terms.imports(account, subject))
             .then(|| terms.incoming_copy(account, subject))
             .filter(|copied| *copied != Copied::Along)
     }
@@ -151,21 +152,21 @@ impl Route {
     fn publish_without_copies(
         &mut self,
         account: AccountId,
-        (run, copied): (&Run<'_>, Copied),
+        (uniform, copied): (&UniformBatch<'_>, Copied),
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        self.warn_of_missing_copy(account, &run.first, context);
+        self.warn_of_missing_copy(account, &uniform.first, context);
         let (payload_max, own) = (context.settings.payload_max, self.own_size_limit());
         let mut done = 0;
-        for one in run.singly() {
+        for one in uniform.singly() {
             context.router.charge(one.first.tail.len() / price::COPIED);
             let mut tail = Vec::new();
             let noted = copied.note(&one.first, &mut tail);
             let noted = noted.filter(|noted| {
                 noted.size() <= payload_max && own.is_none_or(|own| own.admits(noted))
             });
-            let one = Run::of_one(noted.unwrap_or(one.first));
+            let one = UniformBatch::of_one(noted.unwrap_or(one.first));
             self.publish_of_leaf(account, &one, None, groups, context);
             done += 1;
             if context.router.is_spent() || self.failure.is_some() {
@@ -240,7 +241,7 @@ impl Route {
         if let Some(mark) = mark {
             router
                 .reply_router()
-                .begin_way_back(slot, account, reply, mark);
+                .begin_reply_route(slot, account, reply, mark);
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let unmarked = Message::write(
@@ -254,7 +255,13 @@ impl Route {
         if to.is_some() && !is_usual {
             self.publish_mapped(account, (subject, &unmarked), context);
         } else {
-            self.publish_unmarked(account, &Run::of_one(unmarked), None, groups, context);
+            self.publish_unmarked(
+                account,
+                &UniformBatch::of_one(unmarked),
+                None,
+                groups,
+                context,
+            );
         }
         // The server of the requester may not have told this one of the subscription yet.
         if let Some(to) = to.filter(|_| is_usual && self.is_plain(groups)) {
@@ -314,7 +321,7 @@ impl Route {
                 services.publish(
                     router,
                     publisher(&mut memo),
-                    &Run::of_one(message),
+                    &UniformBatch::of_one(message),
                     None,
                     &describe,
                 )
@@ -328,28 +335,29 @@ impl Route {
     pub(super) fn dispatch(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        if let Some(parts) = delivery::split_reply(run.first.reply()) {
-            self.route_delivery(account, &run.first, parts, groups, context);
+        if let Some(parts) = delivery::split_reply(uniform.first.reply()) {
+            self.route_delivery(account, &uniform.first, parts, groups, context);
             1
-        } else if run.first.header_len.is_some() && traces::may_ask_for_trace(account, run, context)
+        } else if uniform.first.header_len.is_some()
+            && traces::may_ask_for_trace(account, uniform, context)
         {
-            self.route_perhaps_traced(account, run, shared, groups, context)
-        } else if is_small_reply(run)
-            && self.route_in_series(
+            self.route_perhaps_traced(account, uniform, shared, groups, context)
+        } else if is_small_reply(uniform)
+            && self.route_in_delivery_batch(
                 (account, groups),
-                (run.first.subject, None),
-                &run.first,
+                (uniform.first.subject, None),
+                &uniform.first,
                 context.router,
             )
         {
             1
         } else {
-            self.route(account, run, shared, groups, context)
+            self.route(account, uniform, shared, groups, context)
         }
     }
 
@@ -357,7 +365,7 @@ impl Route {
     pub(super) fn route(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
@@ -365,8 +373,8 @@ impl Route {
         let plain = self.is_plain(groups);
         let publisher = self.publisher(account, context.router);
         let routed =
-            (context.router).publish_routed(publisher, run, shared, groups, plain, Unwatched);
-        for one in run
+            (context.router).publish_routed(publisher, uniform, shared, groups, plain, Unwatched);
+        for one in uniform
             .singly()
             .take(routed.count)
             .take_while(|_| routed.is_response)
@@ -399,7 +407,7 @@ impl Route {
             headers,
             payload,
         };
-        if self.route_in_series(
+        if self.route_in_delivery_batch(
             (account, groups),
             (message.subject, Some(shown)),
             &parts,
@@ -409,9 +417,9 @@ impl Route {
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let message = Message::write(message.subject, reply, headers, payload, &mut tail);
-        let (run, plain) = (Run::of_one(message), self.is_plain(groups));
+        let (uniform, plain) = (UniformBatch::of_one(message), self.is_plain(groups));
         let publisher = self.publisher(account, router);
-        let routed = router.publish_routed(publisher, &run, None, groups, plain, Shown(shown));
+        let routed = router.publish_routed(publisher, &uniform, None, groups, plain, Shown(shown));
         if routed.is_response {
             self.cross(
                 account,

@@ -73,7 +73,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::limits::BATCH_BYTES;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::Compression;
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_protocols::protocol::route::greeting::GATEWAY_GOSSIP;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
@@ -84,7 +84,7 @@ use trunkline_routing::interest::Memo;
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
-use trunkline_routing::router::{Router, Series, Touched, Traffic, TrainTries};
+use trunkline_routing::router::{DeliveryBatch, PublishBatchTries, Router, Touched, Traffic};
 use watch::Watch;
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
@@ -121,7 +121,7 @@ pub struct Route {
     account: Option<(Vec<u8>, AccountId)>,
     memo: Memo,
     /// Where the last delivery or reply among the bytes that it handles has gone.
-    series: Option<Series>,
+    batch: Option<DeliveryBatch>,
     /// For the tails of loose messages.
     tail: Vec<u8>,
     received: Traffic,
@@ -274,8 +274,8 @@ impl Route {
     fn handle(&mut self, op: RouteOp<'_>, context: &mut Context<'_>) -> Handled {
         context.router.charge(price::OPERATION);
         match op {
-            RouteOp::Messages { account, run } => {
-                self.publish(account, &run, None, Groups::default(), context);
+            RouteOp::Messages { account, uniform } => {
+                self.publish(account, &uniform, None, Groups::default(), context);
             }
             RouteOp::LooseMessage { origin, .. } | RouteOp::Interest(Announced { origin, .. })
                 if !origin.is_empty() && self.kind != LinkKind::Route =>
@@ -289,10 +289,12 @@ impl Route {
                 message,
             } => {
                 let mut tail = std::mem::take(&mut self.tail);
-                let run = Run::of_one(message.tighten(&mut tail));
-                context.router.charge(run.first.tail.len() / price::COPIED);
+                let uniform = UniformBatch::of_one(message.tighten(&mut tail));
+                context
+                    .router
+                    .charge(uniform.first.tail.len() / price::COPIED);
                 context.router.line_facts().set_origin(origin);
-                self.publish(account, &run, None, groups, context);
+                self.publish(account, &uniform, None, groups, context);
                 context.router.line_facts().set_origin(b"");
                 if tail.capacity() <= BATCH_BYTES {
                     self.tail = tail;
@@ -334,7 +336,7 @@ impl Route {
             context
                 .router
                 .reply_router()
-                .replace_ways_back(slot, account, announced.pattern);
+                .replace_reply_routes(slot, account, announced.pattern);
         }
         Ok(())
     }
@@ -532,8 +534,8 @@ impl Route {
                 break Now::NEVER;
             } else if !self.touched.is_empty() {
                 router.link_mover().tell_again(slot, &mut self.touched);
-            } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_shadows) {
-                self.renew_shadows(context);
+            } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_imported) {
+                self.renew_imported(context);
             } else if self.remote_interest.has_to_apply(router) {
                 if router.lanes.is_congested() {
                     break context.now.after(LISTING_PAUSE);
@@ -637,11 +639,11 @@ impl Ingest for Route {
                 None if self.kind == LinkKind::GatewayOut => 0,
                 None => context.settings.links(&self.facts).terms.pending_max,
             },
-            takes_runs: whole.is_none() && !context.log.trace,
+            takes_uniform_batches: whole.is_none() && !context.log.trace,
         };
-        let mut tries = TrainTries::default();
+        let mut tries = PublishBatchTries::default();
         let (mut taken, received_before) = (0, self.received.messages);
-        self.series = None;
+        self.batch = None;
         while taken < bytes.len() {
             let (op, len) = match parser::parse_as(&bytes[taken..], &limits, self.kind.is_leaf()) {
                 Ok(RouteStep::Op(op, len)) => (op, len),
@@ -654,29 +656,35 @@ impl Ingest for Route {
             if context.log.trace && !matches!(op, RouteOp::Connect(_)) {
                 self.trace(&bytes[taken..], context);
             }
-            if let RouteOp::Messages { account, run } = op {
-                if tries.is_due(&run, (taken, len, bytes.len())) && limits.takes_runs {
-                    let start = (&bytes[taken..], account, run.first.subject);
-                    let train = self.publish_train(start, limits.payload, context);
-                    tries.note(&train, (taken, len));
-                    taken += train.len;
-                    match train.len {
+            if let RouteOp::Messages { account, uniform } = op {
+                if tries.is_due(&uniform, (taken, len, bytes.len())) && limits.takes_uniform_batches
+                {
+                    let start = (&bytes[taken..], account, uniform.first.subject);
+                    let batch = self.publish_batch(start, limits.payload, context);
+                    tries.note(&batch, (taken, len));
+                    taken += batch.len;
+                    match batch.len {
                         0 => {}
                         _ if context.router.is_spent() => break,
                         _ => continue,
                     }
                 }
-                let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
-                let count =
-                    self.publish(account, &run, shared.as_ref(), Groups::default(), context);
-                taken += if count == run.count {
+                let shared = whole.map(|whole| whole.slice_ref(uniform.first.tail));
+                let count = self.publish(
+                    account,
+                    &uniform,
+                    shared.as_ref(),
+                    Groups::default(),
+                    context,
+                );
+                taken += if count == uniform.count {
                     len
                 } else {
-                    len / run.count * count
+                    len / uniform.count * count
                 };
             } else {
                 self.handle(op, context)?;
-                self.series = None;
+                self.batch = None;
                 taken += len;
             }
             self.check()?;

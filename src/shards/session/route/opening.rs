@@ -86,7 +86,7 @@ impl Route {
             pongs_owed: 0,
             account: None,
             memo: Memo::default(),
-            series: None,
+            batch: None,
             tail: Vec::new(),
             received: Traffic::default(),
             active_at: now,

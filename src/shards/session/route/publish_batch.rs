@@ -1,7 +1,8 @@
-//! Publishes a train that has come on a route: the publishes and acks of the other server's
+//! Publishes a batch that has come on a route: the publishes and acks of the other server's
 //! clients. *Hot path* of streams in a cluster.
 //!
-//! Invariant: a train ends before any message for which `messages` would do more than route it.
+//! Invariant: a publish batch ends before any message for which `messages` would do more than route
+//! it.
 
 use super::Route;
 use crate::session::connected_user::is_reserved_reply;
@@ -9,30 +10,30 @@ use crate::session::role::Context;
 use trunkline_base::budget::Budget;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::parser::Limits;
-use trunkline_protocols::protocol::publish_batch::{OfRoute, TrainReader};
+use trunkline_protocols::protocol::publish_batch::{OfRoute, PublishBatchReader};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::TrainTaken;
+use trunkline_routing::router::PublishBatchTaken;
 use trunkline_routing::tracing::request::TraceRequest;
 
 /// The verb, two blanks and the end of a line.
 const FRAME_BYTES: usize = 8;
 
 impl Route {
-    /// Publishes the train that `bytes` begin with, if there is one. `name` and `subject` are the
-    /// account and the subject in its first line.
+    /// Publishes the batch that `bytes` begin with, if there is one. `name` and `subject`
+    /// are the account and the subject in its first line.
     #[inline(never)]
-    pub(super) fn publish_train(
+    pub(super) fn publish_batch(
         &mut self,
         (bytes, name, subject): (&[u8], &[u8], &[u8]),
         payload_max: usize,
         context: &mut Context<'_>,
-    ) -> TrainTaken {
+    ) -> PublishBatchTaken {
         let settings = context.settings;
         let account = self.account_named(name, context);
         let is_plain = |id: &_| self.kind == LinkKind::Route && settings.system != Some(*id);
         let Some(account) = account.filter(is_plain) else {
-            return TrainTaken::default();
+            return PublishBatchTaken::default();
         };
         let traces_contexts =
             (settings.accounts.get(account)).is_some_and(|it| it.message_trace.is_some());
@@ -47,10 +48,10 @@ impl Route {
             payload: payload_max,
             headers: true,
         };
-        let reader = TrainReader::new(bytes, OfRoute(name), limits);
+        let reader = PublishBatchReader::new(bytes, OfRoute(name), limits);
         let router = &mut *context.router;
         let publisher = self.publisher(account, router);
-        let taken = router.publish_train(publisher, subject, reader, admits);
+        let taken = router.publish_batch(publisher, subject, reader, admits);
         let of_account = router.links.traffic_mut(account, self.kind.family());
         of_account.received.add(taken.traffic);
         router.counters.from_links.add(taken.traffic);

@@ -18,7 +18,7 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
 use trunkline_routing::interest::{Entry, FAR, led_subject};
-use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
+use trunkline_routing::interest::{Interest, LinkInterest, RemoteSubscription};
 use trunkline_routing::lanes::Move;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of};
@@ -126,7 +126,7 @@ impl RemoteInterest {
         queue: &[u8],
         router: &Router,
     ) -> bool {
-        let wish = RemoteWish {
+        let wish = RemoteSubscription {
             account,
             pattern,
             queue,
@@ -143,7 +143,7 @@ impl RemoteInterest {
     ) -> Result<(), Ignored> {
         let pattern = Pattern::new(announced.pattern).ok_or("its subject is invalid")?;
         let queue = announced.queue;
-        let wish = account.map(|account| RemoteWish {
+        let wish = account.map(|account| RemoteSubscription {
             account,
             pattern,
             queue,
@@ -179,7 +179,7 @@ impl RemoteInterest {
         &mut self,
         name: Name,
         announced: &Announced<'_>,
-        wish: Option<&RemoteWish<'_>>,
+        wish: Option<&RemoteSubscription<'_>>,
         interest: &Interest,
     ) -> Result<u32, Ignored> {
         let names = ENTRY_BYTES + name.account.len() + name.pattern.len() + name.queue.len();
@@ -205,7 +205,7 @@ impl RemoteInterest {
 
     fn apply(
         &mut self,
-        wish: &RemoteWish<'_>,
+        wish: &RemoteSubscription<'_>,
         weight: u32,
         router: &mut Router,
     ) -> Result<(), Ignored> {
@@ -293,7 +293,7 @@ impl RemoteInterest {
             .describe(&router.interest, from, CHECKED_AT_ONCE, check);
         router.charge(steps);
         for (account, pattern, queue) in &refused {
-            let wish = RemoteWish {
+            let wish = RemoteSubscription {
                 account: *account,
                 pattern: Pattern::new(pattern).expect("it was checked when it came"),
                 queue,
@@ -363,7 +363,7 @@ impl RemoteInterest {
         let account = router.interest.accounts().named(&name.account);
         let mut applied = Ok(());
         if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
-            let wish = RemoteWish {
+            let wish = RemoteSubscription {
                 account,
                 pattern,
                 queue: &name.queue,
@@ -446,7 +446,7 @@ impl LeftBehind {
     }
 }
 
-fn entry_of<'a>(wish: &RemoteWish<'a>) -> Entry<'a> {
+fn entry_of<'a>(wish: &RemoteSubscription<'a>) -> Entry<'a> {
     Entry {
         account: wish.account,
         pattern: wish.pattern.as_bytes(),

@@ -182,9 +182,9 @@ impl Role for Route {
 
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
         let reason = ending.reason;
-        if let Some(farewell) = reason.farewell() {
+        if let Some(error_reply) = reason.error_reply() {
             let mut line = Vec::new();
-            farewell.write(&mut line);
+            error_reply.write(&mut line);
             self.send(&line, context);
         }
         self.log_drops(context);

@@ -36,7 +36,7 @@ impl Route {
         let has_work = self.listing.is_some()
             || !self.touched.is_empty()
             || self.remote_interest.has_to_apply(router)
-            || self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_shadows);
+            || self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_imported);
         let is_movable = self.stage == Stage::Open
             && !self.has_early_bytes
             && self.failure.is_none()
@@ -53,7 +53,7 @@ impl Route {
         let moved = router
             .link_mover()
             .depart_link(self.endpoint.id.slot, self.remote_interest.applied());
-        (self.stage, self.memo, self.series) = (Stage::Arriving, Memo::default(), None);
+        (self.stage, self.memo, self.batch) = (Stage::Arriving, Memo::default(), None);
         (moved, DepartedLink(self.remote_interest.leave()), record)
     }
 

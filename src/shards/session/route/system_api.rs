@@ -10,7 +10,7 @@ use trunkline_base::budget::price;
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, NOT_ENABLED_FOR_ACCOUNT};
 use trunkline_jetstream::stream::refusal;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::Groups;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{Sender, SystemApi};
@@ -58,7 +58,13 @@ impl Route {
                 name
             }
             NamedAccount::Name(_) | NamedAccount::None if !is_dropped => {
-                self.dispatch(system, &Run::of_one(*message), None, groups, context);
+                self.dispatch(
+                    system,
+                    &UniformBatch::of_one(*message),
+                    None,
+                    groups,
+                    context,
+                );
                 return;
             }
             _ => {

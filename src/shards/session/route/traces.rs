@@ -11,7 +11,7 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::subject::is_publishable;
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::Groups;
 use trunkline_protocols::protocol::route::delivery::is_ack;
@@ -26,11 +26,15 @@ enum Treatment {
     Traced(Box<Traced>),
 }
 
-/// Whether a message of a run with headers may ask to be traced.
-pub(super) fn may_ask_for_trace(account: AccountId, run: &Run<'_>, context: &Context<'_>) -> bool {
+/// Whether a message of a uniform batch with headers may ask to be traced.
+pub(super) fn may_ask_for_trace(
+    account: AccountId,
+    uniform: &UniformBatch<'_>,
+    context: &Context<'_>,
+) -> bool {
     let account = context.settings.accounts.get(account);
     let has_context = account.is_some_and(|account| account.message_trace.is_some());
-    let mut all = run.singly();
+    let mut all = uniform.singly();
     all.any(|one| TraceRequest::may_be_in(one.first.headers(), has_context))
 }
 
@@ -50,12 +54,12 @@ impl Route {
     pub(super) fn route_perhaps_traced(
         &mut self,
         account: AccountId,
-        run: &Run<'_>,
+        uniform: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        for (one, done) in run.singly().zip(1..) {
+        for (one, done) in uniform.singly().zip(1..) {
             let header_bytes = one.first.headers().len().min(TRACE_HEADERS_BYTES_MAX);
             let steps = price::ERROR + price::TRACE_HEADER_BYTE * header_bytes;
             context.router.charge(steps);
@@ -74,7 +78,7 @@ impl Route {
                 return done;
             }
         }
-        run.count
+        uniform.count
     }
 
     /// [`Route::publish_to_all`] for a message that has come under `subject`, with its trace.
@@ -84,7 +88,7 @@ impl Route {
         (subject, message): (&[u8], &Message<'_>),
         context: &mut Context<'_>,
     ) {
-        let sent = Run::of_one(Message {
+        let sent = UniformBatch::of_one(Message {
             subject,
             ..*message
         });
@@ -109,7 +113,7 @@ impl Route {
     fn route_traced(
         &mut self,
         account: AccountId,
-        one: &Run<'_>,
+        one: &UniformBatch<'_>,
         shared: Option<&Bytes>,
         groups: Groups<'_>,
         context: &mut Context<'_>,

@@ -7,19 +7,19 @@ use super::SendQueue;
 use crate::session::settings::Settings;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::Signs;
+use trunkline_consensus::PeerLiveness;
 use trunkline_routing::links::LinkFacts;
 
 #[derive(Debug)]
 pub(super) struct Watch {
-    signs: Signs,
+    signs: PeerLiveness,
     pub(super) look_at: Now,
     /// Whether the server counted as down at the last look. `None` until the detector has heard it.
     is_down: Option<bool>,
 }
 
 /// The kernel is asked after this silence, in which two beats are missed.
-const ASK_AFTER: Duration = Signs::LATE_AFTER;
+const ASK_AFTER: Duration = PeerLiveness::LATE_AFTER;
 const ASK_EVERY: Duration = Duration::from_millis(125);
 
 impl Watch {
@@ -32,7 +32,7 @@ impl Watch {
                 is_down: None,
             },
             false => Watch {
-                signs: Signs::default(),
+                signs: PeerLiveness::default(),
                 look_at: Now::NEVER,
                 is_down: None,
             },

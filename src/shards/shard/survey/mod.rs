@@ -605,7 +605,7 @@ impl<'a> Survey<'a> {
                 next = Some(id);
                 break;
             }
-            compared += wanted.compared_bytes(interest.wish_of(id).1);
+            compared += wanted.compared_bytes(interest.pattern_of_subscription(id).1);
             if !self.is_wanted(id, slot, wanted) {
                 continue;
             }
@@ -639,7 +639,10 @@ impl<'a> Survey<'a> {
             .as_ref()
             .is_none_or(|slots| slots.contains(&slot))
             && self.sessions.slots.client_in(slot).is_some_and(is_of)
-            && wanted.takes(interest.wish_of(id).1, interest.queue_of(id))
+            && wanted.takes(
+                interest.pattern_of_subscription(id).1,
+                interest.queue_of(id),
+            )
     }
 }
 

@@ -60,7 +60,7 @@ impl Survey<'_> {
         let mut here = Vec::new();
         let mut ending_here = 0;
         for (id, slot) in interest.subscriptions_in(from..end) {
-            let (account, subject) = interest.wish_of(id);
+            let (account, subject) = interest.pattern_of_subscription(id);
             let is_elsewhere = below.account.is_some_and(|wanted| wanted != account);
             if is_elsewhere || self.sessions.slots.client_in(slot).is_none() {
                 continue;

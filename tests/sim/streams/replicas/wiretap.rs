@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use trunkline::base::clock::Now;
 use trunkline::consensus::link::Address;
-use trunkline::consensus::{Body, CopyStep, Frame, Peer, ReadIndex};
+use trunkline::consensus::{Body, Frame, Peer, ReadIndex, SnapshotStep};
 use trunkline::jetstream::cluster::PREFIX;
 use trunkline::jetstream::host::frame_subject;
 
@@ -78,8 +78,9 @@ pub(super) fn as_message(receiver: Peer, to: Address, frame: &Frame) -> Vec<u8> 
 
 /// Changes the last message in a piece of a copy.
 pub(super) fn falsify_copy(sent: &mut [u8]) {
-    let is_piece =
-        |(_, _, frame): (_, _, Frame)| matches!(frame.body, Body::Copy(_, CopyStep::Piece { .. }));
+    let is_piece = |(_, _, frame): (_, _, Frame)| {
+        matches!(frame.body, Body::Snapshot(_, SnapshotStep::Piece { .. }))
+    };
     if frame_in(sent).is_some_and(is_piece)
         && let Some(at) = sent.windows(6).rposition(|it| it == b"value ")
     {
@@ -91,10 +92,10 @@ pub(super) fn falsify_copy(sent: &mut [u8]) {
 pub(super) fn without_checks(sent: &[u8]) -> Option<Vec<u8>> {
     let (tokens, bytes, mut frame) = frame_in(sent)?;
     match &mut frame.body {
-        Body::Raft(it) | Body::Rest(it) if [APPEND, HEARTBEAT, REST].contains(&bytes[1]) => {
+        Body::Raft(it) | Body::Quiesce(it) if [APPEND, HEARTBEAT, REST].contains(&bytes[1]) => {
             (it.commit_term, it.reject_hint) = (0, 0);
         }
-        Body::Copy(_, CopyStep::Accept { takes_checks, .. }) => *takes_checks = false,
+        Body::Snapshot(_, SnapshotStep::Accept { takes_checks, .. }) => *takes_checks = false,
         _ => return None,
     }
     Some(on_route(
@@ -171,8 +172,8 @@ impl Wiretap {
         }
         let message = match &frame.body {
             _ if self.has_fork => return Ok(()),
-            Body::Raft(message) | Body::Rest(message) => message,
-            Body::Copy(_, CopyStep::Piece { number: 1, .. }) => {
+            Body::Raft(message) | Body::Quiesce(message) => message,
+            Body::Snapshot(_, SnapshotStep::Piece { number: 1, .. }) => {
                 self.seen.count("copies");
                 return Ok(());
             }
@@ -240,7 +241,7 @@ impl Wiretap {
 
 fn describe(frame: &Frame) -> String {
     let body = match &frame.body {
-        Body::Raft(it) | Body::Rest(it) => format!(
+        Body::Raft(it) | Body::Quiesce(it) => format!(
             "{:?} term {} index {} +{} commit {} reject {}",
             it.msg_type,
             it.term,

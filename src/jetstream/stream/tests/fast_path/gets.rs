@@ -61,7 +61,10 @@ impl World {
         let mut followers = 0;
         while let Some((first, all)) = gets.split_first() {
             let mut rest = Listed { all, next: 0 };
-            match self.stream.get_run(&publication(first), &mut rest, at(now)) {
+            match self
+                .stream
+                .get_batch(&publication(first), &mut rest, at(now))
+            {
                 Some(further) => assert_eq!(further, rest.next),
                 None => self.get_singly(first, now),
             }

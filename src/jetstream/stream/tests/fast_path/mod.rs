@@ -1,5 +1,5 @@
 //! Clients cannot tell runs from single messages. The same random publishes go to one stream in
-//! runs, and to another one by one through all checks.
+//! message batches, and to another one by one through all checks.
 
 mod gets;
 
@@ -59,7 +59,7 @@ impl<'a> Iterator for Listed<'a> {
     }
 }
 
-impl<'a> Run<'a> for Listed<'a> {
+impl<'a> MessageBatch<'a> for Listed<'a> {
     fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         self.clone()
     }
@@ -111,14 +111,14 @@ impl World {
         }
     }
 
-    /// Returns how many messages have followed the first one of a run.
+    /// Returns how many messages have followed the first one of a message batch.
     fn publish_in_runs(&mut self, mut messages: &[Message], bytes_max: u64, now: u64) -> usize {
         let mut followers = 0;
         while let Some((first, all)) = messages.split_first() {
             let (first, mut rest) = (publication(first), Listed { all, next: 0 });
             let quota = self.quota();
             let mut intake = self.stream.intake();
-            let further = intake.publish_run(&first, &mut rest, bytes_max, &quota, at(now));
+            let further = intake.publish_plain(&first, &mut rest, bytes_max, &quota, at(now));
             assert_eq!(further, rest.next);
             followers += further;
             messages = &all[further..];
@@ -213,7 +213,8 @@ fn random_message(rng: &mut Rng, subject: &mut String) -> Message {
     [subject.clone(), reply, headers, payload]
 }
 
-/// Returns how many messages there were, and how many have followed the first one of a run.
+/// Returns how many messages there were, and how many have followed the first one of a message
+/// batch.
 fn compare(case: (&str, u64), seed: u64) -> [usize; 2] {
     let (mut rng, mut subject) = (Rng::from_seed(seed), "a.0.0".to_owned());
     let mut worlds = [(); 2].map(|()| World::new(case, seed.is_multiple_of(2)));

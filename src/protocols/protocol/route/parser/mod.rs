@@ -7,7 +7,7 @@
 //! - It asks for at most [`LINE_BYTES_MAX`] bytes before it knows the size of a message.
 
 use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
-use crate::protocol::message::{LooseMessage, Message, Run, narrow};
+use crate::protocol::message::{LooseMessage, Message, UniformBatch, narrow};
 use crate::protocol::parser::repetitions;
 use crate::protocol::parser::{is_blank, parse_number};
 use std::fmt;
@@ -20,8 +20,8 @@ pub struct RouteLimits {
     pub names_accounts: bool,
     /// The most bytes of headers and payload together.
     pub payload: usize,
-    /// Whether equal messages are returned as one run.
-    pub takes_runs: bool,
+    /// Whether equal messages are returned as one uniform batch.
+    pub takes_uniform_batches: bool,
 }
 
 /// The result of parsing.
@@ -205,12 +205,12 @@ fn message<'a>(
         header_len,
     };
     let mut count = 1;
-    if limits.takes_runs && reply.is_empty() && first.tail.len() < SHARED_TAIL_BYTES {
+    if limits.takes_uniform_batches && reply.is_empty() && first.tail.len() < SHARED_TAIL_BYTES {
         count += repetitions(&bytes[len..], len, line);
     }
-    let run = Run::new(first, count, &bytes[tail_at..count * len], len);
+    let uniform = UniformBatch::new(first, count, &bytes[tail_at..count * len], len);
     Ok(RouteStep::Op(
-        RouteOp::Messages { account, run },
+        RouteOp::Messages { account, uniform },
         count * len,
     ))
 }

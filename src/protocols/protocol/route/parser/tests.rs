@@ -8,7 +8,7 @@ use proptest::prelude::*;
 const POOLED: RouteLimits = RouteLimits {
     names_accounts: true,
     payload: 1000,
-    takes_runs: true,
+    takes_uniform_batches: true,
 };
 const PINNED: RouteLimits = RouteLimits {
     names_accounts: false,
@@ -26,7 +26,7 @@ fn op<'a>(bytes: &'a [u8], limits: &RouteLimits) -> RouteOp<'a> {
 fn shown(bytes: &[u8], limits: &RouteLimits) -> String {
     let mut scratch = Vec::new();
     let (account, groups, message) = match op(bytes, limits) {
-        RouteOp::Messages { account, run } => (account, Groups::default(), run.first),
+        RouteOp::Messages { account, uniform } => (account, Groups::default(), uniform.first),
         RouteOp::LooseMessage {
             origin: _,
             account,
@@ -68,10 +68,10 @@ fn every_form_of_a_message_has_the_tail_of_a_client() {
 #[test]
 fn equal_messages_are_one_run() {
     let bytes = b"RMSG A s 1\r\na\r\nRMSG A s 1\r\nb\r\nRMSG B s 1\r\nc\r\n";
-    let Ok(RouteStep::Op(RouteOp::Messages { run, .. }, 30)) = parse(bytes, &POOLED) else {
+    let Ok(RouteStep::Op(RouteOp::Messages { uniform, .. }, 30)) = parse(bytes, &POOLED) else {
         panic!("no run of two");
     };
-    let tails: Vec<_> = run.tails().collect();
+    let tails: Vec<_> = uniform.tails().collect();
     assert_eq!(tails, [b"1\r\na\r\n", b"1\r\nb\r\n"]);
 }
 
@@ -132,7 +132,9 @@ fn shown_as(bytes: &[u8], limits: &RouteLimits, is_leaf: bool) -> Result<String,
     assert_eq!(len, bytes.len());
     let (text, mut scratch) = (String::from_utf8_lossy, Vec::new());
     let (origin, account, groups, message) = match op {
-        RouteOp::Messages { account, run } => (&b""[..], account, Groups::default(), run.first),
+        RouteOp::Messages { account, uniform } => {
+            (&b""[..], account, Groups::default(), uniform.first)
+        }
         RouteOp::LooseMessage {
             origin,
             account,

@@ -62,7 +62,7 @@ pub struct Framing {
     control: Vec<u8>,
     /// The payload of a ping that has not been answered.
     ping: Option<Vec<u8>>,
-    farewell: Farewell,
+    close_payload: ClosePayload,
     /// Makes the masks of a connection that this server has dialled.
     masks: Option<Box<Secrets>>,
 }
@@ -82,7 +82,7 @@ enum Message {
 
 /// The payload of the close frame.
 #[derive(Debug)]
-enum Farewell {
+enum ClosePayload {
     Unknown,
     Settled(Vec<u8>),
     Said,
@@ -120,7 +120,7 @@ impl Framing {
             message: None,
             control: Vec::new(),
             ping: None,
-            farewell: Farewell::Unknown,
+            close_payload: ClosePayload::Unknown,
             masks: None,
         }
     }
@@ -303,17 +303,17 @@ impl Framing {
     }
 
     fn settle(&mut self, payload: Vec<u8>) {
-        if matches!(self.farewell, Farewell::Unknown) {
-            self.farewell = Farewell::Settled(payload);
+        if matches!(self.close_payload, ClosePayload::Unknown) {
+            self.close_payload = ClosePayload::Settled(payload);
         }
     }
 
     /// Appends the close frame to `into`. Only the first call does anything.
     pub fn say_goodbye(&mut self, into: &mut Vec<u8>) {
-        let payload = match std::mem::replace(&mut self.farewell, Farewell::Said) {
-            Farewell::Unknown => Vec::new(),
-            Farewell::Settled(payload) => payload,
-            Farewell::Said => return,
+        let payload = match std::mem::replace(&mut self.close_payload, ClosePayload::Said) {
+            ClosePayload::Unknown => Vec::new(),
+            ClosePayload::Settled(payload) => payload,
+            ClosePayload::Said => return,
         };
         self.write_frame(Opcode::Close, &payload, into);
     }

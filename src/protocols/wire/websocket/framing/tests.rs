@@ -95,12 +95,12 @@ fn open(framing: &mut Framing, mut bytes: Vec<u8>, session: &mut Session) -> Int
 /// Why the stream ends with these bytes, and the close frame that answers them.
 fn end_of(framing: &mut Framing, bytes: Vec<u8>) -> (Option<StreamEnd>, Vec<u8>) {
     let intake = open(framing, bytes, &mut Session::with(usize::MAX));
-    let mut farewell = Vec::new();
-    framing.say_goodbye(&mut farewell);
-    let said = farewell.len();
-    framing.say_goodbye(&mut farewell);
-    assert_eq!(farewell.len(), said, "once is enough");
-    (intake.end, farewell)
+    let mut close_payload = Vec::new();
+    framing.say_goodbye(&mut close_payload);
+    let said = close_payload.len();
+    framing.say_goodbye(&mut close_payload);
+    assert_eq!(close_payload.len(), said, "once is enough");
+    (intake.end, close_payload)
 }
 
 proptest! {
@@ -182,10 +182,10 @@ fn broken_rules_end_the_connection_with_the_texts_of_nats_server() {
         (close(1005), "invalid close status code 1005"),
         (close(2000), "invalid close status code 2000"),
     ] {
-        let (end, farewell) = end_of(&mut framing(Agreement::default()), bytes);
+        let (end, close_payload) = end_of(&mut framing(Agreement::default()), bytes);
         assert_eq!(end, Some(StreamEnd::Malformed(text.to_owned())));
-        assert_eq!(farewell[2..4], 1002_u16.to_be_bytes());
-        assert_eq!(&farewell[4..], text.as_bytes());
+        assert_eq!(close_payload[2..4], 1002_u16.to_be_bytes());
+        assert_eq!(&close_payload[4..], text.as_bytes());
     }
     let mut without_masks = framing(Agreement {
         without_masks: true,
@@ -208,9 +208,9 @@ fn a_client_that_closes_hears_its_own_words() {
         (&own, &own),
         (&[3, 232, 0xff], b"\x03\xefinvalid utf8 body in close frame"),
     ] {
-        let (end, farewell) = closed(payload);
+        let (end, close_payload) = closed(payload);
         assert_eq!(end, Some(StreamEnd::Closed));
-        assert_eq!(&farewell[2..], answer);
+        assert_eq!(&close_payload[2..], answer);
     }
 }
 
@@ -218,10 +218,10 @@ fn a_client_that_closes_hears_its_own_words() {
 fn a_session_that_ends_says_why() {
     let mut framing = framing(Agreement::default());
     framing.part(1008, &"ö".repeat(100));
-    let mut farewell = Vec::new();
-    framing.say_goodbye(&mut farewell);
+    let mut close_payload = Vec::new();
+    framing.say_goodbye(&mut close_payload);
     assert_eq!(
-        farewell[..4],
+        close_payload[..4],
         [0x88, 124, 3, 240],
         "122 whole letters' bytes"
     );

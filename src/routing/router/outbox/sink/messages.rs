@@ -6,7 +6,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BATCH_BYTES;
 use trunkline_base::subject::Subject;
 use trunkline_protocols::protocol::message::Message;
-use trunkline_protocols::protocol::publish_batch::{Train, offsets};
+use trunkline_protocols::protocol::publish_batch::{PublishBatch, offsets};
 
 /// Says that a message for a sink is traced. Only the session knows what becomes of the message, in
 /// a later step. So the delivery takes a share of the trace's weight along, as a copy for another
@@ -58,7 +58,7 @@ pub struct SinkMessage<'a> {
     pub is_refused: bool,
 }
 
-/// The parts of a message in which it differs from the others of its run.
+/// The parts of a message in which it differs from the others of its span.
 #[derive(Clone, Copy, Debug)]
 pub struct SinkParts<'a> {
     pub subject: Subject<'a>,
@@ -71,7 +71,7 @@ pub struct SinkParts<'a> {
 #[derive(Debug, Default)]
 pub struct SinkBatch {
     entries: Vec<Entry>,
-    runs: Vec<Run>,
+    runs: Vec<Span>,
     rare: Vec<Rare>,
     /// Subjects and tails, with one byte between them as on the wire.
     copied: Vec<u8>,
@@ -92,7 +92,7 @@ struct Entry {
     payload_at: u32,
     end: u32,
     /// Its indexes in the other lists of the batch. `rare` may be [`NOT_RARE`].
-    run: u16,
+    uniform: u16,
     rare: u16,
     /// The router has found the subject valid. One that a delivery shows may not be.
     is_checked: bool,
@@ -103,7 +103,7 @@ const NOT_RARE: u16 = u16::MAX;
 /// Consecutive messages for one subscription, from one kind of publisher. Only the first one may be
 /// traced or refused.
 #[derive(Debug)]
-struct Run {
+struct Span {
     key: u64,
     origin: Origin,
     is_imported: bool,
@@ -156,7 +156,7 @@ impl SinkBatch {
             self.bytes += size_of::<Rare>();
         }
         let alike = (incoming.key, incoming.sender.origin(), incoming.is_imported);
-        let run = self.join_run(alike, is_ordinary, 1);
+        let uniform = self.join_run(alike, is_ordinary, 1);
         self.entries.push(Entry {
             sender: incoming.sender,
             subject_at,
@@ -165,7 +165,7 @@ impl SinkBatch {
             headers_at,
             payload_at: headers_at + header_len,
             end: headers_at + narrow(size),
-            run,
+            uniform,
             rare,
             is_checked: false,
         });
@@ -174,16 +174,16 @@ impl SinkBatch {
     }
 
     /// Appends messages with valid subjects, and returns the memory that they take.
-    pub(super) fn extend(&mut self, key: u64, sender: Sender, train: Train<'_>) -> usize {
-        let (Some(first), Some(last)) = (train.places.first(), train.places.last()) else {
+    pub(super) fn extend(&mut self, key: u64, sender: Sender, batch: PublishBatch<'_>) -> usize {
+        let (Some(first), Some(last)) = (batch.places.first(), batch.places.last()) else {
             return 0;
         };
         let (from, to) = (offsets(first)[0], offsets(last)[5]);
         let (before, base) = (self.bytes, narrow(self.copied.len()));
-        let wire = &train.bytes[from as usize..to as usize];
+        let wire = &batch.bytes[from as usize..to as usize];
         self.copied.extend_from_slice(wire);
-        let run = self.join_run((key, sender.origin(), false), true, train.places.len());
-        self.entries.extend(train.places.iter().map(|place| {
+        let uniform = self.join_run((key, sender.origin(), false), true, batch.places.len());
+        self.entries.extend(batch.places.iter().map(|place| {
             let [subject, tail, reply_end, headers, payload, end] = offsets(place);
             Entry {
                 sender,
@@ -193,32 +193,34 @@ impl SinkBatch {
                 headers_at: headers - tail,
                 payload_at: payload - tail,
                 end: end - tail,
-                run,
+                uniform,
                 rare: NOT_RARE,
                 is_checked: true,
             }
         }));
-        self.bytes += wire.len() + train.places.len() * size_of::<Entry>();
+        self.bytes += wire.len() + batch.places.len() * size_of::<Entry>();
         self.bytes - before
     }
 
-    /// The run of the next `count` entries.
+    /// The span of the next `count` entries.
     #[inline]
     fn join_run(&mut self, alike: (u64, Origin, bool), may_follow: bool, count: usize) -> u16 {
         let end = self.entries.len() + count;
         match self.runs.last_mut() {
-            Some(run) if may_follow && (run.key, run.origin, run.is_imported) == alike => {
-                run.end = end;
+            Some(uniform)
+                if may_follow && (uniform.key, uniform.origin, uniform.is_imported) == alike =>
+            {
+                uniform.end = end;
             }
             _ => {
                 let (key, origin, is_imported) = alike;
-                self.runs.push(Run {
+                self.runs.push(Span {
                     key,
                     origin,
                     is_imported,
                     end,
                 });
-                self.bytes += size_of::<Run>();
+                self.bytes += size_of::<Span>();
             }
         }
         short(self.runs.len() - 1)
@@ -228,17 +230,17 @@ impl SinkBatch {
     #[inline]
     pub fn get(&self, index: usize) -> Option<SinkMessage<'_>> {
         let entry = self.entries.get(index)?;
-        let run = &self.runs[usize::from(entry.run)];
+        let uniform = &self.runs[usize::from(entry.uniform)];
         let rare = self.rare.get(usize::from(entry.rare));
         let [subject, reply, headers, payload] = self.slices(entry);
         Some(SinkMessage {
-            key: run.key,
+            key: uniform.key,
             subject,
             reply,
             headers,
             payload,
             sender: entry.sender,
-            is_imported: run.is_imported,
+            is_imported: uniform.is_imported,
             trace: rare.and_then(|rare| rare.trace),
             is_refused: rare.is_some_and(|rare| rare.is_refused),
         })
@@ -248,7 +250,7 @@ impl SinkBatch {
     /// subscription, come from the same kind of publisher, and are neither traced nor refused.
     #[inline]
     pub fn end_of_run(&self, index: usize) -> usize {
-        self.runs[usize::from(self.entries[index].run)].end
+        self.runs[usize::from(self.entries[index].uniform)].end
     }
 
     /// The parts of the message with this index, if there is one and its subject is valid.

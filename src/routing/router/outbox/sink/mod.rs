@@ -25,7 +25,7 @@ use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
 use trunkline_base::subject::orphans;
 use trunkline_protocols::protocol::dialect::Dialect;
-use trunkline_protocols::protocol::publish_batch::{TRAIN_BYTES_MAX, Train};
+use trunkline_protocols::protocol::publish_batch::{PUBLISH_BATCH_BYTES_MAX, PublishBatch};
 
 pub use feeders::Feeders;
 pub use gate::SinkGate;
@@ -134,23 +134,23 @@ impl Outboxes {
         true
     }
 
-    /// Whether the slot has a sink that takes any train whole.
+    /// Whether the slot has a sink that takes any publish batch whole.
     #[inline]
-    pub(in crate::router) fn takes_train(&self, slot: Slot) -> bool {
-        // With its entries, a train of the smallest messages takes some times its bytes.
-        let has_room = |sink: &Sink| sink.pending + 4 * TRAIN_BYTES_MAX <= BYTES_MAX;
+    pub(in crate::router) fn takes_publish_batch(&self, slot: Slot) -> bool {
+        // With its entries, a publish batch of the smallest messages takes some times its bytes.
+        let has_room = |sink: &Sink| sink.pending + 4 * PUBLISH_BATCH_BYTES_MAX <= BYTES_MAX;
         (self.sinks.get(slot)).is_some_and(|sink| sink.gates.is_empty() && has_room(sink))
     }
 
-    /// Puts messages for the subscription `key` into a sink that [`Outboxes::takes_train`].
-    pub(in crate::router) fn deliver_train_to_sink(
+    /// Puts messages for the subscription `key` into a sink that [`Outboxes::takes_publish_batch`].
+    pub(in crate::router) fn deliver_publish_batch_to_sink(
         &mut self,
         slot: Slot,
         (key, sender): (u64, Sender),
-        train: Train<'_>,
+        batch: PublishBatch<'_>,
     ) {
-        let bytes = self.sinks.open_batch(slot).extend(key, sender, train);
-        self.note_arrivals(slot, sender, (train.places.len(), bytes));
+        let bytes = self.sinks.open_batch(slot).extend(key, sender, batch);
+        self.note_arrivals(slot, sender, (batch.places.len(), bytes));
     }
 
     /// Counts messages that were put into a sink, and announces them.

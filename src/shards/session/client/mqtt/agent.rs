@@ -154,8 +154,8 @@ impl Agent {
         for index in each(uplink.layout.all()) {
             let store = self.uplink(context).store(index);
             if store.is_open && store.channel.has_news() {
-                // The answer to a beat confirms a farewell.
-                let kind = if store.farewells.is_empty() {
+                // The answer to a beat confirms a leave request.
+                let kind = if store.leave_requests.is_empty() {
                     Kind::Data
                 } else {
                     Kind::Beat
@@ -317,7 +317,7 @@ impl Agent {
         let Some(store) = store.filter(|it| it.channel.generation == frame.generation) else {
             return;
         };
-        (store.silence, store.farewells_seen) = (Duration::ZERO, 0);
+        (store.silence, store.leave_requests_seen) = (Duration::ZERO, 0);
         if uplink.outage.is_cut_off {
             uplink.outage.is_cut_off = uplink.longest_silence() >= CUT_OFF_SILENCE_MIN;
         }
@@ -337,9 +337,9 @@ impl Agent {
         (store.has_news, store.heard_at, store.excused) = (true, context.now, 0);
         let confirmed = store.channel.confirmed();
         let done = store
-            .farewells
+            .leave_requests
             .partition_point(|(end, _)| *end <= confirmed);
-        store.farewells.drain(..done);
+        store.leave_requests.drain(..done);
         if !std::mem::replace(&mut store.is_open, true) {
             // The welcome comes for the first beat.
             store.next_at = context.now;
@@ -473,7 +473,7 @@ impl Role for Agent {
         let is_cut_off = uplink.outage.is_cut_off;
         let has_work = |store: &StoreChannel| {
             store.is_open && store.waiting_bytes() > 0
-                || is_cut_off && (keeps_filters || !store.farewells.is_empty())
+                || is_cut_off && (keeps_filters || !store.leave_requests.is_empty())
         };
         if uplink.connections > 0 || uplink.stores.iter().any(has_work) {
             self.used_at = now;

@@ -186,16 +186,16 @@ pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut 
     (context.services).publish_as_server(context.router, account, &will);
 }
 
-/// Publishes a slice of the wills of the clean sessions whose farewells wait for the session store
-/// with this index.
+/// Publishes a slice of the wills of the clean sessions whose leave requests wait for the session
+/// store with this index.
 pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context<'_>) {
     loop {
         let uplink = context.requests.uplinks.of(account);
         let (layout, store) = (uplink.layout, uplink.store(index));
-        let Some((end, bytes)) = store.farewells.get_mut(store.farewells_seen) else {
+        let Some((end, bytes)) = store.leave_requests.get_mut(store.leave_requests_seen) else {
             return;
         };
-        store.farewells_seen += 1;
+        store.leave_requests_seen += 1;
         context.router.charge(price::OPERATION);
         let written = bytes.clone();
         if let Some(Request::Leave {

@@ -110,7 +110,7 @@ pub(super) struct Device {
     will: Option<Box<[u8]>>,
     filters: FilterSet,
     /// Lists of retained messages that are to come.
-    walks: u32,
+    scans: u32,
     pending: VecDeque<Pending>,
     /// How many of these are [`Pending::is_awaited`].
     awaited: u32,
@@ -173,7 +173,7 @@ impl Device {
             store_id: 0,
             will: None,
             filters: FilterSet::default(),
-            walks: 0,
+            scans: 0,
             pending: VecDeque::new(),
             awaited: 0,
             rare: None,

@@ -26,7 +26,7 @@ use trunkline_base::clock::Now;
 use trunkline_mqtt::from_of;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Added, Content, Request};
-use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::delivery::{self, RESPONSES_SID};
 use trunkline_protocols::protocol::mqtt::envelope::{Envelope, hash_of, site_of};
 use trunkline_protocols::protocol::mqtt::packet::{self, Packet, Publish};
@@ -238,7 +238,8 @@ impl MqttPublisher<'_> {
         let reply = reply.as_deref().unwrap_or_default();
         if !is_once {
             let message = Message::write(&subject, reply, headers, payload, tail);
-            self.user.route(&Run::of_one(message), None, context);
+            self.user
+                .route(&UniformBatch::of_one(message), None, context);
         }
         if qos == 0 && (!is_for_store || cannot_retain(self.user, &subject, context)) {
             return Ok(());

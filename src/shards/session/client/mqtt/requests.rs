@@ -255,7 +255,7 @@ impl MqttSession<'_> {
                 | Answer::Subscribed {
                     wants_retained: true,
                     ..
-                } => self.end_walk(context),
+                } => self.end_scan(context),
                 _ => {}
             }
         }

@@ -141,7 +141,7 @@ impl MqttSession<'_> {
             false => Stores::MAX,
         };
         let is_joining = (device.spread.as_ref()).is_some_and(|it| it.joining.is_some());
-        if device.walks > 0
+        if device.scans > 0
             || device
                 .pending
                 .iter()
@@ -261,7 +261,7 @@ impl MqttSession<'_> {
         }
         let made_at = Added(wall_of(context));
         let uplink = context.requests.uplinks.touch(self.user.account());
-        uplink.say_farewell(&Request::Leave {
+        uplink.send_leave(&Request::Leave {
             token: device.token,
             id: self.user.profile.options.name.as_bytes(),
             expiry_seconds: device.terms.expiry_seconds,
@@ -272,13 +272,13 @@ impl MqttSession<'_> {
     }
 
     /// No live message overtakes the retained ones that are to come.
-    pub(super) fn expect_walks(&mut self, count: u32, context: &mut Context<'_>) {
-        self.device.walks += count;
+    pub(super) fn expect_scans(&mut self, count: u32, context: &mut Context<'_>) {
+        self.device.scans += count;
         (0..count).for_each(|_| hold_deliveries(self.user, context));
     }
 
-    pub(super) fn end_walk(&mut self, context: &mut Context<'_>) {
-        self.device.walks = self.device.walks.saturating_sub(1);
+    pub(super) fn end_scan(&mut self, context: &mut Context<'_>) {
+        self.device.scans = self.device.scans.saturating_sub(1);
         release_deliveries(self.user, context);
     }
 
@@ -422,7 +422,7 @@ impl MqttSession<'_> {
             News::Granted {
                 store_id,
                 has_session,
-                walks,
+                scans,
                 subscriptions,
                 can_queue,
                 grant,
@@ -445,11 +445,11 @@ impl MqttSession<'_> {
                 match grant.0.filter(|_| self.device.spread.is_some()) {
                     Some(grant) => self.hear_grant(
                         (index, grant),
-                        (has_session, walks),
+                        (has_session, scans),
                         subscriptions,
                         context,
                     ),
-                    None => self.hear_only_grant((has_session, walks), subscriptions, context),
+                    None => self.hear_only_grant((has_session, scans), subscriptions, context),
                 }
             }
             News::Missing { .. } => self.hear_missing(index, context),
@@ -479,8 +479,8 @@ impl MqttSession<'_> {
                 Ok(())
             }
             News::Mark { .. } => self.await_drain(context),
-            News::Walked { .. } => {
-                self.end_walk(context);
+            News::Scanned { .. } => {
+                self.end_scan(context);
                 Ok(())
             }
         };
@@ -490,7 +490,7 @@ impl MqttSession<'_> {
     /// The only session store of the account has granted the session.
     fn hear_only_grant(
         &mut self,
-        (has_session, walks): (bool, u32),
+        (has_session, scans): (bool, u32),
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
@@ -499,7 +499,7 @@ impl MqttSession<'_> {
         if is_new {
             self.accept_device(has_session, context);
         }
-        self.expect_walks(walks, context);
+        self.expect_scans(scans, context);
         if is_new {
             self.restore_filters(subscriptions, context);
             self.go_on_if_held(context);

@@ -39,7 +39,7 @@ pub(super) struct Joining {
     join: Box<[u8]>,
     pub(super) has_session: bool,
     /// The lists of retained messages that an earlier connection has left, in all stores.
-    walks: u32,
+    scans: u32,
 }
 
 impl Joining {
@@ -108,7 +108,7 @@ impl MqttSession<'_> {
     pub(super) fn hear_grant(
         &mut self,
         (index, grant): (u8, Grant<'_>),
-        (has_session, walks): (bool, u32),
+        (has_session, scans): (bool, u32),
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
@@ -130,7 +130,7 @@ impl MqttSession<'_> {
             if spread.answered == spread.layout.all() {
                 device.alone_since = 0;
             }
-            self.expect_walks(walks, context);
+            self.expect_scans(scans, context);
             self.resume_stores(context);
             return self.name_shared_filters(store, context);
         }
@@ -138,7 +138,7 @@ impl MqttSession<'_> {
         match &mut spread.joining {
             // Another connection has had the session since the first grant.
             Some(joining) if index == 0 && joining.join().stamp != stamp => return Err(LOST),
-            Some(joining) => joining.walks += if is_first_grant { walks } else { 0 },
+            Some(joining) => joining.scans += if is_first_grant { scans } else { 0 },
             None if is_alone => {}
             None => {
                 spread.joining = Some(Box::new(Joining {
@@ -147,7 +147,7 @@ impl MqttSession<'_> {
                         subscriptions,
                     }),
                     has_session,
-                    walks,
+                    scans,
                 }));
                 let others = spread.layout.all() & !1;
                 self.claim_session(others, context);
@@ -183,7 +183,7 @@ impl MqttSession<'_> {
         self.device.alone_since = 0;
         self.accept_device(joining.as_ref().is_some_and(|it| it.has_session), context);
         if let Some(joining) = joining {
-            self.expect_walks(joining.walks, context);
+            self.expect_scans(joining.scans, context);
             self.restore_filters(joining.join().subscriptions, context);
         }
         self.resume_stores(context);
@@ -198,7 +198,7 @@ impl MqttSession<'_> {
         self.user.endpoint.log_seldom(text, context);
         let token = std::mem::replace(&mut self.device.token, agent::draw(context.router));
         let uplink = context.requests.uplinks.touch(self.user.account());
-        uplink.say_farewell(&Request::Leave {
+        uplink.send_leave(&Request::Leave {
             token,
             id: self.user.profile.options.name.as_bytes(),
             expiry_seconds: 0,

@@ -98,7 +98,7 @@ impl MqttSession<'_> {
         };
         let stores = self.ask(to, &request, pending, context)?;
         if wants_retained {
-            self.expect_walks(stores.count_ones(), context);
+            self.expect_scans(stores.count_ones(), context);
         }
         self.device.is_kept |= options.asks_for_queue();
         Ok(())

@@ -3,7 +3,7 @@
 //!
 //! Invariants
 //! - Requests wait while their channel is not open. They are given up with their generation, except
-//!   for the farewells of connections.
+//!   for the leave requests of connections.
 //! - A channel that is not open has sent nothing.
 
 use super::cut_off::Outage;
@@ -89,9 +89,9 @@ pub(crate) struct StoreChannel {
     pub(super) subject: String,
     pub(super) memo: Memo,
     /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
-    pub(super) farewells: VecDeque<(u64, Box<[u8]>)>,
-    /// While the server is cut off: the wills of so many farewells are dealt with.
-    pub(super) farewells_seen: usize,
+    pub(super) leave_requests: VecDeque<(u64, Box<[u8]>)>,
+    /// While the server is cut off: the wills of so many leave requests are dealt with.
+    pub(super) leave_requests_seen: usize,
 }
 
 impl Uplinks {
@@ -121,16 +121,16 @@ impl StoreChannel {
         self.channel.end() - self.channel.confirmed()
     }
 
-    fn say_farewell(&mut self, request: &Request<'_>) {
+    fn send_leave(&mut self, request: &Request<'_>) {
         let mut sent = *request;
         if self.is_open
             && let Request::Leave { made_at, .. } = &mut sent
         {
-            // The clock of this server counts only if the farewell has to wait.
+            // The clock of this server counts only if the leave request has to wait.
             *made_at = Added(0);
         }
         self.channel.push(&sent);
-        self.farewells
+        self.leave_requests
             .push_back((self.channel.end(), packed(request)));
     }
 }
@@ -178,8 +178,8 @@ impl Uplink {
     }
 
     /// Sends the last request of a connection to all stores, on a later channel again if need be.
-    pub(super) fn say_farewell(&mut self, request: &Request<'_>) {
-        (self.stores.iter_mut()).for_each(|store| store.say_farewell(request));
+    pub(super) fn send_leave(&mut self, request: &Request<'_>) {
+        (self.stores.iter_mut()).for_each(|store| store.send_leave(request));
     }
 
     /// Whether all stores have answered on their channels.
@@ -236,10 +236,10 @@ impl Uplink {
         self.generation += 1;
         let channel = Channel::new(self.number(), generation_of(self.generation, index));
         let store = self.store(index);
-        (store.channel, store.is_open, store.farewells_seen) = (channel, false, 0);
+        (store.channel, store.is_open, store.leave_requests_seen) = (channel, false, 0);
         (store.pause, store.next_at) = (Duration::ZERO, Now::ZERO);
-        for (_, bytes) in std::mem::take(&mut store.farewells) {
-            store.say_farewell(&Request::read(&mut &bytes[..]).expect("it was written here"));
+        for (_, bytes) in std::mem::take(&mut store.leave_requests) {
+            store.send_leave(&Request::read(&mut &bytes[..]).expect("it was written here"));
         }
         if index == 0 {
             self.lease.end();
@@ -276,10 +276,10 @@ impl Uplink {
             Some(Request::Leave { token, .. }) => token,
             _ => unreachable!("only farewells are kept"),
         };
-        let gone: BTreeSet<u64> = store.farewells.iter().map(token_of).collect();
+        let gone: BTreeSet<u64> = store.leave_requests.iter().map(token_of).collect();
         let layout = self.layout;
-        // Each old store has got a claim or a farewell. That of the will's store goes to the new
-        // ones, because it knows whether the will is published.
+        // Each old store has got a claim or a leave request. That of the will's store goes to the
+        // new ones, because it knows whether the will is published.
         let heirs = |will: Option<&[u8]>| {
             let further = match will.map_or(0, |it| old_layout.store_of(it)) == index {
                 true => !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it)),
@@ -309,11 +309,11 @@ impl Uplink {
                     self.push(heirs(claim.will.map(|it| it.content.subject)), &request);
                 }
                 Request::Leave { will, .. } => {
-                    // A farewell that cancels a will does not say which store has had that.
+                    // A leave request that cancels a will does not say which store has had that.
                     let new_stores = !before(old_layout.count) & layout.all();
                     let cancels = will.map_or(new_stores, |_| 0);
                     for heir in each(heirs(will.map(|it| it.content.subject)) | cancels) {
-                        self.store(heir).say_farewell(&request);
+                        self.store(heir).send_leave(&request);
                     }
                 }
                 _ => {}
