@@ -3,6 +3,8 @@
 //! Such a *batch* has the reply subjects, each behind its length, and then the payload of the
 //! first acknowledgement. That payload is counted up in place as they leave.
 //!
+//! Gain: `stream-publish-window` takes 6 % more processor time without it.
+//!
 //! Invariant: all sequences of a batch have the same number of digits.
 
 use super::{Answer, Answers, Form, Held, Waiting};

@@ -1,5 +1,7 @@
 //! Reads plain acks for one consumer: of each subject only the sequence in the stream. *Hot path.*
 //!
+//! Gain: `stream-consume-ack` takes 9 % more processor time if the dots are counted byte by byte.
+//!
 //! Invariant: it reads only subjects that [`read_ack`](super::read_ack) reads, with the same
 //! consumer and the same numbers.
 

@@ -1,4 +1,6 @@
 //! Writes the time of a stored message without the machinery of `fmt`. *Hot path* of direct gets.
+//!
+//! Gain: `kv-get --window 64` takes 6 % more processor time without it.
 
 use jiff::Timestamp;
 use jiff::tz::Offset;

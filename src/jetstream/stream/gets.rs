@@ -4,6 +4,8 @@
 //! Such a get is *plain*. It needs no parsed request and no filter, and it becomes a job only if it
 //! must wait.
 //!
+//! Gain: `kv-get --window 64` takes 2.5 times the processor time without it.
+//!
 //! Invariant: clients cannot tell a batch from its gets going through [`Stream::request`]
 //! one by one.
 

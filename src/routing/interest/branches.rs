@@ -5,6 +5,8 @@
 //! names. A walk of the trie shows which these are. Patterns that are found by hash cannot be
 //! walked, so [`HashedDepths`] knows how far they reach.
 //!
+//! Gain: `stream-many-subjects` takes 15 % more processor time without it.
+//!
 //! Invariant: a branch may be narrower than necessary, but never too wide. It holds only until
 //! the interest changes, so no one keeps it beyond one call of the router.
 

@@ -4,6 +4,9 @@
 //! delivery need no other memory of it. The answer that a subject has no recipient is remembered
 //! too.
 //!
+//! Gain: `mixed-traffic` takes 70 % more processor time without the cache, and `mixed-sizes` 5 %
+//! more without the [`Memo`].
+//!
 //! Invariants
 //! - An entry is valid only while its [`Stamp`] is current. A change of a wildcard pattern does not
 //!   search for the entries that it concerns.

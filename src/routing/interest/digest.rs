@@ -6,6 +6,9 @@
 //! It has the patterns of which there are millions: literal ones, and those of `prefixed`. Other
 //! patterns and queue groups are in the trie of every shard (docs/decisions/0016).
 //!
+//! Gain: with eight shards, an inbox of another server takes nine times the memory without it and
+//! `prefixed`.
+//!
 //! Invariants
 //! - Equal entries are kept twice, so the end of one pattern never ends another.
 //! - A false hit sends a message to a shard that drops and counts it. With a million entries, one

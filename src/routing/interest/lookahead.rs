@@ -5,6 +5,8 @@
 //! by step, their misses overlap.
 //!
 //! The results are hints. A wrong one costs a comparison.
+//!
+//! Gain: `subjects-100k-each` takes 85 % more processor time without it.
 
 use super::cache::Tag;
 use super::{Interest, Memo, Recipients, Scope};

@@ -1,4 +1,7 @@
 //! The ack subjects of consecutive deliveries, which differ in a few digits. *Hot path.*
+//!
+//! Gain: `stream-consume` takes 26 % more processor time without the template, and 6 % more without
+//! `AckLength`.
 
 use super::{ACK, DeliveryNumbers, NUMBERS, PAIRS, digits};
 

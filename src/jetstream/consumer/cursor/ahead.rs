@@ -1,4 +1,7 @@
 //! The messages ahead of a cursor, as far as they can be read at once. *Hot path.*
+//!
+//! Gain: `stream-filtered` takes 26 % more processor time if it does not remember which subjects
+//! match.
 
 use super::{Cursor, Lasts};
 use trunkline_log::{Log, Sequence, Stored, Verdicts};

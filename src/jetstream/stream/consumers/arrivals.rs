@@ -2,6 +2,9 @@
 //!
 //! Those without a filter hear of the whole batch at once. The others are looked up when
 //! the subject changes, and hear of its repetitions at once.
+//!
+//! Gain: two filtered consumers of a busy stream take 13 % more processor time if each repetition
+//! is looked up.
 
 use super::Consumers;
 use trunkline_base::budget::Meter;

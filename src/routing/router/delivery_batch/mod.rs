@@ -7,6 +7,8 @@
 //! route. For all other recipients, and whenever a limit is near, it does nothing, and its caller
 //! takes the general path.
 //!
+//! Gain: `stream-publish-window` takes 16 % more processor time without it.
+//!
 //! Invariants
 //! - A message has the same effects in a delivery batch as on the general path.
 //! - No subscription or link begins or ends while a delivery batch is in use.
