@@ -2,8 +2,8 @@
 //! lanes, with fake sockets and a fake clock. One seed is one run.
 //!
 //! - `cargo test --test sim` runs a fixed set of seeds, and the mutants (`sim/mutants.rs`).
-//! - `SIM_SEED=n` runs that seed alone. `SIM_SEEDS=n` runs as many fresh seeds. `SIM_SECONDS=n`
-//!   runs fresh seeds for that time.
+//! - `SIM_SEED=n` runs that seed alone. `SIM_SEEDS=n` runs the seeds below `n`, and
+//!   `SIM_SEEDS=a..b` those between. `scripts/fresh-seeds` chooses new ones.
 //! - `SIM_SHORT=1` runs a fifth of the fixed seeds, as the short run of `scripts/test` does.
 
 // The rules on clocks are for the broker. Here a person decides how long a test runs.
@@ -69,8 +69,6 @@ use mutants::Mutant;
 use std::env;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::time::{Duration, Instant, SystemTime};
-use trunkline::base::rng::Rng;
 use work::Work;
 use world::World;
 
@@ -79,36 +77,14 @@ const SEEDS: u64 = 300;
 
 #[test]
 fn the_promises_hold() {
-    let number = |name: &str| env::var(name).ok().map(|text| text.parse::<u64>());
-    let number = |name: &str| number(name).map(|parsed| parsed.expect("a number"));
-    if let Some(seed) = number("SIM_SEED") {
-        println!("{:#?}", run_or_panic(seed));
-        return;
-    }
     let mut seen = Work::default();
-    let (count, seconds) = (number("SIM_SEEDS"), number("SIM_SECONDS"));
-    if count.is_none() && seconds.is_none() {
-        for seed in seeds(SEEDS) {
-            seen.add(&run_or_panic(seed));
-        }
-        if seeds(SEEDS) == (0..SEEDS) {
-            seen.assert_all_seen();
-        }
-        return;
+    for seed in seeds(SEEDS) {
+        seen.add(&run_or_panic(seed));
     }
-    let fresh = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let first = Rng::from_seed(fresh.map_or(0, |since| since.as_secs())).next_u64() >> 16;
-    let started = Instant::now();
-    let is_over = |run: u64| {
-        count.is_none_or(|count| run >= count)
-            && seconds.is_none_or(|limit| started.elapsed() >= Duration::from_secs(limit))
-    };
-    let mut run = 0;
-    while !is_over(run) {
-        seen.add(&run_or_panic(first + run));
-        run += 1;
+    println!("{seen:#?}");
+    if seeds(SEEDS) == (0..SEEDS) {
+        seen.assert_all_seen();
     }
-    println!("{run} seeds from {first}: {seen:#?}");
 }
 
 #[test]

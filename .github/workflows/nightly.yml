@@ -1,4 +1,4 @@
-# Runs the long form of the tests every night; `scripts/test --all` does the same anywhere.
+# Runs the long form of the tests every night. Each script does the same anywhere.
 name: nightly
 
 on:
@@ -28,6 +28,27 @@ jobs:
       # As root, for the tests that need disks and networks of their own.
       - name: All tests
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test --all
+
+  fresh-seeds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    steps:
+      - uses: actions/checkout@v4
+      - name: Each simulator on new seeds for ten minutes
+        run: scripts/fresh-seeds 600
+
+  sanitize:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: The broker under AddressSanitizer
+        run: scripts/sanitize
 
   # The README names the oldest Rust that builds the broker.
   oldest-rust:
