@@ -11,7 +11,7 @@ use super::debug_log::DebugLog;
 use super::entry_cache::{EntryCache, PART, members_in};
 use super::forks::Rejected;
 use super::memory_budget::BudgetShare;
-use super::proposal::entries_of;
+use super::proposal_parts::entries_of;
 use super::read_index::Rounds;
 use super::timers::Timers;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};

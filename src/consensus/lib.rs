@@ -7,8 +7,8 @@
 //! | `group` | one member of a group: frames in and out, proposals, writes |
 //! | `timers` | when a member ticks, campaigns and quiesces |
 //! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
-//! | `link_backlog` | whether a leader's entries still move on narrow links |
-//! | `elections` | keeps members from spoiling each other's elections |
+//! | `replication_progress` | whether a leader's entries still move on narrow links |
+//! | `election_priority` | keeps members from spoiling each other's elections |
 //! | `debug_log` | the reasons for elections, for the server's debug log |
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
@@ -16,7 +16,7 @@
 //! | `membership_change` | the leader's steps towards other members |
 //! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
 //! | `members` | who is in a group; `peers` knows the servers |
-//! | `proposal` | cuts a proposal into entries, and reads it from them |
+//! | `proposal_parts` | cuts a proposal into entries, and reads it from them |
 //! | `liveness` | the signs of life of other servers, which all shards share |
 //! | `entry_cache` | the entries in memory, which are the library's storage |
 //! | `raft_log` | a member's part of the write-ahead log |
@@ -34,23 +34,23 @@
 
 mod commit_notice;
 mod debug_log;
-mod elections;
+mod election_priority;
 mod entry_cache;
 mod forks;
 mod frames;
 mod group;
 pub mod legacy_logs;
 pub mod link;
-mod link_backlog;
 mod liveness;
 mod members;
 mod membership_change;
 mod memory_budget;
 mod peers;
-mod proposal;
+mod proposal_parts;
 mod raft_log;
 mod read_index;
 pub mod replica;
+mod replication_progress;
 mod timeouts;
 mod timers;
 
@@ -61,7 +61,7 @@ pub use members::{Member, Members};
 pub use membership_change::{MembershipChange, voters_needed};
 pub use memory_budget::Budget;
 pub use peers::{Peer, Peers, Presence};
-pub use proposal::Proposal;
+pub use proposal_parts::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use read_index::ReadIndex;
 

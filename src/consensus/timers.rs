@@ -14,7 +14,7 @@
 //!
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
 
-use super::elections::Election;
+use super::election_priority::Election;
 use super::timeouts::{DiskLag, WaitTime};
 use super::{Body, Group, Peer, Peers};
 use std::time::Duration;

@@ -4,15 +4,15 @@
 
 use crate::agents::Agents;
 use crate::agents::leases::Leases;
-use crate::io::Io;
+use crate::call_context::Io;
 use crate::messages::Messages;
-use crate::output::Output;
-use crate::partition::Partition;
+use crate::nats_outbox::Output;
 use crate::retained::Retained;
 use crate::sessions::Key;
 use crate::sessions::table::SessionTable;
-use crate::wire::channel::siblings_subject;
-use crate::wire::records::{News, Sibling, packed};
+use crate::store_protocol::channel::siblings_subject;
+use crate::store_protocol::records::{News, Sibling, packed};
+use crate::topic_partition::Partition;
 use trunkline_base::budget::price;
 use trunkline_base::keyed::Keyed;
 use trunkline_jetstream::patterns::Patterns;

@@ -2,13 +2,13 @@
 //!
 //! Invariant: copies are stored in the order in which they came.
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::federation::announcements::remind_peers;
 use crate::federation::outbound_copies::FLAGS;
-use crate::io::Io;
+use crate::federation::shared_subscriptions::remind_peers;
 use crate::publish::store;
-use crate::wire::records::{Content, Record, Sibling, packed};
-use crate::wire::stream::{QUEUED, RETAINED};
+use crate::store_protocol::records::{Content, Record, Sibling, packed};
+use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;

@@ -26,9 +26,9 @@
 //! | `messages` | the users of each message, its expiry and its removal |
 //! | `agents` | the channels to the agents, and their leases |
 //! | `sessions` | the state of each client id, and the table of all |
-//! | `partition` | the topics that this store has |
-//! | `output`, `io` | the messages that leave, and what a call borrows from the stream |
-//! | `wire` | the bytes of channels and of the log |
+//! | `topic_partition` | the topics that this store has |
+//! | `nats_outbox`, `call_context` | the messages that leave, and what a call borrows from the stream |
+//! | `store_protocol` | the bytes of channels and of the log |
 //!
 //! The other parts of MQTT
 //!
@@ -44,30 +44,30 @@
 #![forbid(unsafe_code)]
 
 mod agents;
+mod call_context;
 mod connections;
 mod core;
 mod delivery;
 mod federation;
 mod inbound_copies;
-mod io;
 mod messages;
-mod output;
-mod partition;
+mod nats_outbox;
 mod publish;
 mod retained;
 mod sessions;
 mod spreading;
 mod store;
+mod store_protocol;
 pub mod stored;
 mod subscriptions;
+mod topic_partition;
 mod wills;
-mod wire;
 
+pub use call_context::Io;
 pub use delivery::sends::from_of;
-pub use federation::announcements::{PEERS, peer_subject};
-pub use io::Io;
+pub use federation::shared_subscriptions::{PEERS, peer_subject};
 pub use store::service::MqttFactory;
 pub use store::{SessionStore, is_readable};
+pub use store_protocol::stream_schema::{STREAM, is_state, stream_config, stream_config_of};
+pub use store_protocol::{channel, layout, lease, records};
 pub use wills::headers_of_local_will;
-pub use wire::stream::{STREAM, is_state, stream_config, stream_config_of};
-pub use wire::{channel, layout, lease, records};

@@ -1,13 +1,13 @@
 //! Stores a published message: as a retained one, and in the queues of sessions. *Hot path.*
 
+use crate::call_context::{Io, fits};
 use crate::core::Core;
 use crate::federation::outbound_copies::copy_to_peers;
-use crate::io::{Io, fits};
 use crate::sessions::Key;
-use crate::wire::addressees::GROUPS;
-use crate::wire::layout::stream_of;
-use crate::wire::records::{Content, Note};
-use crate::wire::stream::{QUEUED, RETAINED};
+use crate::store_protocol::layout::stream_of;
+use crate::store_protocol::records::{Content, Note};
+use crate::store_protocol::share_header::GROUPS;
+use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{MESSAGE_BYTES_MAX, Sequence};

@@ -9,10 +9,10 @@
 //!   a crash before the removal of the others brings nothing back.
 //! - A message whose sender gets an acknowledgement never yields to another one.
 
-use crate::io::{Io, SECOND};
+use crate::call_context::{Io, SECOND};
 use crate::messages::{Messages, Removal};
-use crate::wire::records::{Content, Request};
-use crate::wire::stream::RETAINED;
+use crate::store_protocol::records::{Content, Request};
+use crate::store_protocol::stream_schema::RETAINED;
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_base::keyed::Keyed;

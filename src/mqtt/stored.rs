@@ -4,11 +4,11 @@
 //! session. A state is a run of [`Note`]s.
 
 use crate::sessions::{Durable, Session};
-use crate::wire::records::{Layout, Note, PartitionState, Sent, Subscription};
-use crate::wire::stream::{number_in, state_of};
+use crate::store_protocol::records::{Layout, Note, PartitionState, Sent, Subscription};
+use crate::store_protocol::stream_schema::{number_in, state_of};
 use trunkline_log::{Log, SavedState, Sequence};
 
-pub use crate::wire::stream::{QUEUED, RETAINED};
+pub use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 
 /// Returns the name and the value of the state of a session that has had these notes. The first is
 /// a [`Note::Held`]. Each session of a log has another `number`, from 1 on.

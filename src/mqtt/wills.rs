@@ -7,13 +7,13 @@
 //! Invariant: a will is published once, unless its client has sent `DISCONNECT` or has come back
 //! within the delay.
 
+use crate::call_context::Io;
 use crate::core::Core;
 use crate::federation::outbound_copies::copy_to_peers;
-use crate::io::Io;
 use crate::publish::{inject, store};
 use crate::sessions::{Key, RENEWAL_WAIT};
-use crate::wire::records::{Content, Record, Will};
-use crate::wire::stream::RETAINED;
+use crate::store_protocol::records::{Content, Record, Will};
+use crate::store_protocol::stream_schema::RETAINED;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -9,11 +9,11 @@
 //! |---|---|
 //! | `wal` | joins the parts, and writes one batch at a time |
 //! | `member_table`, `member_log` | the Raft members, and one of them |
-//! | `write_behind`, `deferred_stream`, `segment_tail` | the write-behind, one of its streams, and its waiting bytes |
+//! | `write_behind`, `deferred_stream`, `stream_write_buffer` | the write-behind, one of its streams, and its waiting bytes |
 //! | `file_ring` | the files: their turns, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
 //! | `format`, `file_name` | the bytes of a batch, and the names of files |
-//! | `raft_update`, `output`, `output_queue`, `settings` | the values that come in and go out |
+//! | `raft_update`, `actions`, `action_queue`, `settings` | the values that come in and go out |
 //! | `testing` | a disk in memory |
 //!
 //! Invariants
@@ -22,27 +22,27 @@
 //!   that was reported durable. After damage it is that, or it is named as lost.
 #![forbid(unsafe_code)]
 
+mod action_queue;
+mod actions;
 mod deferred_stream;
 mod file_name;
 mod file_ring;
 mod format;
 mod member_log;
 mod member_table;
-mod output;
-mod output_queue;
 mod raft_update;
 mod replay;
-mod segment_tail;
 mod settings;
+mod stream_write_buffer;
 pub mod testing;
 #[cfg(test)]
 mod tests;
 mod wal;
 mod write_behind;
 
+pub use actions::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
 pub use file_name::{DIRECTORY, FileName};
-pub use output::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
 pub use raft_update::{Change, Entry, Member, Receipt, State, Update};
 pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
 pub use settings::{Cipher, Figures, Settings};

@@ -5,12 +5,12 @@
 //!
 //! Gain: `streams-500` has a quarter of its rate without it.
 
+use crate::action_queue::OutputQueue;
+use crate::actions::Output;
 use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
 use crate::format::{Batch, Key};
 use crate::member_table::ERASE_STREAM_AFTER;
-use crate::output::Output;
-use crate::output_queue::OutputQueue;
-use crate::segment_tail::{is_small, write_in};
+use crate::stream_write_buffer::{is_small, write_in};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;

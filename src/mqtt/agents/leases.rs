@@ -10,11 +10,11 @@
 
 use super::Agents;
 use super::filter_cover::FilterCover;
-use crate::io::{Io, SECOND};
-use crate::partition::Partition;
+use crate::call_context::{Io, SECOND};
 use crate::sessions::Key;
-use crate::wire::lease::LEASE;
-use crate::wire::records::{Briefing, QueuedFilter, Record};
+use crate::store_protocol::lease::LEASE;
+use crate::store_protocol::records::{Briefing, QueuedFilter, Record};
+use crate::topic_partition::Partition;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::price;

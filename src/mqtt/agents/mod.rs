@@ -5,12 +5,12 @@
 mod filter_cover;
 pub(crate) mod leases;
 
-use crate::io::Io;
+use crate::call_context::Io;
 use crate::sessions::Key;
 use crate::sessions::table::SessionTable;
-use crate::wire::channel::{Channel, Frame, Kind, agent_subject};
-use crate::wire::lease::CUT_OFF_SILENCE_MIN;
-use crate::wire::records::{Briefing, News, Record};
+use crate::store_protocol::channel::{Channel, Frame, Kind, agent_subject};
+use crate::store_protocol::lease::CUT_OFF_SILENCE_MIN;
+use crate::store_protocol::records::{Briefing, News, Record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;

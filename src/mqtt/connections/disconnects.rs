@@ -3,11 +3,11 @@
 
 use super::Connections;
 use crate::agents::{SILENCE_MAX, send_reset};
+use crate::call_context::{Io, SECOND};
 use crate::core::Core;
-use crate::io::{Io, SECOND};
 use crate::retained::Late;
 use crate::sessions::{Key, RENEWAL_WAIT};
-use crate::wire::records::{Note, Record, SessionSettings, Will};
+use crate::store_protocol::records::{Note, Record, SessionSettings, Will};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::consumer::Moment;

@@ -15,25 +15,25 @@
 //! |---|---|
 //! | `disconnects` | connections that leave or are lost, and the expiry of sessions |
 //! | `takeovers` | claims that wait for the end of the old connection |
-//! | `stamps` | the order of claims, for a session in several stores |
-//! | `lag` | sessions that have messages from before the last spreading |
+//! | `session_epochs` | the order of claims, for a session in several stores |
+//! | `spreading_backlog` | sessions that have messages from before the last spreading |
 //!
 //! Invariant: only the connection that holds a session acts in it.
 
 mod disconnects;
-pub(crate) mod lag;
-mod stamps;
+mod session_epochs;
+pub(crate) mod spreading_backlog;
 mod takeovers;
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::federation::announcements::greet_peers;
-use crate::io::Io;
+use crate::federation::shared_subscriptions::greet_peers;
 use crate::sessions::Key;
+use crate::store_protocol::records::{Added, Claim, Join, News, Note, Record};
 use crate::subscriptions::Subscriptions;
 use crate::wills::Wills;
-use crate::wire::records::{Added, Claim, Join, News, Note, Record};
-use lag::LaggingSessions;
-use stamps::{Stamps, refuse_join};
+use session_epochs::{Stamps, refuse_join};
+use spreading_backlog::LaggingSessions;
 use takeovers::Takeovers;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;

@@ -10,7 +10,7 @@
 use crate::agents::Agents;
 use crate::core::Core;
 use crate::sessions::Key;
-use crate::wire::records::{Claim, Join, News, Record, packed};
+use crate::store_protocol::records::{Claim, Join, News, Record, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;

@@ -1,9 +1,9 @@
 //! A client's `PUBACK`, `PUBREC` and `PUBCOMP` (MQTT 5 §4.3). *Hot path.*
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::sessions::Key;
-use crate::wire::records::{News, Note, Sent};
+use crate::store_protocol::records::{News, Note, Sent};
 use trunkline_base::clock::Now;
 
 pub(crate) fn note_received(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {

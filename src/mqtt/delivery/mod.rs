@@ -4,20 +4,20 @@
 //! |---|---|
 //! | `sends` | the next queued, retained or repeated message of a session |
 //! | `acks` | the client's `PUBACK`, `PUBREC` and `PUBCOMP` |
-//! | `handover` | the queue of a shared subscription goes to a store with a connected member |
+//! | `shared_queue_transfer` | the queue of a shared subscription goes to a store with a connected member |
 //!
 //! Invariant: a session that waits for a read gets another turn in the next call.
 
 pub(crate) mod acks;
-mod handover;
 pub(crate) mod sends;
+mod shared_queue_transfer;
 
-use crate::connections::lag::LaggingSessions;
+use crate::call_context::Io;
+use crate::connections::spreading_backlog::LaggingSessions;
 use crate::core::Core;
-use crate::io::Io;
 use crate::sessions::Key;
-use handover::Handovers;
 use sends::{Step, send_next, send_queued};
+use shared_queue_transfer::Handovers;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
 

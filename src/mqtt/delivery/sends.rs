@@ -8,14 +8,14 @@
 //! - Retained messages come behind those that were queued before their subscription.
 
 use super::acks::{note_done, note_received};
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::messages::Removal;
-use crate::messages::loaded::Loaded;
+use crate::messages::stored_message::Loaded;
 use crate::sessions::{Key, Session, Subscribed};
+use crate::store_protocol::records::{Addition, Delivery, News, Note, Retain, Sent};
+use crate::store_protocol::stream_schema::RETAINED;
 use crate::subscriptions::retained_scans::end_scan;
-use crate::wire::records::{Addition, Delivery, News, Note, Retain, Sent};
-use crate::wire::stream::RETAINED;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::fnv;

@@ -6,11 +6,11 @@
 //!
 //! Invariant: a session store sends copies of its own clients' messages only, so none goes round.
 
-use super::announcements::name_groups;
+use super::shared_subscriptions::name_groups;
+use crate::call_context::{Io, fits};
 use crate::core::Core;
-use crate::io::{Io, fits};
-use crate::wire::records::Content;
-use crate::wire::stream::{QUEUED, RETAINED};
+use crate::store_protocol::records::Content;
+use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::{envelope, topic};

@@ -8,9 +8,9 @@
 //! Invariant: a message that awaits its acknowledgement stays until that comes.
 
 use super::{Messages, Removal};
-use crate::io::{Io, SECOND};
+use crate::call_context::{Io, SECOND};
 use crate::sessions::table::SessionTable;
-use crate::wire::stream::{QUEUED, RETAINED};
+use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use trunkline_base::budget::price;

@@ -5,14 +5,14 @@
 //! - A retained message stays while a delivery of it awaits its acknowledgement.
 
 mod expiry;
-pub(crate) mod loaded;
+pub(crate) mod stored_message;
 
-use crate::io::Io;
-use crate::partition::Partition;
+use crate::call_context::Io;
 use crate::sessions::Key;
 use crate::sessions::table::SessionTable;
-use crate::wire::records::{Content, Note, Sent};
-use crate::wire::stream::{QUEUED, RETAINED};
+use crate::store_protocol::records::{Content, Note, Sent};
+use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
+use crate::topic_partition::Partition;
 use expiry::Expiries;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};

@@ -6,20 +6,20 @@
 //! | file | what |
 //! |---|---|
 //! | `table` | all sessions, and their changes for the log |
-//! | `schedule` | the sessions that can send, and their timers |
+//! | `ready_queue` | the sessions that can send, and their timers |
 //! | `window` | how many messages may be in flight |
 //! | `shared` | the members and the queue of a shared subscription |
 //! | `retained_scan` | how far a subscription has got its retained messages |
 
+mod ready_queue;
 pub(crate) mod retained_scan;
-mod schedule;
 pub(crate) mod shared;
 pub(crate) mod table;
 mod window;
 
-use crate::io::SECOND;
-use crate::wire::layout::ids_of;
-use crate::wire::records::{
+use crate::call_context::SECOND;
+use crate::store_protocol::layout::ids_of;
+use crate::store_protocol::records::{
     ADDITION, Addition, NEVER, Note, Record, Retain, Sent, SessionSettings, Stamp, Subscription,
     Will, packed,
 };

@@ -4,8 +4,8 @@
 //! restart too. Such a scan goes in the order of the log, and one sequence says how far it is.
 
 use super::{Outgoing, Subscribed};
-use crate::wire::records::{Addition, Subscription};
-use crate::wire::stream::RETAINED;
+use crate::store_protocol::records::{Addition, Subscription};
+use crate::store_protocol::stream_schema::RETAINED;
 use std::cmp::Reverse;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;

@@ -4,7 +4,7 @@
 
 use super::table::SessionTable;
 use super::{Durable, Key};
-use crate::wire::records::{Note, Sent};
+use crate::store_protocol::records::{Note, Sent};
 use trunkline_log::Sequence;
 
 /// The limits of an offer. Its first message may have more bytes.

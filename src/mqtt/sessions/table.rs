@@ -5,9 +5,9 @@
 //! - A persistent session changes only by [`Note`]s, at a start as at any other time.
 
 use super::{Durable, Key, Session};
-use crate::io::Io;
-use crate::wire::records::{ADDITION, Addition, Note, Record, Stamp, packed};
-use crate::wire::stream::{number_in, state_of};
+use crate::call_context::Io;
+use crate::store_protocol::records::{ADDITION, Addition, Note, Record, Stamp, packed};
+use crate::store_protocol::stream_schema::{number_in, state_of};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use std::ops::{Index, IndexMut};

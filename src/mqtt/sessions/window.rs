@@ -1,7 +1,7 @@
 //! How many messages a session may have in flight (MQTT 5 §4.9). *Hot path.*
 
 use super::{Outgoing, Session};
-use crate::wire::layout::ids_of;
+use crate::store_protocol::layout::ids_of;
 
 /// Bytes of unacknowledged messages from which on a client gets no further one.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;

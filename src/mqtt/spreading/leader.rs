@@ -9,11 +9,11 @@
 //! Invariant: the log has only the target and the count. All else comes again from the reports.
 
 use super::{NO_SENDER, REPEAT_EVERY, Spreading};
+use crate::call_context::Io;
 use crate::connections::Connections;
 use crate::core::Core;
-use crate::io::Io;
-use crate::wire::layout::{Stores, before, each};
-use crate::wire::records::{PartitionState, Plan, Report, Sibling};
+use crate::store_protocol::layout::{Stores, before, each};
+use crate::store_protocol::records::{PartitionState, Plan, Report, Sibling};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;

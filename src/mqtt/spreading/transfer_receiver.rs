@@ -2,14 +2,14 @@
 //!
 //! Invariant: a store takes nothing more from a sender that has finished once.
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::sessions::{Key, Session};
-use crate::subscriptions::Subscriptions;
-use crate::wire::layout::Stores;
-use crate::wire::records::{
+use crate::store_protocol::layout::Stores;
+use crate::store_protocol::records::{
     Addition, Content, Note, Record, Report, Sibling, TransferredSession, packed,
 };
+use crate::subscriptions::Subscriptions;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;

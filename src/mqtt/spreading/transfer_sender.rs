@@ -7,17 +7,19 @@
 //! Invariant: the sender pauses, so after any fault it sends the same again from the beginning.
 
 use super::Spreading;
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::messages::Removal;
-use crate::messages::loaded::Loaded;
+use crate::messages::stored_message::Loaded;
 use crate::sessions::Key;
 use crate::sessions::retained_scan::RetainedScan;
-use crate::wire::channel::{
+use crate::store_protocol::channel::{
     Channel, Frame, Kind, generation_of, store_of_generation, transfer_subject,
 };
-use crate::wire::records::{Content, PartitionState, Record, Request, TransferredSession};
-use crate::wire::stream::RETAINED;
+use crate::store_protocol::records::{
+    Content, PartitionState, Record, Request, TransferredSession,
+};
+use crate::store_protocol::stream_schema::RETAINED;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;

@@ -3,10 +3,10 @@
 //! It reads the states of the sessions, then the index of the queued messages. It reads no message.
 
 use super::SessionStore;
-use crate::io::Io;
+use crate::call_context::Io;
 use crate::messages::Removal;
 use crate::sessions::{Key, Session, Text};
-use crate::wire::stream::{QUEUED, number_in};
+use crate::store_protocol::stream_schema::{QUEUED, number_in};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::Rest;

@@ -2,14 +2,14 @@
 
 use super::SessionStore;
 use crate::agents::send_reset;
+use crate::call_context::Io;
 use crate::connections::Arrival;
 use crate::delivery::acks::{note_done, note_received};
-use crate::io::Io;
 use crate::publish::{inject, publish, store_unanswered};
 use crate::retained::Late;
 use crate::spreading::transfer_receiver::{finish_transfer, take_retained, take_session};
-use crate::wire::channel::{Frame, Kind};
-use crate::wire::records::{Briefing, Record, Request};
+use crate::store_protocol::channel::{Frame, Kind};
+use crate::store_protocol::records::{Briefing, Record, Request};
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;

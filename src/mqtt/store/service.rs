@@ -1,15 +1,15 @@
 //! Runs the session store as the service of its stream. *Hot path* of MQTT.
 
 use super::{SessionStore, is_readable};
-use crate::federation::announcements::{PEERS, peer_subject};
-use crate::io::Io;
-use crate::wire::channel::{
+use crate::call_context::Io;
+use crate::federation::shared_subscriptions::{PEERS, peer_subject};
+use crate::store_protocol::channel::{
     agent_subject, answers_subject, siblings_subject, subject_of_store, transfer_subject,
     witness_subject,
 };
-use crate::wire::layout::{each, index_of, stream_of};
-use crate::wire::records::Content;
-use crate::wire::stream::{is_state, stream_config_of};
+use crate::store_protocol::layout::{each, index_of, stream_of};
+use crate::store_protocol::records::Content;
+use crate::store_protocol::stream_schema::{is_state, stream_config_of};
 use serde_json::json;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;

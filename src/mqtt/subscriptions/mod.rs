@@ -9,13 +9,13 @@
 pub(crate) mod retained_scans;
 mod unqueued_members;
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::federation::announcements::greet_peers;
-use crate::io::Io;
+use crate::federation::shared_subscriptions::greet_peers;
 use crate::sessions::shared::QUESTIONS_MAX;
 use crate::sessions::table::SessionTable;
 use crate::sessions::{Key, Subscribed, group_id};
-use crate::wire::records::{NEVER, Note, Record, Subscription};
+use crate::store_protocol::records::{NEVER, Note, Record, Subscription};
 use retained_scans::begin_scan;
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;

@@ -1,10 +1,10 @@
 //! Begins and ends the scans for the retained messages of new subscriptions. *Per subscription.*
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::sessions::retained_scan::RetainedScan;
 use crate::sessions::{Key, Subscribed};
-use crate::wire::records::{Addition, News, Subscription};
+use crate::store_protocol::records::{Addition, News, Subscription};
 
 /// Begins a scan. It replaces those for the same pattern that an earlier connection has left.
 pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {

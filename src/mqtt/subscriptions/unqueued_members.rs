@@ -7,12 +7,12 @@
 //!
 //! Invariant: such a member has a connection, which names its subscriptions again on a new channel.
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::federation::announcements::{ALL, send_to_peer};
-use crate::io::Io;
+use crate::federation::shared_subscriptions::{ALL, send_to_peer};
 use crate::sessions::table::SessionTable;
 use crate::sessions::{Key, Text, group_id};
-use crate::wire::records::{News, PeerMessage, packed};
+use crate::store_protocol::records::{News, PeerMessage, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 

@@ -14,7 +14,7 @@
 //! | `links`, `announcer`, `link_delivery` | interest and messages between this server and others |
 //! | `queue_choice` | the shard or the link that gets a message for a queue group |
 //! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
-//! | `link_preparation` | a shard learns what it needs for its first link |
+//! | `interest_bootstrap` | a shard learns what it needs for its first link |
 //! | `remote_backpressure` | holds publishers for the streams of other servers |
 //! | `link_permissions` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
@@ -22,11 +22,11 @@
 //! | `imported_pulls` | whether a message of JetStream would reach anybody |
 //! | `orphaned_requests` | requests that have come for a stream which no longer leads here |
 //! | `lost_requests` | requests for streams that a lost server has taken with it |
-//! | `shown_subjects` | permissions for deliveries of JetStream |
+//! | `jetstream_permissions` | permissions for deliveries of JetStream |
 //! | `client_move` | subscriptions and messages of connections that move to another shard |
 //! | `link_move` | the same for links |
 //! | `budget` | what routing may cost |
-//! | `observed_deliveries`, `delivery_hooks` | deliveries that the log, clients or traces observe |
+//! | `delivery_reports`, `delivery_hooks` | deliveries that the log, clients or traces observe |
 //!
 //! Invariants
 //! - A message goes to every plain subscription once, and to one member of each queue group in the
@@ -46,17 +46,18 @@ mod client_move;
 mod delivery;
 mod delivery_batch;
 mod delivery_hooks;
+mod delivery_reports;
 mod imported_pulls;
+mod interest_bootstrap;
+mod jetstream_permissions;
 mod lane_intake;
 mod link_delivery;
 mod link_directory;
 mod link_mail;
 mod link_move;
 mod link_permissions;
-mod link_preparation;
 mod links;
 mod lost_requests;
-mod observed_deliveries;
 mod orphaned_requests;
 mod outbox;
 mod publish;
@@ -66,7 +67,6 @@ mod queue_choice;
 mod relay;
 mod remote_backpressure;
 mod send_batch;
-mod shown_subjects;
 
 #[cfg(test)]
 mod tests;
@@ -77,8 +77,8 @@ use crate::interest::{
 };
 use crate::lanes::Lanes;
 use delivery::Scratch;
+use delivery_reports::Observed;
 use imported_pulls::Pulls;
-use observed_deliveries::Observed;
 use orphaned_requests::WaitingOrphans;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -95,6 +95,7 @@ pub use crate::links::LinkName;
 pub use delivery::{Copy, SINK_SEES_SHOWN};
 pub use delivery_batch::DeliveryBatch;
 pub use delivery_hooks::{Miss, Onward, Shown, Unwatched, Watch};
+pub use delivery_reports::{Asked, Delivery};
 pub use imported_pulls::{OtherResponders, PULL_MARK};
 pub use link_delivery::Routed;
 pub use link_directory::layer_of;
@@ -103,7 +104,6 @@ pub use link_move::{LinkMove, LinkRest, MovedLink, Touched};
 pub use link_permissions::{Border, LinkTerms, SystemApi};
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
 pub use lost_requests::{LostRequest, RequestKind};
-pub use observed_deliveries::{Asked, Delivery};
 pub use outbox::{
     BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, Shelved, SinkBatch,
     SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,

@@ -1,5 +1,5 @@
 //! The work of a shard for the links of other shards, and while it prepares for its own
-//! (`router::link_preparation`). *Control path.*
+//! (`router::interest_bootstrap`). *Control path.*
 
 use super::Effect;
 use super::sessions::Sessions;

@@ -4,17 +4,17 @@
 //! that was not finished. A missing one before it is damage, and the next batch names its streams.
 
 mod members;
-mod segments;
+mod stream_extents;
 
+use crate::actions::BLOCK;
 use crate::file_name::FileName;
 use crate::format::{Found, Key, Record};
-use crate::output::BLOCK;
 use crate::raft_update::Member;
 use crate::settings::Cipher;
 use members::{Histories, MissingBatches};
-use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use stream_extents::Segments;
 use trunkline_log::{FileNumber, StreamDirectory};
 
 /// An anchor has the checksum of so many bytes.

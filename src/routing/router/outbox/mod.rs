@@ -12,14 +12,14 @@
 
 mod backpressure;
 mod dequeue;
-mod direct;
 mod enqueue;
+mod enqueue_in_place;
+mod flush_scheduler;
 mod lossy_backlog;
 mod memory_limit;
 mod move_gate;
 mod mqtt_windows;
 mod self_limited;
-mod send_queue;
 mod sink;
 mod slow_consumer_report;
 mod traffic;
@@ -30,11 +30,11 @@ mod tests;
 
 use super::send_batch::SendBatch;
 use crate::lanes::{Pause, Sender};
+use flush_scheduler::SendQueue;
 use lossy_backlog::Shelves;
 use memory_limit::MemoryLimit;
 use move_gate::Gate;
 use mqtt_windows::Windows;
-use send_queue::SendQueue;
 use sink::Sinks;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
@@ -43,7 +43,7 @@ use trunkline_base::limits::{OUTBOX_SHARE_BYTES, PAUSE, PAUSE_CREDIT_MAX, PAUSE_
 use trunkline_protocols::protocol::dialect::Dialect;
 use zero_copy::ZeroCopy;
 
-pub(super) use direct::Lengths;
+pub(super) use enqueue_in_place::Lengths;
 pub use lossy_backlog::Shelved;
 pub use memory_limit::BacklogLimits;
 pub use move_gate::MovedOutbox;

@@ -14,8 +14,8 @@
 //! - Above [`BYTES_MAX`] it keeps only what an error needs. At twice that, it takes nothing.
 
 mod feeders;
-mod gate;
 mod messages;
+mod move_gate;
 
 use super::Outboxes;
 use crate::lanes::{Pause, Sender};
@@ -28,9 +28,9 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::publish_batch::{PUBLISH_BATCH_BYTES_MAX, PublishBatch};
 
 pub use feeders::Feeders;
-pub use gate::SinkGate;
 pub(in crate::router) use messages::Incoming;
 pub use messages::{SinkBatch, SinkMessage, SinkParts, StreamTicket};
+pub use move_gate::SinkGate;
 
 /// Bytes of a sink beyond which messages are refused.
 const BYTES_MAX: usize = 32 << 20;
@@ -120,7 +120,7 @@ impl Outboxes {
     pub(in crate::router) fn deliver_to_sink(&mut self, slot: Slot, message: Incoming<'_>) -> bool {
         let sink = self.sinks.of(slot);
         if !sink.gates.is_empty()
-            && let Some(has_copy) = gate::keeps_out(&sink.gates, message.key, self.source)
+            && let Some(has_copy) = move_gate::keeps_out(&sink.gates, message.key, self.source)
         {
             return has_copy;
         }

@@ -5,11 +5,11 @@
 //!
 //! Invariant: one of several stores sends nothing to a connection until that has asked it to.
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::sessions::Key;
-use crate::wire::layout::ids_of;
-use crate::wire::records::{Grant, Lag, News, Record};
+use crate::store_protocol::layout::ids_of;
+use crate::store_protocol::records::{Grant, Lag, News, Record};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::budget::price;

@@ -9,11 +9,11 @@
 //!
 //! Invariant: within a family, `target` and `count` only rise, and `count` never passes `target`.
 
-use crate::io::SECOND;
-use crate::wire::addressees::{Addressees, GROUPS};
-use crate::wire::layout::store_among;
-use crate::wire::records::{Layout, PartitionState, Record};
-use crate::wire::stream::{RETAINED, state_of};
+use crate::call_context::SECOND;
+use crate::store_protocol::layout::store_among;
+use crate::store_protocol::records::{Layout, PartitionState, Record};
+use crate::store_protocol::share_header::{Addressees, GROUPS};
+use crate::store_protocol::stream_schema::{RETAINED, state_of};
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::{Log, SavedState};

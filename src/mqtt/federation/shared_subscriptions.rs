@@ -10,11 +10,11 @@
 //! message that is lost, or that an older session store does not hear, can repeat a message but not
 //! lose it.
 
+use crate::call_context::{Io, SECOND, fits};
 use crate::core::Core;
-use crate::io::{Io, SECOND, fits};
 use crate::sessions::Key;
-use crate::wire::addressees::{GROUPS, mark_of};
-use crate::wire::records::{PeerMessage, packed};
+use crate::store_protocol::records::{PeerMessage, packed};
+use crate::store_protocol::share_header::{GROUPS, mark_of};
 use trunkline_protocols::protocol::headers;
 
 /// All session stores listen to this subject, and each to its own [`peer_subject`].

@@ -5,10 +5,10 @@
 //! - The turns of the first store rise, also across restarts and changes of its leader.
 //! - A store never gives a session to an earlier turn, and resumes it only with the same birth.
 
+use crate::call_context::Io;
 use crate::core::Core;
-use crate::io::Io;
 use crate::sessions::{Key, Session};
-use crate::wire::records::{Claim, Join, News, Stamp};
+use crate::store_protocol::records::{Claim, Join, News, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// A turn has the number of the first store's run above so many bits.

@@ -1,7 +1,7 @@
 //! The stream of a session store, and the names of the messages and states in its log.
 
 use super::layout::stream_of;
-use crate::io::SECOND;
+use crate::call_context::SECOND;
 use serde_json::{Value, json};
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, QUEUED_PREFIX, RETAINED_PREFIX};
 

@@ -6,7 +6,7 @@
 //! - With a higher count, a topic stays where it is, or moves to one of the new stores.
 
 use super::records::Layout;
-use super::stream::STREAM;
+use super::stream_schema::STREAM;
 use std::ops::RangeInclusive;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_configuration::config::mqtt::{FURTHER_STREAM_PREFIX, SESSION_STORES_MAX};

@@ -6,14 +6,14 @@
 //! | `records` | the messages of agents and stores, and the changes of a session in the log |
 //! | `lease` | an agent's copy of the filters that have queues |
 //! | `layout` | which of several stores has a topic or a packet identifier |
-//! | `stream` | the stream of a store, and the names of its messages and states |
-//! | `addressees` | the header that limits a message to some shared subscriptions |
-//! | `reassembly` | long messages between stores, which travel in parts |
+//! | `stream_schema` | the stream of a store, and the names of its messages and states |
+//! | `share_header` | the header that limits a message to some shared subscriptions |
+//! | `peer_fragments` | long messages between stores, which travel in parts |
 
-pub(crate) mod addressees;
 pub mod channel;
 pub mod layout;
 pub mod lease;
-pub(crate) mod reassembly;
+pub(crate) mod peer_fragments;
 pub mod records;
-pub(crate) mod stream;
+pub(crate) mod share_header;
+pub(crate) mod stream_schema;

@@ -13,17 +13,17 @@
 //! - A repeat gets the receipt that the offer has got, and is not stored again.
 
 use super::sends::Step;
+use crate::call_context::{Io, SECOND};
 use crate::core::Core;
-use crate::federation::announcements::{ALL, announce_queue, send_to_peer};
-use crate::io::{Io, SECOND};
-use crate::messages::loaded::Loaded;
+use crate::federation::shared_subscriptions::{ALL, announce_queue, send_to_peer};
+use crate::messages::stored_message::Loaded;
 use crate::sessions::shared::{OFFERED_MAX, QUESTIONS_MAX};
 use crate::sessions::{Key, group_id};
+use crate::store_protocol::peer_fragments::Reassembly;
+use crate::store_protocol::records::{Content, Note, Offer, Part, PeerMessage, Record, packed};
+use crate::store_protocol::share_header::{GROUPS, mark_of};
+use crate::store_protocol::stream_schema::QUEUED;
 use crate::subscriptions::Subscriptions;
-use crate::wire::addressees::{GROUPS, mark_of};
-use crate::wire::reassembly::Reassembly;
-use crate::wire::records::{Content, Note, Offer, Part, PeerMessage, Record, packed};
-use crate::wire::stream::QUEUED;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::fnv::fnv_1a_64;

@@ -3,8 +3,8 @@
 //!
 //! Invariant: a message leaves only when the log is durable up to the end of its call.
 
-use crate::io::{Io, fits};
-use crate::wire::records::{Content, Part, Record, packed};
+use crate::call_context::{Io, fits};
+use crate::store_protocol::records::{Content, Part, Record, packed};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::StreamEffect;

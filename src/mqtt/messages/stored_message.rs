@@ -1,9 +1,9 @@
 //! A queued or retained message, as it is read from the log. *Hot path.*
 
-use crate::io::SECOND;
+use crate::call_context::SECOND;
 use crate::sessions::Subscribed;
-use crate::wire::records::{Content, Delivery};
-use crate::wire::stream::{QUEUED, RETAINED};
+use crate::store_protocol::records::{Content, Delivery};
+use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use trunkline_log::Stored;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
