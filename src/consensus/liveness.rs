@@ -17,11 +17,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The signs of all servers that a link or the detector knows.
+/// The signs of life of all servers that a link or the detector knows.
 #[derive(Debug, Default)]
 pub struct Liveness(Mutex<BTreeMap<Peer, Arc<LastSeen>>>);
 
-/// The signs of one server. The default takes no notes, and stands for a server that is never slow.
+/// The signs of life of one server. The default takes no notes, and stands for a server that is
+/// never slow.
 #[derive(Clone, Debug, Default)]
 pub struct PeerLiveness(Option<Arc<LastSeen>>);
 
@@ -44,7 +45,7 @@ struct LastSeen {
 const NOTE_EVERY: Duration = Duration::from_millis(20);
 
 impl Liveness {
-    /// The signs of the server with this name. A link asks once, and keeps them.
+    /// The signs of life of the server with this name. A link asks once, and keeps them.
     pub fn of(&self, server_name: &str) -> PeerLiveness {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = Peer::named(server_name);

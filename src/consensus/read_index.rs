@@ -28,10 +28,10 @@ pub(super) struct Rounds {
     repeat_at: Now,
     answered: ReadIndex,
     /// The questions that wait for the read under way, and the number and the term of that read.
-    confirming: Vec<Question>,
+    confirming: Vec<ReadIndexRequest>,
     read: (u64, u64),
     /// The questions that have come since. Each member has one at most.
-    queued: Vec<Question>,
+    queued: Vec<ReadIndexRequest>,
 }
 
 /// The answer to a round. It also holds for all earlier rounds.
@@ -42,7 +42,7 @@ pub struct ReadIndex {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Question {
+struct ReadIndexRequest {
     member: u64,
     round: u64,
 }
@@ -137,7 +137,7 @@ impl Group {
         if !self.is_leader() || self.members().get(member).is_none() {
             return;
         }
-        let (question, me) = (Question { member, round }, self.identity().member);
+        let (question, me) = (ReadIndexRequest { member, round }, self.identity().member);
         if term == self.term()
             && self.node.raft.commit_to_current_term()
             && self.is_majority(|voter| voter.id == me || voter.id == member)
@@ -149,7 +149,7 @@ impl Group {
         queued.push(question);
     }
 
-    fn answer(&mut self, Question { member, round }: Question) {
+    fn answer(&mut self, ReadIndexRequest { member, round }: ReadIndexRequest) {
         let (index, term) = (self.committed(), self.term());
         let answer = ReadIndex { round, index };
         match member == self.identity().member {

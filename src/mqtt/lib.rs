@@ -27,7 +27,7 @@
 //! | `agents` | the channels to the agents, and their leases |
 //! | `sessions` | the state of each client id, and the table of all |
 //! | `topic_partition` | the topics that this store has |
-//! | `nats_outbox`, `call_context` | the messages that leave, and what a call borrows from the stream |
+//! | `nats_outbox`, `call_context` | the messages that leave; the log and limits of a call |
 //! | `store_protocol` | the bytes of channels and of the log |
 //!
 //! The other parts of MQTT

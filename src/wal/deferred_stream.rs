@@ -12,7 +12,7 @@ use crate::action_queue::{OutputQueue, Purpose};
 use crate::actions::{Chore, Output};
 use crate::file_ring::RETRY_AFTER;
 use crate::format::Batch;
-use crate::stream_write_buffer::{End, SegmentTail, write_in};
+use crate::stream_write_buffer::{End, StreamWriteBuffer, write_in};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ enum Precondition {
 #[derive(Debug)]
 pub(crate) struct DeferredStream<O> {
     directory: Arc<StreamDirectory>,
-    pub(crate) tail: SegmentTail,
+    pub(crate) tail: StreamWriteBuffer,
     /// The waiting bytes need no earlier batch.
     floor: u64,
     /// They are being written to the WAL again, from this batch on.
@@ -127,7 +127,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
     pub(crate) fn new(directory: Arc<StreamDirectory>) -> DeferredStream<O> {
         DeferredStream {
             directory,
-            tail: SegmentTail::default(),
+            tail: StreamWriteBuffer::default(),
             floor: 0,
             next_floor: None,
             open: None,

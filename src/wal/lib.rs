@@ -5,6 +5,8 @@
 //! A running WAL never reads its files. It has all that is needed in memory, so it can write
 //! anything again to free its oldest file, whatever the owners do.
 //!
+//! A *segment* is always a file of a stream here, and never one of the WAL.
+//!
 //! | file | what it does |
 //! |---|---|
 //! | `wal` | joins the parts, and writes one batch at a time |

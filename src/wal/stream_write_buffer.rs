@@ -20,7 +20,7 @@ pub(crate) struct End {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SegmentTail {
+pub(crate) struct StreamWriteBuffer {
     pub(crate) file: FileNumber,
     /// The segment is durable up to here.
     pub(crate) offset: u32,
@@ -72,7 +72,7 @@ impl End {
     }
 }
 
-impl SegmentTail {
+impl StreamWriteBuffer {
     /// The count of bytes that the segment lacks.
     pub(crate) fn waiting(&self) -> usize {
         self.data.len().saturating_sub(BEFORE)

@@ -1,4 +1,4 @@
-//! Gives the sessions and shared subscriptions that can send their turns. *Hot path.*
+//! Gives a turn to each session and shared subscription that can send. *Hot path.*
 //!
 //! | file | what |
 //! |---|---|

@@ -3,8 +3,8 @@
 //!
 //! The session store that takes a message first queues it for its shared subscriptions, and names
 //! these in its copy. Other session stores leave them out. While it has no member to give the
-//! message to, it hands it over (`handover`). Session stores tell each other of their queues in
-//! [`PeerMessage`]s, so that unqueued members join a queue too.
+//! message to, it hands it over (`shared_queue_transfer`). Session stores tell each other of their
+//! queues in [`PeerMessage`]s, so that unqueued members join a queue too.
 //!
 //! Invariant: a copy names only those shared subscriptions whose queues have the message. So a peer
 //! message that is lost, or that an older session store does not hear, can repeat a message but not

@@ -24,7 +24,7 @@ use trunkline_log::{Log, NewMessage, Sequence};
 
 #[derive(Debug)]
 pub(crate) struct Messages {
-    pub(crate) needed: HashMap<Sequence, Needed, Keyed>,
+    pub(crate) needed: HashMap<Sequence, MessageRefs, Keyed>,
     /// Retained messages that await acknowledgements, and how many. They outlast their successors.
     pinned: BTreeMap<Sequence, u32>,
     pub(crate) removals: VecDeque<Removal>,
@@ -35,7 +35,7 @@ pub(crate) struct Messages {
 
 /// A message that queues have, or that awaits an acknowledgement.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Needed {
+pub(crate) struct MessageRefs {
     users: u32,
     bytes: u32,
 }
@@ -69,7 +69,7 @@ impl Messages {
 
     /// Counts a user of a queued message that is not a queue.
     pub(crate) fn acquire(&mut self, sequence: Sequence) {
-        let unused = Needed { users: 0, bytes: 0 };
+        let unused = MessageRefs { users: 0, bytes: 0 };
         self.needed.entry(sequence).or_insert(unused).users += 1;
     }
 
@@ -107,7 +107,7 @@ impl Messages {
         let needed = self
             .needed
             .entry(sequence)
-            .or_insert(Needed { users: 0, bytes: 0 });
+            .or_insert(MessageRefs { users: 0, bytes: 0 });
         needed.users += u32::try_from(takers.len()).expect("sessions have such numbers");
         needed.bytes = u32::try_from(bytes).expect("a message is shorter");
         self.queued += takers.len() as u64;

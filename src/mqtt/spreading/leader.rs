@@ -37,7 +37,7 @@ const NOT_AVAILABLE: u16 = 10_008;
 
 #[derive(Debug, Default)]
 pub(crate) struct SpreadLeader {
-    wish: Option<Wish>,
+    wish: Option<SpreadRequest>,
     /// The last report of each store, and when it has come.
     reports: BTreeMap<u8, (Report, Now)>,
     sender: Option<u8>,
@@ -49,7 +49,7 @@ pub(crate) struct SpreadLeader {
 }
 
 #[derive(Debug)]
-struct Wish {
+struct SpreadRequest {
     count: u8,
     heard_at: Now,
     holds_until: Now,
@@ -94,7 +94,7 @@ impl Spreading {
         if place.index > 0 || !place.is_serving() || !is_higher {
             return;
         }
-        let wish = self.leader.wish.get_or_insert_with(|| Wish {
+        let wish = self.leader.wish.get_or_insert_with(|| SpreadRequest {
             count,
             heard_at: now,
             holds_until: match core.agents.by_id.contains_key(&agent) {

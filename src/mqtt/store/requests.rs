@@ -1,4 +1,4 @@
-//! Takes the frames of agents, and hands each request to the part that follows it. *Hot path.*
+//! Takes the frames of agents, and hands each request to the part that handles it. *Hot path.*
 
 use super::SessionStore;
 use crate::agents::send_reset;

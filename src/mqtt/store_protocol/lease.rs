@@ -1,7 +1,7 @@
 //! An agent's copy of the filters that have queues, and its right to rely on it. *Hot path.*
 //!
-//! With a lease, a shard itself acknowledges a message that no filter matches. `leasing` has the
-//! session store's side.
+//! With a lease, a shard itself acknowledges a message that no filter matches. `agents::leases` has
+//! the session store's side.
 //!
 //! Invariant: a lease counts from the moment at which the agent has asked for it, so it ends here
 //! before it ends at the session store.

@@ -167,7 +167,7 @@ impl Announcer<'_> {
         }
         let each = price::OPERATION + entry.pattern.len() / price::COPIED;
         interest.budget.charge(each * links.all.len());
-        if self.links.keeps_books() {
+        if self.links.has_interest_tables() {
             self.relay_of_clients(entry, weight);
         }
     }

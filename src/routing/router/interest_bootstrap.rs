@@ -60,7 +60,7 @@ impl Preparation {
 impl Links {
     /// Whether this shard has the interest tables of a server with leaf nodes or gateways.
     #[inline]
-    pub(super) fn keeps_books(&self) -> bool {
+    pub(super) fn has_interest_tables(&self) -> bool {
         self.relays() && !matches!(self.preparation.stage, Stage::Unprepared)
     }
 
@@ -202,7 +202,7 @@ impl LinkPreparer<'_> {
         let Stage::Filling(mut cursor) = self.links.preparation.stage else {
             return;
         };
-        while self.links.relays() && self.announcer().book_next_clients(&mut cursor) {
+        while self.links.relays() && self.announcer().index_next_clients(&mut cursor) {
             if self.interest.budget.is_spent() {
                 self.links.preparation.stage = Stage::Filling(cursor);
                 return;

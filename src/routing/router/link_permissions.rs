@@ -30,12 +30,12 @@ pub struct LinkTerms {
     /// Bytes of messages that may wait. Other lines may take as many again.
     pub pending_max: usize,
     /// For a leaf node.
-    pub border: Option<Border>,
+    pub border: Option<LeafPolicy>,
 }
 
 /// What holds for a leaf node beside its permissions.
 #[derive(Clone, Debug)]
-pub struct Border {
+pub struct LeafPolicy {
     /// An empty `default_js_domain` lets the account use the JetStream of the other side.
     pub shares_jetstream: bool,
     pub system_api: SystemApi,
@@ -76,7 +76,7 @@ fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
     allow.is_none_or(|allow| allow.iter().any(overlaps)) && !rules.deny.iter().any(is_denied)
 }
 
-impl Border {
+impl LeafPolicy {
     /// Whether a subject is that of a request which passes through the system account in this way.
     #[inline]
     pub fn carries(&self, way: SystemApi, subject: &[u8]) -> bool {

@@ -245,7 +245,7 @@ impl Links {
 
     #[inline]
     pub(super) fn are_concerned_by(&self, wants: &InterestUpdate<'_>) -> bool {
-        (!self.all.is_empty() || self.keeps_books()) && !wants.layer.is_links()
+        (!self.all.is_empty() || self.has_interest_tables()) && !wants.layer.is_links()
     }
 
     fn place_of(&self, slot: Slot) -> Result<usize, usize> {

@@ -101,12 +101,12 @@ pub use link_delivery::Routed;
 pub use link_directory::layer_of;
 pub use link_mail::LinkMail;
 pub use link_move::{LinkMove, LinkRest, MovedLink, Touched};
-pub use link_permissions::{Border, LinkTerms, SystemApi};
+pub use link_permissions::{LeafPolicy, LinkTerms, SystemApi};
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
 pub use lost_requests::{LostRequest, RequestKind};
 pub use outbox::{
-    BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, Shelved, SinkBatch,
-    SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
+    BacklogEntry, BacklogLimits, BacklogSource, Feeders, MovedOutbox, OutboxLimits, Outboxes,
+    SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
 };
 pub use publish::{Published, Publisher};
 pub use publish_batch::{PublishBatchTaken, PublishBatchTries};

@@ -9,7 +9,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::protocol::reply::quoted;
-use trunkline_routing::router::{Filler, Router};
+use trunkline_routing::router::{BacklogSource, Router};
 
 /// A client that was closed because it did not take what it had subscribed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,8 +91,8 @@ impl SlowConsumer {
 }
 
 impl BacklogSample {
-    fn new(filler: Filler, client: Description<'_>, router: &Router) -> BacklogSample {
-        let Filler {
+    fn new(filler: BacklogSource, client: Description<'_>, router: &Router) -> BacklogSample {
+        let BacklogSource {
             subject,
             sid,
             percent,

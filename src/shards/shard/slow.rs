@@ -13,7 +13,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_routing::router::{BacklogLimits, Shelved};
+use trunkline_routing::router::{BacklogEntry, BacklogLimits};
 
 /// Slow consumers that a shard remembers.
 const REMEMBERED_MAX: usize = 64;
@@ -82,7 +82,7 @@ impl Sessions {
     pub(super) fn close_overflowed(&mut self) {
         // The event about one closed connection may be too much for another one.
         while let Some(slot) = self.router.outboxes.next_overflowed() {
-            if let Some(shelved) = self.router.outboxes.shelve(slot) {
+            if let Some(shelved) = self.router.outboxes.move_to_lossy_backlog(slot) {
                 self.note_drops(slot, shelved);
                 if self.router.is_spent() {
                     return;
@@ -106,7 +106,7 @@ impl Sessions {
     }
 
     /// A slow consumer stays, and may have lost messages.
-    fn note_drops(&mut self, slot: Slot, shelved: Shelved) {
+    fn note_drops(&mut self, slot: Slot, shelved: BacklogEntry) {
         self.router.charge(price::OPERATION + shelved.steps);
         self.router.counters.dropped_slow += shelved.dropped;
         let is_first = self.router.outboxes.dropped(slot) == shelved.dropped;

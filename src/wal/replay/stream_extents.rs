@@ -1,4 +1,4 @@
-//! Puts the deferred commit batches of one WAL together to extents.
+//! Merges the deferred commit batches of one WAL into extents.
 
 use super::{Anchor, Extent};
 use crate::format::Record;

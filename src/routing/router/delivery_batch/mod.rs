@@ -2,7 +2,7 @@
 //! client. *Hot path* of the messages of streams.
 //!
 //! Unlike those of a uniform batch, the messages of a *delivery batch* differ in their lengths,
-//! their reply subjects and the last tokens of their subjects. The delivery batch keeps the
+//! their reply subjects and the last tokens of their subjects. The batch keeps the
 //! destination of its last subject, and each message is written once, into an outbox, a parcel or a
 //! route. For all other recipients, and whenever a limit is near, it does nothing, and its caller
 //! takes the general path.

@@ -10,8 +10,8 @@
 //! before it hears that the former leader listens. It keeps the orphaned requests of its clients
 //! for a moment.
 //!
-//! Invariant: an orphaned request has had no recipient where it is found, and never becomes an
-//! orphaned request again.
+//! Invariant: an orphaned request has had no recipient where it is found, and is never orphaned
+//! twice.
 
 use super::delivery::Copy;
 use super::delivery_hooks::{Unwatched, Watch};

@@ -24,7 +24,7 @@ impl Outboxes {
     #[cold]
     #[inline(never)]
     pub(in crate::router) fn over_share(&mut self, slot: Slot, publisher: Sender) {
-        if self.wants_shelving(slot, publisher) {
+        if self.wants_lossy_backlog(slot, publisher) {
             return;
         }
         let may_pause = self.limits.stall && publisher.connection().is_some();

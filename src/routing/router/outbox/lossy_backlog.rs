@@ -45,7 +45,8 @@ pub(super) struct LossyBacklog {
     /// Of the entries.
     bytes: usize,
     dropped: u64,
-    /// Whether its slot is among the overflowed ones, so that [`Outboxes::shelve`] is called.
+    /// Whether its slot is among the overflowed ones, so that [`Outboxes::move_to_lossy_backlog`]
+    /// is called.
     is_listed: bool,
 }
 
@@ -57,9 +58,9 @@ struct Entry {
     key: Option<Box<[u8]>>,
 }
 
-/// The drops and the work of one call of [`Outboxes::shelve`].
+/// The drops and the work of one call of [`Outboxes::move_to_lossy_backlog`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Shelved {
+pub struct BacklogEntry {
     pub dropped: u64,
     pub steps: usize,
 }
@@ -79,9 +80,9 @@ impl Outboxes {
             .map_or(0, |lossy| lossy.dropped)
     }
 
-    /// Has an outbox above its share shelved, if its policy says so. Returns whether. Its
-    /// publisher waits only for that work, and never for the client.
-    pub(super) fn wants_shelving(&mut self, slot: Slot, publisher: Sender) -> bool {
+    /// Has an outbox above its share put in the lossy backlog, if its policy says so. Returns
+    /// whether. Its publisher waits only for that work, and never for the client.
+    pub(super) fn wants_lossy_backlog(&mut self, slot: Slot, publisher: Sender) -> bool {
         let lossy = self.lossy_backlogs.get_mut(&slot);
         let Some(lossy) = lossy.filter(|lossy| lossy.policy != SlowPolicy::Close) else {
             return false;
@@ -100,7 +101,7 @@ impl Outboxes {
 
     /// Puts one batch in the lossy backlog of a slot from [`Outboxes::next_overflowed`]. `None` if
     /// the slot was not named for that: then its outbox is above its limit.
-    pub fn shelve(&mut self, slot: Slot) -> Option<Shelved> {
+    pub fn move_to_lossy_backlog(&mut self, slot: Slot) -> Option<BacklogEntry> {
         let is_moving = self.has_gate(slot);
         let lossy = self
             .lossy_backlogs
@@ -110,7 +111,7 @@ impl Outboxes {
         let place = outbox.full.partition_point(|batch| batch.is_fixed);
         lossy.is_listed = false;
         let Some(batch) = (!is_moving).then(|| outbox.full.remove(place)).flatten() else {
-            return Some(Shelved::default());
+            return Some(BacklogEntry::default());
         };
         let (held, dropped) = (lossy.len() + batch.len(), lossy.dropped);
         let entries = lossy.add(&batch, outbox.dialect);
@@ -120,7 +121,7 @@ impl Outboxes {
             lossy.is_listed = true;
             self.waiting.overflowed.push(slot);
         }
-        let shelved = Shelved {
+        let shelved = BacklogEntry {
             dropped: lossy.dropped - dropped,
             steps: entries * ENTRY_STEPS + batch.len() / price::COPIED,
         };
@@ -138,7 +139,7 @@ impl Outboxes {
     }
 
     /// Drops what is in the lossy backlog of a slot, which takes nothing more.
-    pub(super) fn clear_shelf(&mut self, slot: Slot) {
+    pub(super) fn clear_lossy_backlog(&mut self, slot: Slot) {
         if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
             self.boxes[slot.index()].pending -= lossy.len();
             *lossy = LossyBacklog {
@@ -293,7 +294,10 @@ mod tests {
                 delivered => assert_eq!(delivered, Delivered::Yes),
             }
             while let Some(slot) = outboxes.next_overflowed() {
-                assert!(outboxes.shelve(slot).is_some(), "it is no slow consumer");
+                assert!(
+                    outboxes.move_to_lossy_backlog(slot).is_some(),
+                    "it is no slow consumer"
+                );
             }
         }
 

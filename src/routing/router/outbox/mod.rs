@@ -44,13 +44,13 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use zero_copy::ZeroCopy;
 
 pub(super) use enqueue_in_place::Lengths;
-pub use lossy_backlog::Shelved;
+pub use lossy_backlog::BacklogEntry;
 pub use memory_limit::BacklogLimits;
 pub use move_gate::MovedOutbox;
 pub(super) use move_gate::Passage;
 pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket};
 pub(super) use sink::{Incoming, sink_key};
-pub use slow_consumer_report::Filler;
+pub use slow_consumer_report::BacklogSource;
 pub use traffic::Traffic;
 
 /// The highest credit for pauses, in the bytes that earn it.
@@ -254,7 +254,7 @@ impl Outboxes {
     /// Drops what the kernel has not got. The connection cannot take it any more.
     pub fn discard(&mut self, slot: Slot) {
         self.remove_gate(slot);
-        self.clear_shelf(slot);
+        self.clear_lossy_backlog(slot);
         let outbox = &mut self.boxes[slot.index()];
         outbox.accepts = false;
         outbox.pending -= outbox.open.len() + outbox.full.iter().map(SendBatch::len).sum::<usize>();
@@ -286,7 +286,8 @@ impl Outboxes {
         self.boxes[slot.index()].pending
     }
 
-    /// A connection whose outbox is above its limit, or has a batch for [`Outboxes::shelve`].
+    /// A connection whose outbox is above its limit, or has a batch for
+    /// [`Outboxes::move_to_lossy_backlog`].
     pub fn next_overflowed(&mut self) -> Option<Slot> {
         self.waiting.overflowed.pop()
     }

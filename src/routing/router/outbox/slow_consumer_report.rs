@@ -28,7 +28,7 @@ const SUBJECTS_ALIKE: usize = 10;
 
 /// The messages that take most of a backlog.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Filler {
+pub struct BacklogSource {
     /// The subject that takes most bytes, as the client sees it. `None` if each of many subjects
     /// takes little.
     pub subject: Option<Box<[u8]>>,
@@ -42,7 +42,7 @@ pub struct Filler {
 
 impl Outboxes {
     /// What takes most of an outbox. `None` if no message waits in it.
-    pub fn filler(&self, slot: Slot) -> Option<Filler> {
+    pub fn filler(&self, slot: Slot) -> Option<BacklogSource> {
         let outbox = self.boxes.get(slot.index())?;
         let dialect = outbox.dialect;
         let batches: Vec<&SendBatch> = outbox.full.iter().chain([&outbox.open]).collect();
@@ -69,7 +69,7 @@ impl Outboxes {
         let (sort, bytes) = subjects.max_by_key(|(sort, bytes)| (**bytes, Reverse(*sort)))?;
         let percent = |part: usize| u8::try_from(part * 100 / whole).unwrap_or(100);
         let stands_out = bytes * SUBJECTS_ALIKE >= of_all;
-        Some(Filler {
+        Some(BacklogSource {
             subject: stands_out.then(|| sort.subject.clone()),
             sid: sid.into(),
             percent: percent(if stands_out { *bytes } else { of_all }),
@@ -172,12 +172,12 @@ mod tests {
         let _ = outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), shared.as_ref(), 0);
     }
 
-    fn filler(subject: &str, sid: &str, percent: u8) -> Option<Filler> {
+    fn filler(subject: &str, sid: &str, percent: u8) -> Option<BacklogSource> {
         filler_of(subject, sid, percent, percent)
     }
 
-    fn filler_of(subject: &str, sid: &str, percent: u8, of_all: u8) -> Option<Filler> {
-        Some(Filler {
+    fn filler_of(subject: &str, sid: &str, percent: u8, of_all: u8) -> Option<BacklogSource> {
+        Some(BacklogSource {
             subject: Some(subject.as_bytes().into()),
             sid: sid.as_bytes().into(),
             percent,
@@ -213,7 +213,7 @@ mod tests {
             let head = format!("MSG _INBOX.{number} 2 ");
             deliver(&mut outboxes, &head, "2\r\nab\r\n", false);
         }
-        let nothing_stands_out = Filler {
+        let nothing_stands_out = BacklogSource {
             subject: None,
             sid: (*b"2").into(),
             percent: 97,

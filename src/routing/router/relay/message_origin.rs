@@ -13,7 +13,7 @@ use trunkline_protocols::protocol::route::marks::Mark;
 
 /// The facts of the message that is being routed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Passing {
+pub(super) struct MessageOrigin {
     /// The leaf node that has given it to the other end of a route.
     pub(super) origin: Vec<u8>,
     /// It was in front of the reply subject.
@@ -45,7 +45,7 @@ const TURNS: [ApiTurn; 4] = [
     ApiTurn::Taken,
 ];
 
-impl Passing {
+impl MessageOrigin {
     fn is_empty(&self) -> bool {
         self.origin.is_empty() && self.mark.is_none() && self.api_turn == ApiTurn::Alone
     }
@@ -120,7 +120,7 @@ impl LineFacts<'_> {
         );
     }
 
-    /// Follows an [`Item::Passing`](crate::lanes::Item::Passing).
+    /// Follows an [`Item::MessageOrigin`](crate::lanes::Item::MessageOrigin).
     #[inline(never)]
     pub fn note_passing(&mut self, peer: ShardId, packed: &[u8]) {
         if let Some(relay) = &mut self.links.relay {
@@ -146,8 +146,8 @@ impl LineFacts<'_> {
     #[inline]
     fn change_passing(
         &mut self,
-        differs: impl FnOnce(&Passing) -> bool,
-        change: impl FnOnce(&mut Passing),
+        differs: impl FnOnce(&MessageOrigin) -> bool,
+        change: impl FnOnce(&mut MessageOrigin),
     ) {
         let passing = self.links.relay.as_mut().map(|relay| &mut relay.passing);
         if let Some(passing) = passing.filter(|passing| differs(passing)) {
@@ -163,12 +163,12 @@ mod tests {
 
     #[test]
     fn facts_are_unpacked_as_they_were_packed() {
-        let mut unpacked = Passing::default();
+        let mut unpacked = MessageOrigin::default();
         for api_turn in TURNS {
             for mark in [Some(Mark::new("east", "one")), None] {
                 for origin in ["a cluster with a long name", "x", ""] {
                     let (origin, mut packed) = (origin.as_bytes().to_vec(), Vec::new());
-                    let passing = Passing {
+                    let passing = MessageOrigin {
                         origin,
                         mark,
                         api_turn,
@@ -176,7 +176,7 @@ mod tests {
                     passing.pack(&mut packed);
                     unpacked.unpack(&packed);
                     assert_eq!(unpacked, passing);
-                    assert_eq!(packed.is_empty(), passing == Passing::default());
+                    assert_eq!(packed.is_empty(), passing == MessageOrigin::default());
                 }
             }
         }

@@ -37,7 +37,7 @@ use crate::router::interest_bootstrap::LinkPreparer;
 use crate::router::link_directory::LinkRegistry;
 use interest_table::{InterestTable, Listener};
 use interest_updates::ImplicitInterest;
-use message_origin::Passing;
+use message_origin::MessageOrigin;
 use reply_routes::ReplyRoutes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,9 +68,9 @@ pub(super) struct Relay {
     subscribed_at: BTreeMap<AccountId, Now>,
     reply_routes: ReplyRoutes,
     /// Of the message that is being routed.
-    passing: Passing,
+    passing: MessageOrigin,
     /// Of the next message from each shard.
-    passing_from: Vec<Passing>,
+    passing_from: Vec<MessageOrigin>,
     /// Only leaf nodes hear of the subscriptions of other clusters.
     pub(super) may_have_leafs: bool,
 }
@@ -223,19 +223,19 @@ impl LinkPreparer<'_> {
         }
         self.links.relay = Some(Box::new(Relay {
             gateway: gateway.map(|(name, server)| (name.to_owned(), Mark::new(name, server))),
-            passing_from: vec![Passing::default(); self.lanes.peers().count() + 1],
+            passing_from: vec![MessageOrigin::default(); self.lanes.peers().count() + 1],
             may_have_leafs,
             ..Relay::default()
         }));
         let mut cursor = Cursor::default();
-        while self.links.takes_links() && self.announcer().book_next_clients(&mut cursor) {}
+        while self.links.takes_links() && self.announcer().index_next_clients(&mut cursor) {}
     }
 }
 
 impl Announcer<'_> {
     /// Puts the clients' subscriptions of the next pattern into the interest tables. Returns
     /// `false` at the end.
-    pub(super) fn book_next_clients(&mut self, cursor: &mut Cursor) -> bool {
+    pub(super) fn index_next_clients(&mut self, cursor: &mut Cursor) -> bool {
         let mut found = Vec::new();
         let has_more = self.interest.walk_ledger(cursor, |entry, weight| {
             found.push((entry.account, name_of(entry.pattern, entry.queue), weight));

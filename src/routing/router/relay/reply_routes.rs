@@ -219,7 +219,7 @@ impl ReplyRouter<'_> {
             number: ClientNumber(number),
             is_accepted_leaf: is_accepted_leaf > 0,
         };
-        let is_in_book = self.links.keeps_books();
+        let is_in_book = self.links.has_interest_tables();
         let routed_replies = self
             .links
             .relay

@@ -33,7 +33,7 @@ use trunkline_protocols::protocol::sender;
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::links::{LinkKind, LinkNews};
 use trunkline_routing::router::{
-    API_GROUP_PREFIX, ApiTurn, Border, LOOP_PREFIX, LinkTerms, Router, SystemApi,
+    API_GROUP_PREFIX, ApiTurn, LOOP_PREFIX, LeafPolicy, LinkTerms, Router, SystemApi,
 };
 
 /// After a fault of the configuration, which will not be mended within a second.
@@ -156,7 +156,7 @@ impl Route {
             .flat_map(|own| &own.remotes);
         LinkTerms {
             permissions,
-            border: Some(Border {
+            border: Some(LeafPolicy {
                 shares_jetstream: default.is_some_and(String::is_empty),
                 system_api,
                 bound_accounts: remotes.map(|remote| remote.account.clone()).collect(),
