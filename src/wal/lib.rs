@@ -11,7 +11,8 @@
 //! |---|---|
 //! | `wal` | joins the parts, and writes one batch at a time |
 //! | `member_table`, `member_log` | the Raft members, and one of them |
-//! | `write_behind`, `deferred_stream`, `stream_write_buffer` | the write-behind, one of its streams, and its waiting bytes |
+//! | `write_behind`, `deferred_stream` | the write-behind, and one of its streams |
+//! | `stream_write_buffer` | the bytes of a stream that only the WAL has |
 //! | `file_ring` | the files: their turns, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
 //! | `format`, `file_name` | the bytes of a batch, and the names of files |

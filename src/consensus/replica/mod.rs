@@ -22,8 +22,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
-use trunkline_log::Rest;
-use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Sequence};
+use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Rest, Sequence};
 
 /// The owner of a log: a stream, or the catalog.
 pub trait StateMachine {

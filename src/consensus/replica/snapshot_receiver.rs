@@ -15,8 +15,7 @@ use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::codec::Take;
-use trunkline_log::Rest;
-use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE};
+use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE, Rest};
 
 #[derive(Debug)]
 pub(super) struct SnapshotReceiver {

@@ -24,8 +24,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::codec::Put;
-use trunkline_log::Rest;
-use trunkline_log::{Copied, Log, Position, Sequence};
+use trunkline_log::{Copied, Log, Position, Rest, Sequence};
 
 /// The first byte of a slice. Changes follow.
 pub(super) const CHANGES: u8 = 1;

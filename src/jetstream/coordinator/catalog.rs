@@ -7,9 +7,7 @@
 //! | `c`, the number of a stream, a dot and a name | the definition of a consumer |
 
 use crate::catalog::{Claims, reservation};
-use crate::cluster::messages;
-use crate::cluster::storage_index;
-use crate::cluster::{Assignment, Phase};
+use crate::cluster::{Assignment, Phase, messages, storage_index};
 use crate::coordinator::definitions::Definitions;
 use crate::errors::ApiError;
 use crate::patterns::Comparison;

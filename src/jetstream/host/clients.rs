@@ -4,9 +4,9 @@
 //! for the older form also gets those in the newer form, and ignores them.
 
 use super::requests::REQUEST_BYTES_MAX;
+use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::consumer::{AckPrefix, ClientAck, Interest, read_ack, read_flow_control};
-use crate::host::stream_host::StreamHost;
 use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;

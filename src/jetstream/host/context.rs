@@ -4,7 +4,12 @@
 //! of an account across its servers, and its hosts have no front to report to.
 
 use super::FIRST_OF_HOST;
+use super::deletions::Deletions;
 use super::interests::{Interests, Role};
+use super::messages::ToFront;
+use super::open_stream::OpenStream;
+use super::refusals::Refusals;
+use super::replica::ClusterContext;
 use super::responder::Responder;
 use super::scheduler::Scheduler;
 use super::slot::StreamSlot;
@@ -12,11 +17,6 @@ use super::survey::Survey;
 use super::usage::Usage;
 use crate::api::Server;
 use crate::config::AccountLimits;
-use crate::host::deletions::Deletions;
-use crate::host::messages::ToFront;
-use crate::host::open_stream::OpenStream;
-use crate::host::refusals::Refusals;
-use crate::host::replica::ClusterContext;
 use crate::ids::StreamId;
 use crate::stream::service::Services;
 use crate::stream::{OutboundMessage, Publication, Quota};

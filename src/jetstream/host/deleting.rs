@@ -3,16 +3,14 @@
 
 use super::Purging;
 use super::context::HostContext;
+use super::deletions::{Deleting, DeletionReply, RETRY_AFTER};
 use super::interests::Role;
 use super::slot::{State, StreamSlot};
+use super::stream_host::StreamHost;
 use super::table::StreamTable;
 use super::view::StreamView;
 use crate::answers::Answers;
 use crate::consumer::Status;
-use crate::host::deletions::Deleting;
-use crate::host::deletions::DeletionReply;
-use crate::host::deletions::RETRY_AFTER;
-use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileResult, Log, Storage, Ticket};

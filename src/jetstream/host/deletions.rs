@@ -3,16 +3,11 @@
 
 use super::responder::Responder;
 use crate::answers::Answers;
-use crate::stream::Consumers;
-use crate::stream::REVIEWS_MAX;
-use crate::stream::error_in_place_of;
-use crate::stream::error_of_unwritten;
+use crate::stream::{Consumers, REVIEWS_MAX, error_in_place_of, error_of_unwritten};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::FileError;
-use trunkline_log::FileOp;
-use trunkline_log::Log;
+use trunkline_log::{FileError, FileOp, Log};
 
 /// A stream whose files are being removed.
 #[derive(Debug)]

@@ -7,17 +7,15 @@
 //! Invariant: an offline stream is never taken for an absent or an empty one.
 
 use super::interests::Role;
+use super::messages::{Status, ToFront};
+use super::open_failure::{Failure, SMALL_BYTES, WAIT_MIN};
 use super::responder::Responder;
 use super::slot::{Cause, Closed, State};
+use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::ApiError;
-use crate::host::messages::{Status, ToFront};
-use crate::host::open_failure::Failure;
-use crate::host::open_failure::SMALL_BYTES;
-use crate::host::open_failure::WAIT_MIN;
-use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::restored::Outage;
 use crate::stream::{Publication, publish_refusal};

@@ -3,13 +3,13 @@
 use super::context::HostContext;
 use super::failed::refuse_message;
 use super::interests::Role;
+use super::refusals::Limit;
+use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::api::Call;
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
-use crate::host::refusals::Limit;
-use crate::host::stream_host::StreamHost;
 use crate::interest::InterestId;
 use crate::stream::service::{Service, Traffic};
 use crate::stream::{Publication, StreamSubscription};

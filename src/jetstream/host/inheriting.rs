@@ -2,13 +2,13 @@
 //! start.*
 
 use super::context::HostContext;
+use super::open_failure::Failure;
+use super::open_stream::OpenStream;
 use super::slot::{Cause, Closed, State, StreamSlot};
 use super::table::StreamTable;
 use super::unloaded::Unloaded;
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Placement};
-use crate::host::open_failure::Failure;
-use crate::host::open_stream::OpenStream;
 use crate::ids::StreamId;
 use crate::restored::{Outage, Restored, Unopened};
 use crate::stream::has_been_in_cluster;

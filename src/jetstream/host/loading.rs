@@ -2,12 +2,12 @@
 //! the others when a client asks. Streams load side by side. *Control path.*
 
 use super::context::HostContext;
+use super::messages::{Status, ToFront};
+use super::open_stream::OpenStream;
 use super::slot::{Cause, Closed, State};
+use super::stream_host::StreamHost;
 use super::view::StreamView;
 use crate::catalog::Entry;
-use crate::host::messages::{Status, ToFront};
-use crate::host::open_stream::OpenStream;
-use crate::host::stream_host::StreamHost;
 use crate::ids::LogId;
 use crate::restored::Outage;
 use crate::stream::Stream;

@@ -3,16 +3,15 @@
 //! Messages are plain values, and those between two shards stay in order. They name a stream by its
 //! number, so a late message never meets a new stream of the same name.
 
-use super::replica::Carried;
-use super::replica::Expected;
+use super::backlog::QueuedMessage;
+use super::open_stream::OpenStream;
+use super::replica::{Carried, Expected};
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Used};
 use crate::cluster::FromCoordinator;
 use crate::cluster::messages::HostCommand;
 use crate::config::StreamConfig;
-use crate::host::backlog::QueuedMessage;
-use crate::host::open_stream::OpenStream;
 use crate::ids::StreamId;
 use crate::stream::Publication;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Why the files of a stream could not be opened, and when they are tried again. *Control path.*
 
-use crate::errors::ApiError;
-use crate::errors::STREAM_OFFLINE;
+use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::restored::Outage;
 use std::time::Duration;
 use trunkline_base::clock::Now;

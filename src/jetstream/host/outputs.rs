@@ -5,9 +5,9 @@
 //! access to them. So an answer never overtakes the subscriptions that its request has caused.
 
 use super::JetStreamAccount;
+use super::messages::{Content, HostMessage};
 use super::stream_move::Gate;
 use crate::cluster::ToCoordinator;
-use crate::host::messages::{Content, HostMessage};
 use crate::interest::InterestChange;
 use crate::stream::{OutboundMessage, Outlet};
 use trunkline_base::ids::ShardId;

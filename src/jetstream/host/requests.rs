@@ -2,9 +2,13 @@
 //! but for pulls and direct gets.*
 
 use super::context::HostContext;
+use super::deletions::DeletionReply;
 use super::failed::OFFLINE_STATUS;
 use super::interests::Role;
+use super::messages::{Change, Forwarded, Question, TAKEN_STEP, ToFront, ToHost};
+use super::open_stream::OpenStream;
 use super::slot::{Queued, State, StreamSlot};
+use super::stream_host::StreamHost;
 use super::table::StreamTable;
 use super::view::StreamView;
 use crate::account_directory::fits_a_directory;
@@ -18,11 +22,6 @@ use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
     STREAM_TOO_MANY_REQUESTS,
 };
-use crate::host::deletions::DeletionReply;
-use crate::host::messages::TAKEN_STEP;
-use crate::host::messages::{Change, Forwarded, Question, ToFront, ToHost};
-use crate::host::open_stream::OpenStream;
-use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;

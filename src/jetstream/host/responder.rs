@@ -1,12 +1,8 @@
 //! What a front or a host says to clients itself: answers that wait for no disk, and advisories.
 //! *Control path.*
 
-use super::audit::Audited;
-use super::audit::DIGITS;
-use super::audit::TICKET;
-use super::audit::{self, Audits};
-use crate::advisory::AUDIT_SUBJECT;
-use crate::advisory::{Advisory, ClusterEvent, Origin};
+use super::audit::{self, Audited, Audits, DIGITS, TICKET};
+use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
 use crate::answers::{Answer, Answers};
 use crate::api::{ApiCounts, Call, Kind, Server};
 use crate::consumer::{Interest, Moment};
@@ -19,8 +15,7 @@ use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::Position;
-use trunkline_protocols::events::client_info::ClientInfo;
-use trunkline_protocols::events::client_info::REQUEST_INFO;
+use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::reply::no_responders_headers;
 

@@ -11,13 +11,13 @@
 //! stream. The backlog is handled in order when the stream is open, has failed or is deleted.
 
 use super::backlog::{Backlog, QueuedMessage};
+use super::deletions::Deleting;
+use super::messages::{Forwarded, Question};
+use super::open_failure::Failure;
+use super::open_stream::OpenStream;
 use super::unloaded::Unloaded;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
-use crate::host::deletions::Deleting;
-use crate::host::messages::{Forwarded, Question};
-use crate::host::open_failure::Failure;
-use crate::host::open_stream::OpenStream;
 use crate::ids::StreamId;
 use crate::interest::InterestId;
 use std::sync::Arc;

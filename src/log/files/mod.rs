@@ -9,7 +9,7 @@
 //! | `reading.rs`, `read_ahead.rs` | read messages: those that are asked for, and the next ones |
 //! | `cache.rs` | keeps some of them in memory |
 //! | `views.rs` | reads the messages of one moment |
-//! | `indexing.rs` | moves the entries of closed segments to files and back |
+//! | `indexing` | moves the entries of closed segments to files and back |
 //! | `emptied.rs` | removes files without messages |
 //! | `compaction.rs` | copies what is left of others |
 //! | `packing.rs` | has closed segments compressed |

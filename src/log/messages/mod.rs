@@ -2,9 +2,9 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `segments.rs`, `segment.rs` | keep the entries of the messages, by sequence |
+//! | `segments.rs`, `segment` | keep the entries of the messages, by sequence |
 //! | `content.rs` | keeps the records that are in memory |
-//! | `subjects.rs`, `tally.rs` | count the messages of each subject, in the log and in a segment |
+//! | `subjects`, `tally.rs` | count the messages of each subject, in the log and in a segment |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
 //! | `listing.rs` | lists the subjects that match a filter |
 //! | `sieve.rs` | applies a filter to a range that is read |
@@ -13,7 +13,7 @@
 //! | `removing.rs` | removes one message, a segment's, or all |
 //! | `saving.rs` | writes the entries into a checkpoint, and reads them back |
 //! | `walking.rs` | finds the messages in the bytes of a file |
-//! | `check_invariants.rs` | asserts the invariants |
+//! | `invariants.rs` | asserts the invariants |
 //!
 //! Invariants
 //! - Segments ascend by sequence, and do not overlap. The last one is open: new messages go there.

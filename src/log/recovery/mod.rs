@@ -2,7 +2,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `opening.rs` | leads through the phases of an opening, and gives out its orders |
+//! | `opening` | leads through the phases of an opening, and gives out its orders |
 //! | `opening/planning.rs` | decides which files are segments |
 //! | `opening/resuming.rs` | takes the log from its checkpoint |
 //! | `opening/replaying.rs` | takes in the records of the segments |

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `sends` | the next queued, retained or repeated message of a session |
 //! | `acks` | the client's `PUBACK`, `PUBREC` and `PUBCOMP` |
-//! | `shared_queue_transfer` | the queue of a shared subscription goes to a store with a connected member |
+//! | `shared_queue_transfer` | a shared queue goes to a store with a connected member |
 //!
 //! Invariant: a session that waits for a read gets another turn in the next call.
 

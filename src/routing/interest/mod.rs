@@ -11,14 +11,17 @@
 //! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
 //! | `patterns`, `trie`, `prefixed` | all patterns, and those that match a subject |
 //! | `hashed_patterns` | the most numerous patterns of other shards, as hashes |
-//! | `subscribers`, `groups`, `import_subscriptions` | subscriptions, their queue groups and stream imports |
-//! | `remote`, `digest`, `server_interest` | what other servers want, and what they are told of this one |
+//! | `subscribers`, `groups` | subscriptions, and their queue groups |
+//! | `import_subscriptions` | the subscriptions that stream imports make |
+//! | `remote`, `digest` | the interest of other servers |
+//! | `server_interest` | the interest that other servers are told of |
 //! | `stream_leaders` | which patterns of other servers are those of streams |
 //! | `linked_groups` | the members of queue groups behind the links of other shards |
 //! | `reply_routes` | replies that go to a link which has not asked for them |
 //! | `delivery_counts`, `subscription_counts` | counts of deliveries and of equal subscriptions |
 //! | `matching`, `fanout` | from a subject to its recipients |
-//! | `cache`, `epochs`, `admission_filter`, `lookahead`, `one_off_subjects`, `stems` | answers that are used again |
+//! | `cache`, `epochs`, `admission_filter`, `lookahead` | answers that are used again |
+//! | `one_off_subjects`, `stems` | one answer for many reply subjects |
 //! | `queries` | questions about recipients, without a message |
 //! | `branches` | subjects that have the same recipients |
 //! | `delivery_permissions` | the stored messages that clients with grants may get |

@@ -1,18 +1,16 @@
 //! The subscriptions of one shard. *Hot path: finding a member of a large queue group. The rest
 //! runs when an answer is made.*
 
-use super::FAR;
 use super::delivery_permissions::DeliveryPermissions;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
 use super::groups::{GroupId, Groups, add_up, merge, sum};
 use super::import_subscriptions::ImportSubscriptions;
-use super::{NONE, PatternId, Scratch, SubscriptionId};
+use super::{FAR, NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_base::budget::Meter;
-use trunkline_base::budget::price;
+use trunkline_base::budget::{Meter, price};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;

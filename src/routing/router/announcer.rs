@@ -10,8 +10,7 @@
 
 use super::links::{Change, Links};
 use super::{LinkTerms, Outboxes, Router};
-use crate::interest::Interest;
-use crate::interest::{Cursor, Entry, InterestUpdate};
+use crate::interest::{Cursor, Entry, Interest, InterestUpdate};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;

@@ -8,8 +8,7 @@
 //! Invariant: the announcement is on every lane before the pull is.
 
 use super::Router;
-use crate::interest::Interest;
-use crate::interest::{Hop, InterestUpdate, Layer, Memo, Recipients, Scope};
+use crate::interest::{Hop, Interest, InterestUpdate, Layer, Memo, Recipients, Scope};
 use crate::lanes::Lanes;
 use std::collections::BTreeMap;
 use std::sync::Arc;

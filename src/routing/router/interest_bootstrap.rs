@@ -12,14 +12,12 @@
 //!
 //! Invariant: a shard that is prepared stays so.
 
-use super::{LinkMail, Links, Router};
-use crate::interest::Cursor;
-use crate::interest::Interest;
+use super::announcer::Announcer;
+use super::link_directory::LinkRegistry;
+use super::{LinkMail, Links, Outboxes, Router};
+use crate::interest::{Cursor, Interest};
 use crate::lanes::Lanes;
 use crate::links::FIRST_LINK_SHARD;
-use crate::router::Outboxes;
-use crate::router::announcer::Announcer;
-use crate::router::link_directory::LinkRegistry;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, ShardSet};
 

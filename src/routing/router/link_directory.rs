@@ -7,14 +7,12 @@
 //! Invariant: a link is in a shard's directory from before its first message until after its last
 //! one, because both travel on the same lane.
 
-use super::{LinkMail, Links, OpenLink, Router};
-use crate::interest::Interest;
-use crate::interest::{LinkLayer, LinkPlace};
+use super::announcer::Announcer;
+use super::relay::ReplyRouter;
+use super::{LinkMail, Links, OpenLink, Outboxes, Router};
+use crate::interest::{Interest, LinkLayer, LinkPlace};
 use crate::lanes::Lanes;
 use crate::links::{LinkKind, LinkName};
-use crate::router::Outboxes;
-use crate::router::announcer::Announcer;
-use crate::router::relay::ReplyRouter;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

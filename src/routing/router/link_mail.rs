@@ -1,9 +1,9 @@
 //! News about links, from one shard to another. It travels in order with their messages. *Control
 //! path.*
 
+use super::link_directory::LinkRegistry;
 use super::{LinkMove, MarkedReply, OpenLink};
 use crate::links::LinkOrder;
-use crate::router::link_directory::LinkRegistry;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};

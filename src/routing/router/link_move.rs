@@ -13,21 +13,18 @@
 //!
 //! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
 
+use super::announcer::Announcer;
 use super::delivery::Delivering;
+use super::link_directory::LinkRegistry;
 use super::lost_requests::OfLink;
 use super::outbox::Passage;
-use super::relay::{Name, name_of};
-use super::{LinkMail, Links, OpenLink, Router, Watch};
+use super::relay::{Name, ReplyRouter, name_of};
+use super::{LinkMail, Links, OpenLink, Outboxes, Router, Watch};
 use crate::interest::{
     Answer, Entry, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkPlace, OwnedSubscription,
 };
-use crate::lanes::Lanes;
-use crate::lanes::Move;
+use crate::lanes::{Lanes, Move};
 use crate::links::{LinkKind, Source};
-use crate::router::Outboxes;
-use crate::router::announcer::Announcer;
-use crate::router::link_directory::LinkRegistry;
-use crate::router::relay::ReplyRouter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,11 +7,11 @@
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
+use super::jetstream::{NOWHERE, NUMBER, moment};
 use super::places::front_shard_of;
 use super::port::{Arrival, HOLDS, Port, Receiver, take_hold};
 use super::role::{Context, Ending, FileDone, Handled, Role, WalRequest};
 use super::settings::Settings;
-use crate::session::jetstream::{NOWHERE, NUMBER, moment};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;

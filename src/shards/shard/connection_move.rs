@@ -49,8 +49,7 @@ use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::Move;
-use trunkline_routing::router::Asked;
-use trunkline_routing::router::{Delivery, LinkRest, MovedLink, MovedOutbox};
+use trunkline_routing::router::{Asked, Delivery, LinkRest, MovedLink, MovedOutbox};
 
 /// Connections that are between this shard and another one.
 #[derive(Debug, Default)]

@@ -31,7 +31,8 @@
 //! | `sessions` | steps of sessions, and what follows from them |
 //! | `slots`, `members` | which connection has which slot, and which account |
 //! | `timers`, `waiting` | sessions that have something to do later |
-//! | `lanes`, `delivery_batch`, `publish_batch`, `sends` | parcels of other shards; bytes for the kernel |
+//! | `lanes`, `delivery_batch`, `publish_batch` | parcels of other shards |
+//! | `sends` | bytes for the kernel |
 //! | `connection_move` | connections that move to another shard |
 //! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
 //! | `agents` | between MQTT clients and their session stores |

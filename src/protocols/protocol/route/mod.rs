@@ -26,7 +26,7 @@ pub mod parser;
 pub mod writer;
 
 use super::message::{LooseMessage, UniformBatch};
-use crate::protocol::parser::is_blank;
+use super::parser::is_blank;
 
 /// The longest control line that a server sends or takes, with its CRLF. Every argument of such a
 /// line has a length that fits 16 bits.

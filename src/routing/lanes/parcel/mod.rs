@@ -14,7 +14,7 @@
 //! | `Move` | later messages for this connection are for its new shard | see below |
 //! | `HostMessage` | a value for the streams of an account | see below |
 //! | `Shown` | a message that shows another subject | see below |
-//! | `InDeliveryBatch` | a message that probably goes where the one before it has gone | see below |
+//! | `InDeliveryBatch` | a message that probably goes where the last one has gone | see below |
 //! | `Passing` | what the lines of a link have said beside the next messages | see below |
 //!
 //! A parcel can be lost only with its shard, and a dead shard ends the process.

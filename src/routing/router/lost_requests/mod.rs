@@ -12,13 +12,12 @@
 
 mod request_log;
 
-use super::Router;
 use super::delivery::{Copy, Delivering};
 use super::delivery_hooks::Watch;
 use super::link_delivery::HANDED_ON;
+use super::{Links, Router};
 use crate::interest::{Audience, Fanout, RemoteStream, SYSTEM_QUEUE, is_for_replicas};
 use crate::links::LinkKind;
-use crate::router::Links;
 use request_log::{Event, KEPT_FOR, Matching, PAGE_ENTRIES, RequestLog, SUBJECT_BYTES_MAX};
 use std::collections::VecDeque;
 use std::time::Duration;

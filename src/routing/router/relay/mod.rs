@@ -29,12 +29,12 @@ mod mqtt_copies;
 mod remote_subscriptions;
 mod reply_routes;
 
+use super::announcer::Announcer;
+use super::interest_bootstrap::LinkPreparer;
+use super::link_directory::LinkRegistry;
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Cursor;
 use crate::links::LinkKind;
-use crate::router::announcer::Announcer;
-use crate::router::interest_bootstrap::LinkPreparer;
-use crate::router::link_directory::LinkRegistry;
 use interest_table::{InterestTable, Listener};
 use interest_updates::ImplicitInterest;
 use message_origin::MessageOrigin;

@@ -11,15 +11,11 @@
 use super::interest_table::{self, Name, WeightChange};
 use super::interest_updates::entry_of;
 use super::{Links, Router};
-use crate::interest::Interest;
-use crate::interest::LinkInterest;
-use crate::interest::RemoteSubscription;
-use crate::interest::{Entry, InterestUpdate, Layer};
+use crate::interest::{Entry, Interest, InterestUpdate, Layer, LinkInterest, RemoteSubscription};
 use crate::lanes::Lanes;
 use crate::links::{LinkKind, Source};
-use crate::router::LimitExceeded;
-use crate::router::Outboxes;
 use crate::router::announcer::Announcer;
+use crate::router::{LimitExceeded, Outboxes};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;

@@ -15,8 +15,7 @@
 
 use super::forwarding_rules::UNKNOWN_FOR;
 use super::{LinkName, Links, OpenLink, Router};
-use crate::interest::Interest;
-use crate::interest::{InterestUpdate, Layer, Memo, Recipients, ReplyRoute, Scope};
+use crate::interest::{Interest, InterestUpdate, Layer, Memo, Recipients, ReplyRoute, Scope};
 use crate::lanes::Lanes;
 use crate::links::{LinkKind, Source};
 use crate::router::Outboxes;

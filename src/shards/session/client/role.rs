@@ -18,8 +18,7 @@ use trunkline_protocols::protocol::info::{Occasion, ServerInfo};
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::auth::CheckResult;
 use trunkline_routing::interest::SubscriptionId;
-use trunkline_routing::router::Asked;
-use trunkline_routing::router::Delivery;
+use trunkline_routing::router::{Asked, Delivery};
 
 impl Role for Client {
     fn endpoint(&self) -> &Endpoint {

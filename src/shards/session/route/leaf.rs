@@ -6,8 +6,7 @@
 use super::{Route, Stage};
 use crate::session::client::Client;
 use crate::session::close::CloseReason;
-use crate::session::connected_user::ConnectedUser;
-use crate::session::connected_user::needs_no_stamp;
+use crate::session::connected_user::{ConnectedUser, needs_no_stamp};
 use crate::session::description::Description;
 use crate::session::role::{Context, Ending, Handled};
 use crate::session::settings::Settings;

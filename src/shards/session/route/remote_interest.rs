@@ -17,8 +17,9 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
-use trunkline_routing::interest::{Entry, FAR, led_subject};
-use trunkline_routing::interest::{Interest, LinkInterest, RemoteSubscription};
+use trunkline_routing::interest::{
+    Entry, FAR, Interest, LinkInterest, RemoteSubscription, led_subject,
+};
 use trunkline_routing::lanes::Move;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of};

@@ -8,8 +8,7 @@ use trunkline_base::limits::{
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::host::Unhealthy;
-use trunkline_jetstream::host::{JetStreamAccount, StreamTotals};
+use trunkline_jetstream::host::{JetStreamAccount, StreamTotals, Unhealthy};
 use trunkline_stan::{Adapter, adapter_in};
 
 /// Where a list of streams goes on.

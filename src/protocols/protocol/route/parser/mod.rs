@@ -8,8 +8,7 @@
 
 use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
 use crate::protocol::message::{LooseMessage, Message, UniformBatch, narrow};
-use crate::protocol::parser::repetitions;
-use crate::protocol::parser::{is_blank, parse_number};
+use crate::protocol::parser::{is_blank, parse_number, repetitions};
 use std::fmt;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 

@@ -3,17 +3,14 @@
 //! The password is also the token of the server, or that of a user in operator mode. With the
 //! authentication method [`NKEY_METHOD`], a client signs a nonce, as NATS clients do.
 
-use super::cut_off::can_be_cut_off;
+use super::cut_off::{can_be_cut_off, id_entry};
+use super::output::send_packet;
 use super::publish::{ALIASES_MAX, TOO_LARGE};
+use super::retainers::with_retainer;
 use super::session_store::NO_ANSWER;
-use super::{PENDING_MAX, Stage, options_of};
+use super::{MqttSession, PENDING_MAX, Stage, agent, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
-use crate::session::client::mqtt::MqttSession;
-use crate::session::client::mqtt::agent;
-use crate::session::client::mqtt::cut_off::id_entry;
-use crate::session::client::mqtt::output::send_packet;
-use crate::session::client::mqtt::retainers::with_retainer;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
 use trunkline_base::budget::price;

@@ -11,10 +11,9 @@
 //! - A will that the agent has published is only stored by the session store.
 
 use super::agent::publish_privately;
+use super::session_store::agent_handle;
 use super::uplink::Uplink;
-use super::{Device, Stage, UNCLAIMED};
-use crate::session::client::mqtt::MqttSession;
-use crate::session::client::mqtt::session_store::agent_handle;
+use super::{Device, MqttSession, Stage, UNCLAIMED};
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use std::collections::{BTreeSet, VecDeque};

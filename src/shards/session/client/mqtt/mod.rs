@@ -38,11 +38,11 @@ mod subscribe;
 pub(crate) mod uplink;
 
 use super::Client;
-use crate::session::client::mqtt::output::send_packet;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
 use filters::FilterSet;
+use output::send_packet;
 use requests::Pending;
 use spread::Spread;
 use std::collections::{BTreeSet, VecDeque};

@@ -8,17 +8,14 @@
 //! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
 
 use super::connect::QOS_2_REJECTED;
+use super::filters::may_get;
 use super::requests::{Answer, Pending, To};
+use super::retainers::with_retainer;
 use super::session_store::NO_ANSWER;
-use super::{PENDING_MAX, options_of};
+use super::{Device, MqttSession, PENDING_MAX, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
-use crate::session::client::mqtt::Device;
-use crate::session::client::mqtt::MqttSession;
-use crate::session::client::mqtt::filters::may_get;
-use crate::session::client::mqtt::retainers::with_retainer;
-use crate::session::connected_user::ConnectedUser;
-use crate::session::connected_user::{Withheld, is_reserved_reply};
+use crate::session::connected_user::{ConnectedUser, Withheld, is_reserved_reply};
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;

@@ -1,10 +1,9 @@
 //! The requests of a device to its session stores, and the answers to its client that wait for
 //! them. *Hot path* of QoS 1 and 2.
 
+use super::MqttSession;
+use super::output::{release_for_suback, send_packet};
 use super::session_store::{FULL, NO_ANSWER};
-use crate::session::client::mqtt::MqttSession;
-use crate::session::client::mqtt::output::release_for_suback;
-use crate::session::client::mqtt::output::send_packet;
 use crate::session::role::Context;
 use std::collections::VecDeque;
 use trunkline_mqtt::layout::Stores;

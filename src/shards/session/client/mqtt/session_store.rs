@@ -1,17 +1,13 @@
 //! The claim of a device at its session stores, and its handling of their news. *Hot path* of QoS 1
 //! and 2.
 
-use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, publish_will, wall_of};
+use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, id_entry, publish_will, wall_of};
+use super::filters::may_get;
+use super::output::{hold_deliveries, release_deliveries};
 use super::requests::To;
-use super::{Stage, UNCLAIMED, options_of};
+use super::retainers::is_withdrawn;
+use super::{MqttSession, Stage, UNCLAIMED, as_sender, options_of};
 use crate::session::client::Client;
-use crate::session::client::mqtt::MqttSession;
-use crate::session::client::mqtt::as_sender;
-use crate::session::client::mqtt::cut_off::id_entry;
-use crate::session::client::mqtt::filters::may_get;
-use crate::session::client::mqtt::output::hold_deliveries;
-use crate::session::client::mqtt::output::release_deliveries;
-use crate::session::client::mqtt::retainers::is_withdrawn;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
 use std::time::Duration;

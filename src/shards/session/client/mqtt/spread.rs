@@ -7,8 +7,7 @@
 //! - A message of QoS 2 whose identifier any store holds goes to no store again.
 
 use super::session_store::LOST;
-use super::{Device, Stage, agent};
-use crate::session::client::mqtt::MqttSession;
+use super::{Device, MqttSession, Stage, agent};
 use crate::session::role::Context;
 use std::collections::BTreeMap;
 use trunkline_mqtt::layout::{Stores, before, each};

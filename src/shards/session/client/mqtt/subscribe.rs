@@ -14,9 +14,8 @@
 
 use super::filters::Filter;
 use super::requests::{Answer, Pending, To};
-use super::{Device, options_of};
+use super::{Device, MqttSession, options_of};
 use crate::session::client::Client;
-use crate::session::client::mqtt::MqttSession;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
