@@ -38,6 +38,37 @@ fn stores_with_digests_and_witnesses_are_read() {
     assert_is_read(sample_of("11-digests"));
 }
 
+/// The catalog has marked a consumer as deleted, and the only server of its stream still has it.
+#[test]
+fn stores_with_a_consumer_that_was_deleted_offline_are_read() {
+    let _repeats = Repeats::allow();
+    let is_gone = |names: &serde_json::Value| names["consumers"] == json!(["kept"]);
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let mut cluster = Cluster::start(trunkline(), 3);
+        let mut client = cluster.client();
+        client.add_stream("S", json!({"num_replicas": 1}));
+        client.store("S.a", &[], "first");
+        client.add_consumer("S", "gone", json!({}));
+        client.add_consumer("S", "kept", json!({}));
+        let home = cluster.leader("S");
+        cluster[home].stop("KILL");
+        let mut client = cluster.client();
+        client.insist("CONSUMER.DELETE.S.gone", EMPTY);
+        client.until("CONSUMER.NAMES.S", EMPTY, is_gone);
+        cluster.stop_all("TERM");
+        let archive = Path::new(&folder).join("11-deleted-consumer.tar.gz");
+        return pack(&cluster, &archive);
+    }
+    let mut cluster = sample_of("11-deleted-consumer");
+    cluster.start_all();
+    let mut client = cluster.client();
+    client.until("STREAM.INFO.S", EMPTY, |it| {
+        it["state"]["consumer_count"] == 1
+    });
+    assert!(is_gone(&client.must("CONSUMER.NAMES.S", EMPTY)));
+    assert_eq!(sequences(&client.fetch("S", "kept", 1)), [1]);
+}
+
 /// A power cut has left the last entry of a Raft log in the journal only.
 #[test]
 fn stores_of_format_4_with_a_journal_are_read() {
@@ -241,6 +272,10 @@ fn write(archive: &Path, with_journal: bool) {
     for (content, path) in flushed {
         std::fs::write(path, content).expect("a file");
     }
+    pack(&cluster, archive);
+}
+
+fn pack(cluster: &Cluster, archive: &Path) {
     let folder = Folder::create().expect("a folder");
     for member in &cluster.members {
         let copy = folder.path().join(&member.name);
