@@ -32,7 +32,19 @@ pub(crate) fn take_session(
     let is_it = |own: &Session| {
         own.stamp.birth == transferred.stamp.birth || own.token == transferred.token
     };
+    // After a crash, only the first store may have granted a later connection. That one has had no
+    // `CONNACK`, and the sender still owes the will of the one before it.
+    let owes_earlier_will = |own: &Session| {
+        transferred.will.is_some()
+            && transferred.left_at.is_some()
+            && transferred.token != own.token
+            && transferred.stamp.turn < own.stamp.turn
+    };
     let key = match core.sessions.with_id(transferred.id) {
+        Some(key) if from > 0 && owes_earlier_will(&core.sessions[key]) => {
+            set_holder(&mut core.sessions[key], transferred);
+            key
+        }
         Some(key) if is_it(&core.sessions[key]) => key,
         None if from == 0 => begin_transferred(core, subscriptions, transferred, io),
         _ => return,
@@ -75,7 +87,14 @@ fn begin_transferred(
     let key = core
         .sessions
         .begin(transferred.id, transferred.left_at.is_some(), io);
-    let session = &mut core.sessions[key];
+    set_holder(&mut core.sessions[key], transferred);
+    core.sessions.save(key, &mut io.log);
+    subscriptions.set_subscriptions(core, key, transferred.subscriptions, io);
+    key
+}
+
+/// Gives a session the connection that holds it at the sender, or has held it last.
+fn set_holder(session: &mut Session, transferred: &TransferredSession<'_>) {
     session.apply(&Note::Held {
         id: transferred.id,
         token: transferred.token,
@@ -84,9 +103,6 @@ fn begin_transferred(
         will: transferred.will,
     });
     session.stamp = transferred.stamp;
-    core.sessions.save(key, &mut io.log);
-    subscriptions.set_subscriptions(core, key, transferred.subscriptions, io);
-    key
 }
 
 /// No limit refuses it: the spreading cannot be called off, and the sender frees the same room.

@@ -117,7 +117,8 @@ impl Server {
             for index in 0..self.host.shards.len() {
                 self.host.turn(index, now, rngs);
                 let shard = &self.host.shards[index];
-                if !shard.has_chores() && shard.may_send() {
+                // The clock stands still here, and messages leave a lane only when it has moved.
+                if (!shard.has_chores() || shard.is_congested()) && shard.may_send() {
                     starting.retain(|other| *other != index);
                 }
             }

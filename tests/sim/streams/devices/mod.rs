@@ -74,6 +74,10 @@ fn seeds_that_have_found_mistakes_pass() {
     run_or_panic(2_850);
     // A new member of a shared subscription got a live copy before it had joined the queue.
     run_or_panic(234);
+    // A crash came between the grants of two stores, and the next spreading dropped the will.
+    run_or_panic(362_336_933);
+    // A start in the middle of a spreading filled a lane.
+    run_or_panic(362_337_063);
 }
 
 fn run_or_panic(seed: u64) -> BTreeMap<&'static str, u64> {
