@@ -272,7 +272,7 @@ impl LinkMover<'_> {
         self.links.begin_move(&link, true);
         MovedLink {
             layer: wanted.layer(),
-            wishes: wanted.wishes(&self.interest),
+            wishes: wanted.wishes(self.interest),
             awaited: self.links.awaited.take_link(slot),
             implicit: self.links.implicit_interest_of(&link),
             link,

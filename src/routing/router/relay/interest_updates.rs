@@ -156,7 +156,7 @@ impl Announcer<'_> {
         });
         let mut telling = InterestLine {
             accounts: self.interest.accounts(),
-            outboxes: &mut self.outboxes,
+            outboxes: self.outboxes,
             gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
             steps: price::SUBSCRIPTION,
         };
@@ -214,7 +214,7 @@ impl Announcer<'_> {
         let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
         let mut telling = InterestLine {
             accounts: self.interest.accounts(),
-            outboxes: &mut self.outboxes,
+            outboxes: self.outboxes,
             gateway: gateway.map_or("", |(name, _)| name),
             steps: price::LOOK_UP,
         };
@@ -251,11 +251,11 @@ impl Announcer<'_> {
         };
         let mut telling = InterestLine {
             accounts: self.interest.accounts(),
-            outboxes: &mut self.outboxes,
+            outboxes: self.outboxes,
             gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
             steps: price::LOOK_UP,
         };
-        let has_more = telling.list_next(&relay.tables, &mut self.links, slot, cursor, before);
+        let has_more = telling.list_next(&relay.tables, self.links, slot, cursor, before);
         let steps = telling.steps;
         self.links.relay = Some(relay);
         self.interest.budget.charge(steps);

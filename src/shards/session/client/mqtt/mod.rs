@@ -551,7 +551,7 @@ impl MqttSession<'_> {
             version,
             packet_bytes_max,
             ..
-        } = *&mut *self.device;
+        } = *self.device;
         if let Some(reason) = fault
             .map(|it| it.0)
             .or_else(|| code_of(why, context.status.is_lame_duck))

@@ -21,7 +21,7 @@ pub(super) fn with_retainer(
     other_bytes: usize,
     context: &Context<'_>,
 ) -> Option<Vec<u8>> {
-    let (user, directory) = (&user, context.settings.directory(user.endpoint.kind));
+    let directory = context.settings.directory(user.endpoint.kind);
     let name = user.profile.user();
     let is_plain = user.profile.token_user().is_none() && !name.contains(char::is_control);
     directory
