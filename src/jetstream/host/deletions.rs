@@ -13,7 +13,8 @@ use trunkline_log::{FileError, FileOp, Log};
 #[derive(Debug)]
 pub(super) struct Deleting {
     pub(super) log: Log,
-    /// What the stream has not sent yet: above all to those who have published before the deletion.
+    /// The answers that the stream has not sent yet, above all to clients that have published
+    /// before the deletion.
     pub(super) answers: [Answers; 2],
     pub(super) deletion_reply: DeletionReply,
     /// When the removal is tried again, if it has failed.

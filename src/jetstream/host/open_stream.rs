@@ -44,11 +44,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// While reads fail, work that is due and needs one looks again after this time.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
 
-/// What a host has counted for one open stream.
+/// The bytes that a host has counted for one open stream.
 #[derive(Debug, Default)]
 pub(super) struct Counted {
     pub(super) bytes: u64,
-    /// What waits to be written.
+    /// The bytes that wait to be written.
     pub(super) unwritten: u64,
     pub(super) in_batches: u64,
     pub(super) in_index: u64,

@@ -11,7 +11,7 @@ pub enum Limit {
     ServerFiles,
     Index,
     Assets,
-    /// What may wait for a stream: for its disk, or while it loads.
+    /// The messages that may wait for a stream: for its disk, or while it loads.
     Backlog,
 }
 

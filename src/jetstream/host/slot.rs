@@ -105,7 +105,7 @@ pub(super) enum Queued {
     Forwarded(Question, Forwarded),
 }
 
-/// What a stream adds to the tally of its host.
+/// The figures that a stream adds to the tally of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Counted {
     pub(super) tier: usize,

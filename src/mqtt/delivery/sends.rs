@@ -27,7 +27,7 @@ use trunkline_protocols::protocol::mqtt::topic;
 /// Bytes of repeated messages, and of retained ones of QoS 0, between two marks.
 const UNMARKED_BYTES_MAX: usize = 512 << 10;
 
-/// What one attempt to send has led to.
+/// The outcome of one attempt to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Done,
@@ -35,7 +35,7 @@ pub(super) enum Step {
     Idle,
 }
 
-/// What `Nmqtt-From` has for a client id. Never 0.
+/// The value of `Nmqtt-From` for a client id. Never 0.
 pub fn from_of(id: &[u8]) -> u64 {
     fnv::fnv_1a_64(id).max(1)
 }

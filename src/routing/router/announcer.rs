@@ -125,7 +125,7 @@ impl Announcer<'_> {
         is_concerned.then(|| self.weight_on_links(entry))
     }
 
-    /// Tells the links what another shard has announced. `before` is [`Router::weight_before`].
+    /// Tells the links what another shard has announced. `before` is [`Announcer::weight_before`].
     #[inline(never)]
     pub(super) fn tell_links_of_peer(&mut self, wants: &InterestUpdate<'_>, before: u32) {
         let change = Change::of(wants);

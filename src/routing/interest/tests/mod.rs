@@ -458,7 +458,7 @@ proptest! {
         prop_assert!(told.is_empty());
         prop_assert_eq!((interest.pattern_count(), interest.subscription_count()), (0, 0));
         prop_assert!(interest.patterns.is_empty(), "a trie node has leaked");
-        prop_assert!(interest.own.imported.is_empty(), "a shadow has leaked");
+        prop_assert!(interest.own.imported.is_empty(), "an import subscription has leaked");
         prop_assert!(interest.subscription_counts.is_empty(), "a count has leaked");
     }
 }

@@ -33,7 +33,7 @@ impl Router {
         let known = self.interest.answer(route.scope, route.subject, memo);
         let known = known.expect("the subject has had an answer");
         let Recipients::Many(fanout) = known.answer.recipients() else {
-            unreachable!("no interest changes during a train");
+            unreachable!("no interest changes during a batch");
         };
         let each = fanout.price_here(0);
         known.budget.charge(each * batch.places.len());

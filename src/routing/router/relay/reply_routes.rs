@@ -2,7 +2,8 @@
 //!
 //! Between clusters, interest and messages take different connections. So a request can overtake
 //! the subscription for its reply, and its server marks the reply subject. A **reply route** stands
-//! in for that subscription until it comes, or for two seconds. What takes it gets the mark again.
+//! in for that subscription until it comes, or for two seconds. A reply that takes it gets the mark
+//! again.
 //!
 //! nats-server gives a marked reply to that one gateway only, and the requester's server publishes
 //! it for all others. Trunkline publishes it as usual. So the marked reply of a Trunkline is not

@@ -1,4 +1,4 @@
-//! A NATS client on its connection. *Hot path: [`Client::handle_all`].*
+//! A NATS client on its connection. *Hot path: [`Client::handle_each`].*
 //!
 //! The order of checks, the texts, and what closes a connection are nats-server's (`client.go`,
 //! `parser.go`).

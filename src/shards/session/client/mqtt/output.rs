@@ -22,7 +22,7 @@ pub(super) fn release_for_suback(user: &ConnectedUser, context: &mut Context<'_>
     release_deliveries(user, context);
 }
 
-/// Holds live messages back until [`Client::release_deliveries`].
+/// Holds live messages back until [`release_deliveries`].
 pub(super) fn hold_deliveries(user: &ConnectedUser, context: &mut Context<'_>) {
     let slot = user.endpoint.id.slot;
     context
