@@ -155,5 +155,5 @@ impl Model {
 }
 
 fn random_up_to(rng: &mut Rng, last: u64) -> u64 {
-    u64::from(rng.below(u32::try_from(last + 1).expect("a short test")))
+    u64::from(rng.below(u32::try_from(last + 1).unwrap_or(u32::MAX)))
 }
