@@ -49,6 +49,10 @@ impl DebugLog {
         self.has_lines.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn clear(&self) {
+        self.take();
+    }
+
     fn take(&self) -> Vec<Line> {
         self.has_lines.store(false, Ordering::Relaxed);
         std::mem::take(&mut self.lines.lock().unwrap_or_else(PoisonError::into_inner))

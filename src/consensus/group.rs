@@ -140,11 +140,14 @@ impl Group {
         };
         let members = cache.members.clone();
         let debug_log = Arc::<DebugLog>::default();
+        let node =
+            RawNode::new(&config, cache, &debug_log.logger()).expect("its members were checked");
+        // The crate's lines about a new node say nothing about an election.
+        debug_log.clear();
         Group {
             identity,
             me,
-            node: RawNode::new(&config, cache, &debug_log.logger())
-                .expect("its members were checked"),
+            node,
             members,
             raft_log,
             unwritten: VecDeque::new(),

@@ -170,7 +170,7 @@ impl Group {
             .leader()
             .is_some_and(|leader| !known_peers.is_up(leader))
         {
-            self.forget_leader(self.node.raft.leader_id, "its server is down");
+            self.forget_leader(self.node.raft.leader_id, "it has lost contact with it");
         }
         if is_busy {
             self.wake(now);

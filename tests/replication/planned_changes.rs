@@ -169,7 +169,7 @@ fn the_debug_log_says_why_a_leader_has_changed() {
     cluster.fail_over("S");
     for line in [
         "a step-down was requested, so it chooses a successor (server \"s1\")",
-        "gives up its leader, because its server is down (server \"s1\")",
+        "gives up its leader, because it has lost contact with it (server \"s1\")",
         "became leader at term",
     ] {
         eventually(line, || {

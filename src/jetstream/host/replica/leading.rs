@@ -236,7 +236,7 @@ impl StreamReplica {
                 self.resign(view);
                 self.member
                     .iter_mut()
-                    .for_each(|it| it.group.transfer(next, "it has stopped serving", now));
+                    .for_each(|it| it.group.transfer(next, "its step-down is complete", now));
                 return Rest::More;
             }
         } else if self.lead.announced.is_some() {
@@ -677,6 +677,6 @@ fn reason_to_hand_over(
         Some("this server leaves the group")
     } else {
         (!known_peers.can_lead(known_peers.me))
-            .then_some("this server is stopping, or is unfit to lead")
+            .then_some("this server is stopping, or is short of disk space")
     }
 }
