@@ -156,7 +156,7 @@ impl Server {
                 panic!("a link gets {}", rest.escape_ascii());
             };
             match op {
-                RouteOp::Messages { run, .. } => subjects.push(run.first.subject.to_vec()),
+                RouteOp::Messages { uniform, .. } => subjects.push(uniform.first.subject.to_vec()),
                 RouteOp::LooseMessage { message, .. } => subjects.push(message.subject.to_vec()),
                 _ => {}
             }
