@@ -179,7 +179,7 @@ impl Segment {
         self.has_sums_of(entries) && tally(messages) == self.subjects()
     }
 
-    fn has_sums_of(&self, entries: &[Entry]) -> bool {
+    pub(super) fn has_sums_of(&self, entries: &[Entry]) -> bool {
         let bytes: usize = entries.iter().map(Entry::record_bytes).sum();
         let with_headers = entries.iter().filter(|entry| entry.has_headers()).count();
         (entries.len(), bytes, with_headers)

@@ -448,7 +448,10 @@ impl Segment {
         assert!(self.entries.is_sorted_by(ascend), "entries ascend");
         if !self.is_evicted {
             let alive: Vec<Entry> = self.from(0).map(|(_, entry)| *entry).collect();
-            assert!(self.add_up(&alive), "entries add up");
+            match self.summary {
+                Some(_) => assert!(self.add_up(&alive), "entries match the summary"),
+                None => assert!(self.has_sums_of(&alive), "entries add up"),
+            }
         }
     }
 
