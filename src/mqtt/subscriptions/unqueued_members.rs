@@ -16,7 +16,7 @@ use crate::store_protocol::records::{News, PeerMessage, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 
-/// What an entry takes beside its two copies of the id.
+/// The memory of one entry, without its two copies of the id.
 const ENTRY_BYTES: u64 = 128;
 
 #[derive(Debug, Default)]

@@ -130,7 +130,7 @@ impl<'a> UniformBatch<'a> {
         }
     }
 
-    /// The same messages in uniform batches of at most `count`.
+    /// Splits this batch into batches of at most `count` messages.
     pub fn parts(&self, count: usize) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
         let UniformBatch { first, stride, .. } = *self;
         let len = first.tail.len();

@@ -1,4 +1,4 @@
-//! Whether a message of JetStream would reach anybody, across service imports. *Control path.*
+//! Checks that a JetStream message has a subscriber, across service imports. *Control path.*
 //!
 //! A pull that passes a service import gets a reply subject of the server, `_R_.…`. All of these
 //! subjects have a recipient: the requester's shard. But a consumer must not give a message to a

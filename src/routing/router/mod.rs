@@ -19,7 +19,7 @@
 //! | `link_permissions` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
 //! | `outbox`, `send_batch` | bytes for each connection; sinks for sessions without a socket |
-//! | `imported_pulls` | whether a message of JetStream would reach anybody |
+//! | `imported_pulls` | whether a message of JetStream would reach a subscriber |
 //! | `orphaned_requests` | requests that have come for a stream which no longer leads here |
 //! | `lost_requests` | requests for streams that a lost server has taken with it |
 //! | `jetstream_permissions` | permissions for deliveries of JetStream |
