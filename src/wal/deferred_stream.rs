@@ -8,10 +8,10 @@
 //! - A deferred commit batch is done when the WAL or the segment has it, whichever comes first.
 //! - Nothing is deferred while an order waits, so none waits for long.
 
-use crate::action_queue::{OutputQueue, Purpose};
-use crate::actions::{Chore, Output};
 use crate::file_ring::RETRY_AFTER;
 use crate::format::Batch;
+use crate::output_queue::{OutputQueue, Purpose};
+use crate::outputs::{Chore, Output};
 use crate::stream_write_buffer::{End, StreamWriteBuffer, write_in};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -14,9 +14,9 @@
 //!   needed, and removed only when the newest one does not name it.
 //! - An erasure *taints* all files that have been written. It is done when none is tainted.
 
-use crate::action_queue::{OutputQueue, Purpose};
-use crate::actions::{BLOCK, Chore};
 use crate::file_name::{FileName, SLOTS};
+use crate::output_queue::{OutputQueue, Purpose};
+use crate::outputs::{BLOCK, Chore};
 use crate::settings::Settings;
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -11,7 +11,7 @@
 //! A batch begins at a block, and zeros fill its last one. Nothing in it depends on its place.
 //! Only the body is encrypted, and its first bytes show a wrong key.
 
-use crate::actions::BLOCK;
+use crate::outputs::BLOCK;
 use crate::raft_update::State;
 use crate::settings::Cipher;
 use bytes::Bytes;

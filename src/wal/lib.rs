@@ -16,7 +16,7 @@
 //! | `file_ring` | the files: their turns, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
 //! | `format`, `file_name` | the bytes of a batch, and the names of files |
-//! | `raft_update`, `actions`, `action_queue`, `settings` | the values that come in and go out |
+//! | `raft_update`, `outputs`, `output_queue`, `settings` | the values that come in and go out |
 //! | `testing` | a disk in memory |
 //!
 //! Invariants
@@ -25,14 +25,14 @@
 //!   that was reported durable. After damage it is that, or it is named as lost.
 #![forbid(unsafe_code)]
 
-mod action_queue;
-mod actions;
 mod deferred_stream;
 mod file_name;
 mod file_ring;
 mod format;
 mod member_log;
 mod member_table;
+mod output_queue;
+mod outputs;
 mod raft_update;
 mod replay;
 mod settings;
@@ -43,9 +43,9 @@ mod tests;
 mod wal;
 mod write_behind;
 
-pub use actions::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
 pub use file_name::{DIRECTORY, FileName};
+pub use outputs::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
 pub use raft_update::{Change, Entry, Member, Receipt, State, Update};
 pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
 pub use settings::{Cipher, Figures, Settings};

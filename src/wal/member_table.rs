@@ -6,10 +6,10 @@
 //! Invariant: an `End` record is written again as long as another WAL or an earlier run may have a
 //! state that it must override.
 
-use crate::action_queue::OutputQueue;
-use crate::actions::{News, Note, Output};
 use crate::format::Batch;
 use crate::member_log::MemberLog;
+use crate::output_queue::OutputQueue;
+use crate::outputs::{News, Note, Output};
 use crate::raft_update::{Change, Member, Receipt, Update};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The WAL's directory in memory, for tests and simulators. It can stall, fail, fill and tear.
 
-use crate::actions::{BLOCK, Chore, ChoreId, Write};
 use crate::file_name::FileName;
+use crate::outputs::{BLOCK, Chore, ChoreId, Write};
 use crate::replay::{Reader, Replay, WrongKey};
 use crate::settings::Cipher;
 use crate::wal::Wal;

@@ -5,11 +5,11 @@
 //!
 //! Gain: `streams-500` has a quarter of its rate without it.
 
-use crate::action_queue::OutputQueue;
-use crate::actions::Output;
 use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
 use crate::format::{Batch, Key};
 use crate::member_table::ERASE_STREAM_AFTER;
+use crate::output_queue::OutputQueue;
+use crate::outputs::Output;
 use crate::stream_write_buffer::{is_small, write_in};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -6,9 +6,9 @@
 mod members;
 mod stream_extents;
 
-use crate::actions::BLOCK;
 use crate::file_name::FileName;
 use crate::format::{Found, Key, Record};
+use crate::outputs::BLOCK;
 use crate::raft_update::Member;
 use crate::settings::Cipher;
 use members::{Histories, MissingBatches};

@@ -1,10 +1,10 @@
 //! The end of a turn: erasures, retirement, the next batch, and its result. *Hot path.*
 
 use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
-use crate::action_queue::Purpose;
-use crate::actions::{BLOCK, Chore, Output, Write};
 use crate::file_ring::{Demand, RETRY_AFTER};
 use crate::format::{Batch, Head, Key};
+use crate::output_queue::Purpose;
+use crate::outputs::{BLOCK, Chore, Output, Write};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::FileError;

@@ -2,12 +2,12 @@
 
 mod group_commit;
 
-use crate::action_queue::{OutputQueue, Purpose};
-use crate::actions::{ChoreId, Note, Output, Write};
 use crate::deferred_stream::WalView;
 use crate::file_ring::{FileRing, RETRY_AFTER};
 use crate::format::{Head, Key};
 use crate::member_table::MemberTable;
+use crate::output_queue::{OutputQueue, Purpose};
+use crate::outputs::{ChoreId, Note, Output, Write};
 use crate::raft_update::Update;
 use crate::replay::Inheritance;
 use crate::settings::{Figures, Settings};

@@ -1,7 +1,7 @@
 //! The outputs that wait for the shard, and the chores that are out.
 
-use crate::actions::{Chore, ChoreId, Output};
 use crate::file_name::FileName;
+use crate::outputs::{Chore, ChoreId, Output};
 use std::collections::BTreeMap;
 
 /// Why a chore is out.
