@@ -33,12 +33,11 @@ pub(crate) fn take_session(
         own.stamp.birth == transferred.stamp.birth || own.token == transferred.token
     };
     // After a crash, only the first store may have granted a later connection. That one has had no
-    // `CONNACK`, and the sender still owes the will of the one before it.
+    // `CONNACK`, and the sender still owes the will of the one before it. If the later session was
+    // clean, the first store has none.
+    let owes_will = transferred.will.is_some() && transferred.left_at.is_some();
     let owes_earlier_will = |own: &Session| {
-        transferred.will.is_some()
-            && transferred.left_at.is_some()
-            && transferred.token != own.token
-            && transferred.stamp.turn < own.stamp.turn
+        owes_will && transferred.token != own.token && transferred.stamp.turn < own.stamp.turn
     };
     let key = match core.sessions.with_id(transferred.id) {
         Some(key) if from > 0 && owes_earlier_will(&core.sessions[key]) => {
@@ -46,7 +45,7 @@ pub(crate) fn take_session(
             key
         }
         Some(key) if is_it(&core.sessions[key]) => key,
-        None if from == 0 => begin_transferred(core, subscriptions, transferred, io),
+        None if from == 0 || owes_will => begin_transferred(core, subscriptions, transferred, io),
         _ => return,
     };
     let session = &mut core.sessions[key];
