@@ -8,8 +8,7 @@
 //! Invariant: the announcement is on every lane before the pull is.
 
 use super::Router;
-use crate::interest::{Hop, Interest, InterestUpdate, Layer, Memo, Recipients, Scope};
-use crate::lanes::Lanes;
+use crate::interest::{Hop, InterestUpdate, Layer, Memo, Recipients, Scope};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -20,7 +19,10 @@ use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, has_white_space, tokens};
 pub const PULL_MARK: u8 = b'_';
 
 /// The account and the reply subject of each imported pull of any shard, by [`name_of_pull`].
-pub(super) type Pulls = BTreeMap<Box<[u8]>, (AccountId, Box<[u8]>)>;
+#[derive(Debug, Default)]
+pub(super) struct ImportedPulls(BTreeMap<Box<[u8]>, Requester>);
+
+type Requester = (AccountId, Box<[u8]>);
 
 /// Who gets a request beside the JetStream of its account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,22 +33,21 @@ pub enum OtherResponders {
     Subscribers,
 }
 
-/// Keeps the pulls that have passed a service import known on all shards.
-#[derive(Debug)]
-pub struct ImportedPulls<'a> {
-    interest: &'a mut Interest,
-    lanes: &'a mut Lanes,
-    pulls: &'a mut Pulls,
-}
-
 impl Router {
-    #[inline]
-    pub fn imported_pulls(&mut self) -> ImportedPulls<'_> {
-        ImportedPulls {
-            interest: &mut self.interest,
-            lanes: &mut self.lanes,
-            pulls: &mut self.pulls,
+    /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
+    pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        if name_of_pull(subject).is_some() {
+            return is_pull_wanted(self, account, subject);
         }
+        if has_white_space(subject) {
+            return false;
+        }
+        let scope = Scope::published(account);
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        // A subscription from which the subject is hidden gets deliveries that show another one.
+        known.is_some_and(|known| {
+            known.answer.is_filtered() || !matches!(known.answer.recipients(), Recipients::None)
+        })
     }
 
     /// Who gets a request beside the connection in `slot`.
@@ -98,79 +99,57 @@ impl Router {
     }
 }
 
-impl ImportedPulls<'_> {
-    /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
-    pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        if name_of_pull(subject).is_some() {
-            return self.is_pull_wanted(account, subject);
-        }
-        if has_white_space(subject) {
-            return false;
-        }
-        let scope = Scope::published(account);
-        let known = self.interest.answer(scope, subject, &mut Memo::default());
-        // A subscription from which the subject is hidden gets deliveries that show another one.
-        known.is_some_and(|known| {
-            known.answer.is_filtered() || !matches!(known.answer.recipients(), Recipients::None)
-        })
-    }
+#[cold]
+fn is_pull_wanted(router: &mut Router, exporter: AccountId, subject: &[u8]) -> bool {
+    let pull = name_of_pull(subject).and_then(|name| router.pulls.0.get(name));
+    let Some((importer, reply)) = pull.cloned() else {
+        return is_awaited_behind_link(router, exporter, subject);
+    };
+    let account = router.interest.accounts().get(importer);
+    // A mapping may choose another subject for each message.
+    let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
+    // In a chain of imports, `reply` is that of an earlier pull. So the recursion ends.
+    is_mapped || router.is_wanted(importer, &reply)
+}
 
-    #[cold]
-    fn is_pull_wanted(&mut self, exporter: AccountId, subject: &[u8]) -> bool {
-        let pull = name_of_pull(subject).and_then(|name| self.pulls.get(name));
-        let Some((importer, reply)) = pull.cloned() else {
-            return self.is_awaited_behind_link(exporter, subject);
-        };
-        let account = self.interest.accounts().get(importer);
-        // A mapping may choose another subject for each message.
-        let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
-        // In a chain of imports, `reply` is that of an earlier pull. So the recursion ends.
-        is_mapped || self.is_wanted(importer, &reply)
-    }
+/// Whether a shard of another server takes the responses to a reply subject. Only that server
+/// knows whether the requester is still there.
+fn is_awaited_behind_link(router: &Router, exporter: AccountId, subject: &[u8]) -> bool {
+    let prefix = memchr::memchr_iter(b'.', subject).nth(1);
+    let pattern = prefix.map(|dot| [&subject[..=dot], b">"].concat());
+    pattern.is_some_and(|pattern| router.interest.is_linked(exporter, &pattern))
+}
 
-    /// Whether a shard of another server takes the responses to a reply subject. Only that server
-    /// knows whether the requester is still there.
-    fn is_awaited_behind_link(&self, exporter: AccountId, subject: &[u8]) -> bool {
-        let prefix = memchr::memchr_iter(b'.', subject).nth(1);
-        let pattern = prefix.map(|dot| [&subject[..=dot], b">"].concat());
-        pattern.is_some_and(|pattern| self.interest.is_linked(exporter, &pattern))
-    }
+/// Tells all shards that responses to `subject` go to `reply` in the account `importer`.
+pub(crate) fn begin_pull(router: &mut Router, subject: &[u8], importer: AccountId, reply: &[u8]) {
+    announce_pull(
+        router,
+        &InterestUpdate::new(Layer::pulls(importer), subject, reply, 1),
+    );
+}
 
-    /// Tells all shards that responses to `subject` go to `reply` in the account `importer`.
-    pub fn begin_pull(&mut self, subject: &[u8], importer: AccountId, reply: &[u8]) {
-        self.announce_pull(&InterestUpdate::new(
-            Layer::pulls(importer),
-            subject,
-            reply,
-            1,
-        ));
-    }
+/// Tells all shards that responses to `subject` are awaited no more.
+pub(crate) fn end_pull(router: &mut Router, subject: &[u8], importer: AccountId) {
+    announce_pull(
+        router,
+        &InterestUpdate::new(Layer::pulls(importer), subject, b"", 0),
+    );
+}
 
-    /// Tells all shards that responses to `subject` are awaited no more.
-    pub fn end_pull(&mut self, subject: &[u8], importer: AccountId) {
-        self.announce_pull(&InterestUpdate::new(
-            Layer::pulls(importer),
-            subject,
-            b"",
-            0,
-        ));
-    }
+fn announce_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
+    router.lanes.announce(wants);
+    note_pull(router, wants);
+}
 
-    fn announce_pull(&mut self, wants: &InterestUpdate<'_>) {
-        self.lanes.announce(wants);
-        self.note_pull(wants);
-    }
-
-    #[inline(never)]
-    pub(super) fn note_pull(&mut self, wants: &InterestUpdate<'_>) {
-        self.interest.budget.charge(price::SUBSCRIPTION);
-        let name = name_of_pull(wants.pattern).expect("services marks the subjects of pulls");
-        if wants.weight > 0 {
-            let requester = (wants.layer.account(), wants.queue.into());
-            self.pulls.insert(name.into(), requester);
-        } else {
-            self.pulls.remove(name);
-        }
+#[inline(never)]
+pub(super) fn note_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
+    router.interest.budget.charge(price::SUBSCRIPTION);
+    let name = name_of_pull(wants.pattern).expect("services marks the subjects of pulls");
+    if wants.weight > 0 {
+        let requester = (wants.layer.account(), wants.queue.into());
+        router.pulls.0.insert(name.into(), requester);
+    } else {
+        router.pulls.0.remove(name);
     }
 }
 

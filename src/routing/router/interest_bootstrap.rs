@@ -12,13 +12,9 @@
 //!
 //! Invariant: a shard that is prepared stays so.
 
-use super::announcer::Announcer;
-use super::link_directory::LinkRegistry;
-use super::{LinkMail, Links, Outboxes, Router};
-use crate::interest::{Cursor, Interest};
-use crate::lanes::Lanes;
+use super::{LinkMail, Links, Router, link_mail, relay};
+use crate::interest::Cursor;
 use crate::links::FIRST_LINK_SHARD;
-use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 #[derive(Debug)]
@@ -26,7 +22,7 @@ pub(super) struct Preparation {
     stage: Stage,
     /// The shards that keep names and interest tables, as far as this one has heard. It may be
     /// among them.
-    pub(super) readers: ShardSet,
+    readers: ShardSet,
     /// Those of them that take links.
     prepared: ShardSet,
     /// The shards that this one has asked to prepare.
@@ -44,6 +40,17 @@ enum Stage {
 }
 
 impl Preparation {
+    pub(super) fn readers(&self) -> ShardSet {
+        self.readers
+    }
+
+    pub(super) fn check_invariants(&self, links: &Links) {
+        assert!(
+            self.prepared.without(self.readers).is_empty(),
+            "a shard has the names before it takes links"
+        );
+        assert!(links.takes_links() || links.named.is_empty());
+    }
     pub(super) fn new(shard: ShardId) -> Preparation {
         let prepared = ShardSet::only(FIRST_LINK_SHARD).union(ShardSet::only(shard));
         Preparation {
@@ -81,9 +88,7 @@ impl Links {
     pub fn has_to_prepare(&self) -> bool {
         matches!(self.preparation.stage, Stage::Filling(_))
     }
-}
 
-impl Links {
     /// Whether this shard takes links.
     pub fn takes_links(&self) -> bool {
         matches!(self.preparation.stage, Stage::Prepared)
@@ -100,115 +105,68 @@ impl Links {
     }
 }
 
-/// Takes a shard through the steps before its first link.
-#[derive(Debug)]
-pub struct LinkPreparer<'a> {
-    interest: &'a mut Interest,
-    pub(super) links: &'a mut Links,
-    pub(super) lanes: &'a mut Lanes,
-    outboxes: &'a mut Outboxes,
-    now: Now,
+/// Lets a new shard do without the names of most subscriptions, until it prepares for a link.
+pub fn do_without_names(router: &mut Router) {
+    router.interest.do_without_names();
+    let (own, preparation) = (router.links.shard, &mut router.links.preparation);
+    preparation.stage = Stage::Unprepared;
+    preparation.readers.remove(own);
+    preparation.prepared.remove(own);
 }
 
-impl Router {
-    #[inline]
-    pub fn link_preparer(&mut self) -> LinkPreparer<'_> {
-        LinkPreparer {
-            interest: &mut self.interest,
-            links: &mut self.links,
-            lanes: &mut self.lanes,
-            outboxes: &mut self.outboxes,
-            now: self.now,
-        }
+/// Begins to prepare this shard, unless it has.
+pub fn prepare(router: &mut Router) {
+    let (own, preparation) = (router.links.shard, &mut router.links.preparation);
+    if !matches!(preparation.stage, Stage::Unprepared) {
+        return;
+    }
+    let peers = router.lanes.peers().map(ShardSet::only);
+    preparation.stage = Stage::Asking(peers.fold(ShardSet::EMPTY, ShardSet::union));
+    preparation.readers.insert(own);
+    router.interest.begin_naming();
+    link_mail::mail_all(router, || LinkMail::Introduce);
+}
+
+/// Has another shard prepare.
+pub fn ask_to_prepare(router: &mut Router, shard: ShardId) {
+    router.links.preparation.asked.insert(shard);
+    link_mail::mail(router, shard, LinkMail::Prepare);
+}
+
+/// One step of an introduction: see [`Interest::announce_again`].
+///
+/// [`Interest::announce_again`]: crate::interest::Interest::announce_again
+pub fn announce_again(router: &mut Router, pattern: u32) -> Option<u32> {
+    let lanes = &mut router.lanes;
+    router
+        .interest
+        .announce_again(pattern, &mut |wants| lanes.announce(wants))
+}
+
+/// Follows [`LinkMail::Introduced`].
+pub fn note_introduced(router: &mut Router, shard: ShardId) {
+    let stage = &mut router.links.preparation.stage;
+    let Stage::Asking(awaited) = stage else {
+        unreachable!("each shard introduces itself once, when it is asked");
+    };
+    awaited.remove(shard);
+    if awaited.is_empty() {
+        *stage = Stage::Filling(Cursor::default());
+        router.interest.end_naming();
     }
 }
 
-impl LinkPreparer<'_> {
-    #[inline]
-    fn link_registry(&mut self) -> LinkRegistry<'_> {
-        LinkRegistry {
-            interest: self.interest,
-            links: self.links,
-            lanes: self.lanes,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
-    }
-
-    #[inline]
-    pub(super) fn announcer(&mut self) -> Announcer<'_> {
-        Announcer {
-            interest: self.interest,
-            links: self.links,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
-    }
-
-    /// Lets a new shard do without the names of most subscriptions, until it prepares for a link.
-    pub fn do_without_names(&mut self) {
-        self.interest.do_without_names();
-        let (own, preparation) = (self.links.shard, &mut self.links.preparation);
-        preparation.stage = Stage::Unprepared;
-        preparation.readers.remove(own);
-        preparation.prepared.remove(own);
-    }
-
-    /// Begins to prepare this shard, unless it has.
-    pub fn prepare(&mut self) {
-        let (own, preparation) = (self.links.shard, &mut self.links.preparation);
-        if !matches!(preparation.stage, Stage::Unprepared) {
+/// Puts some more clients into the interest tables, if it is time for that.
+pub fn go_on_preparing(router: &mut Router) {
+    let Stage::Filling(mut cursor) = router.links.preparation.stage else {
+        return;
+    };
+    while router.links.relays() && relay::index_next_clients(router, &mut cursor) {
+        if router.interest.budget.is_spent() {
+            router.links.preparation.stage = Stage::Filling(cursor);
             return;
         }
-        let peers = self.lanes.peers().map(ShardSet::only);
-        preparation.stage = Stage::Asking(peers.fold(ShardSet::EMPTY, ShardSet::union));
-        preparation.readers.insert(own);
-        self.interest.begin_naming();
-        self.link_registry().mail_all(|| LinkMail::Introduce);
     }
-
-    /// Has another shard prepare.
-    pub fn ask_to_prepare(&mut self, shard: ShardId) {
-        self.links.preparation.asked.insert(shard);
-        self.link_registry().mail(shard, LinkMail::Prepare);
-    }
-
-    /// One step of an introduction: see [`Interest::announce_again`].
-    ///
-    /// [`Interest::announce_again`]: crate::interest::Interest::announce_again
-    pub fn announce_again(&mut self, pattern: u32) -> Option<u32> {
-        let lanes = &mut self.lanes;
-        self.interest
-            .announce_again(pattern, &mut |wants| lanes.announce(wants))
-    }
-
-    /// Follows [`LinkMail::Introduced`].
-    pub fn note_introduced(&mut self, shard: ShardId) {
-        let stage = &mut self.links.preparation.stage;
-        let Stage::Asking(awaited) = stage else {
-            unreachable!("each shard introduces itself once, when it is asked");
-        };
-        awaited.remove(shard);
-        if awaited.is_empty() {
-            *stage = Stage::Filling(Cursor::default());
-            self.interest.end_naming();
-        }
-    }
-
-    /// Puts some more clients into the interest tables, if it is time for that.
-    pub fn go_on_preparing(&mut self) {
-        let Stage::Filling(mut cursor) = self.links.preparation.stage else {
-            return;
-        };
-        while self.links.relays() && self.announcer().index_next_clients(&mut cursor) {
-            if self.interest.budget.is_spent() {
-                self.links.preparation.stage = Stage::Filling(cursor);
-                return;
-            }
-        }
-        self.links.preparation.stage = Stage::Prepared;
-        self.link_registry().mail_all(|| LinkMail::Prepared);
-    }
+    router.links.preparation.stage = Stage::Prepared;
+    link_mail::mail_all(router, || LinkMail::Prepared);
 }
-
-impl LinkPreparer<'_> {}

@@ -7,17 +7,14 @@
 //! Invariant: a link is in a shard's directory from before its first message until after its last
 //! one, because both travel on the same lane.
 
-use super::announcer::Announcer;
-use super::relay::ReplyRouter;
-use super::{LinkMail, Links, OpenLink, Outboxes, Router};
-use crate::interest::{Interest, LinkLayer, LinkPlace};
-use crate::lanes::Lanes;
+use super::{LinkMail, Links, OpenLink, Router, link_mail, relay};
+use crate::interest::{LinkLayer, LinkPlace};
 use crate::links::{LinkKind, LinkName};
+use crate::router::relay::reply_routes;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::slab::Slab;
@@ -122,6 +119,13 @@ impl Directory {
         Some(link)
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(self.peers.len() + self.leafs.len(), self.all.len());
+        for (name, place) in &self.named {
+            assert_eq!(self.get(*place).map(OpenLink::name), Some(*name));
+        }
+    }
+
     /// The routes and gateways.
     pub(super) fn peers(&self) -> impl Iterator<Item = &OpenLink> {
         self.peers.iter().filter_map(|place| self.get(*place))
@@ -166,98 +170,55 @@ impl Links {
     }
 }
 
-/// Opens and closes the links of this shard, and keeps its directory equal to those of the others.
-#[derive(Debug)]
-pub struct LinkRegistry<'a> {
-    pub(super) interest: &'a mut Interest,
-    pub(super) links: &'a mut Links,
-    pub(super) lanes: &'a mut Lanes,
-    pub(super) outboxes: &'a mut Outboxes,
-    pub(super) now: Now,
+/// Adds a link to this shard, and to the directories of the others.
+pub fn open_link(router: &mut Router, link: OpenLink) {
+    debug_assert!(
+        router.links.takes_links(),
+        "a link waits until its shard is"
+    );
+    let slot = link.id.slot;
+    router.links.add(link);
+    share_link(router, slot);
 }
 
-impl Router {
-    #[inline]
-    pub fn link_registry(&mut self) -> LinkRegistry<'_> {
-        LinkRegistry {
-            interest: &mut self.interest,
-            links: &mut self.links,
-            lanes: &mut self.lanes,
-            outboxes: &mut self.outboxes,
-            now: self.now,
-        }
+/// Gives the other shards the present terms and round trip of a link.
+pub fn share_link(router: &mut Router, slot: Slot) {
+    if let Some(link) = router.links.get(slot).map(OpenLink::for_directory) {
+        link_mail::mail_all(router, || LinkMail::Open(Arc::clone(&link)));
     }
 }
 
-impl LinkRegistry<'_> {
-    #[inline]
-    fn reply_router(&mut self) -> ReplyRouter<'_> {
-        ReplyRouter {
-            interest: self.interest,
-            links: self.links,
-            lanes: self.lanes,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
+/// The link gets nothing more. What it has announced still has to end.
+pub fn close_link(router: &mut Router, slot: Slot) {
+    router.links.awaited.end_link(slot, router.now);
+    if let Some(name) = relay::remove_link(router, slot) {
+        link_mail::mail_all(router, || LinkMail::Closed(slot));
+        reply_routes::renew_reply_routes_on(router, name);
     }
+}
 
-    #[inline]
-    pub(super) fn announcer(&mut self) -> Announcer<'_> {
-        Announcer {
-            interest: self.interest,
-            links: self.links,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
+/// Follows [`LinkMail::Open`].
+pub fn note_open_link(router: &mut Router, shard: ShardId, link: Arc<OpenLink>) {
+    router.interest.budget.charge(price::SUBSCRIPTION);
+    router.links.directory.set(shard, Arc::clone(&link));
+    follow_directory(router, shard, &link);
+}
+
+/// Follows [`LinkMail::Closed`].
+pub fn note_closed_link(router: &mut Router, place: LinkPlace) {
+    router.interest.budget.charge(price::SUBSCRIPTION);
+    if let Some(link) = router.links.directory.remove(place) {
+        follow_directory(router, place.shard, &link);
     }
+}
 
-    /// Adds a link to this shard, and to the directories of the others.
-    pub fn open_link(&mut self, link: OpenLink) {
-        debug_assert!(self.links.takes_links(), "a link waits until its shard is");
-        let slot = link.id.slot;
-        self.links.add(link);
-        self.share_link(slot);
-    }
-
-    /// Gives the other shards the present terms and round trip of a link.
-    pub fn share_link(&mut self, slot: Slot) {
-        if let Some(link) = self.links.get(slot).map(OpenLink::for_directory) {
-            self.mail_all(|| LinkMail::Open(Arc::clone(&link)));
-        }
-    }
-
-    /// The link gets nothing more. What it has announced still has to end.
-    pub fn close_link(&mut self, slot: Slot) {
-        self.links.awaited.end_link(slot, self.now);
-        if let Some(name) = self.remove_link(slot) {
-            self.mail_all(|| LinkMail::Closed(slot));
-            self.reply_router().renew_reply_routes_on(name);
-        }
-    }
-
-    /// Follows [`LinkMail::Open`].
-    pub fn note_open_link(&mut self, shard: ShardId, link: Arc<OpenLink>) {
-        self.interest.budget.charge(price::SUBSCRIPTION);
-        self.links.directory.set(shard, Arc::clone(&link));
-        self.follow_directory(shard, &link);
-    }
-
-    /// Follows [`LinkMail::Closed`].
-    pub fn note_closed_link(&mut self, place: LinkPlace) {
-        self.interest.budget.charge(price::SUBSCRIPTION);
-        if let Some(link) = self.links.directory.remove(place) {
-            self.follow_directory(place.shard, &link);
-        }
-    }
-
-    /// A link has come to another shard, or is not there any more.
-    fn follow_directory(&mut self, shard: ShardId, link: &OpenLink) {
-        self.reply_router().renew_reply_routes_on(link.name());
-        if let Some(layer) = link.layer() {
-            let count = self.links.directory.counts.get((shard, layer));
-            let has_links = count.is_some_and(|count| *count > 0);
-            self.interest.set_has_links(shard, layer, has_links);
-        }
+/// A link has come to another shard, or is not there any more.
+fn follow_directory(router: &mut Router, shard: ShardId, link: &OpenLink) {
+    reply_routes::renew_reply_routes_on(router, link.name());
+    if let Some(layer) = link.layer() {
+        let count = router.links.directory.counts.get((shard, layer));
+        let has_links = count.is_some_and(|count| *count > 0);
+        router.interest.set_has_links(shard, layer, has_links);
     }
 }
 

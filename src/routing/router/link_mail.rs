@@ -1,8 +1,7 @@
 //! News about links, from one shard to another. It travels in order with their messages. *Control
 //! path.*
 
-use super::link_directory::LinkRegistry;
-use super::{LinkMove, MarkedReply, OpenLink};
+use super::{LinkMove, MarkedReply, OpenLink, Router};
 use crate::links::LinkOrder;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -30,16 +29,15 @@ pub enum LinkMail {
     Reply(MarkedReply),
 }
 
-impl LinkRegistry<'_> {
-    pub fn mail(&mut self, to: ShardId, mail: LinkMail) {
-        self.interest.budget.charge(price::OPERATION);
-        self.lanes
-            .send_host_message(to, AccountId::GLOBAL, Box::new(mail));
-    }
+pub fn mail(router: &mut Router, to: ShardId, mail: LinkMail) {
+    router.interest.budget.charge(price::OPERATION);
+    router
+        .lanes
+        .send_host_message(to, AccountId::GLOBAL, Box::new(mail));
+}
 
-    pub(super) fn mail_all(&mut self, mail: impl Fn() -> LinkMail) {
-        for peer in self.lanes.peers() {
-            self.mail(peer, mail());
-        }
+pub(super) fn mail_all(router: &mut Router, make: impl Fn() -> LinkMail) {
+    for peer in router.lanes.peers() {
+        mail(router, peer, make());
     }
 }

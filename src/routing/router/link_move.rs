@@ -13,18 +13,17 @@
 //!
 //! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
 
-use super::announcer::Announcer;
 use super::delivery::Delivering;
-use super::link_directory::LinkRegistry;
 use super::lost_requests::OfLink;
 use super::outbox::Passage;
-use super::relay::{Name, ReplyRouter, name_of};
-use super::{LinkMail, Links, OpenLink, Outboxes, Router, Watch};
+use super::relay::{Name, name_of};
+use super::{LinkMail, Links, OpenLink, Router, Watch, link_directory, link_mail, relay};
 use crate::interest::{
     Answer, Entry, Interest, InterestUpdate, LinkInterest, LinkLayer, LinkPlace, OwnedSubscription,
 };
-use crate::lanes::{Lanes, Move};
+use crate::lanes::Move;
 use crate::links::{LinkKind, Source};
+use crate::router::relay::{interest_updates, reply_routes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,6 +141,15 @@ impl MovingLinks {
         self.take(slot).map(|one| one.touched).unwrap_or_default()
     }
 
+    pub(super) fn check_invariants(&self, links: &Links) {
+        for one in &self.all {
+            assert!(
+                links.get(one.slot).is_some(),
+                "a link stays until its move is over"
+            );
+        }
+    }
+
     fn take(&mut self, slot: Slot) -> Option<Moving> {
         self.all.extract_if(.., |one| one.slot == slot).next()
     }
@@ -202,29 +210,7 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The old shard.
-/// Takes the steps of a move on the shard that a link leaves, and on those that hear of it.
-#[derive(Debug)]
-pub struct LinkMover<'a> {
-    interest: &'a mut Interest,
-    links: &'a mut Links,
-    lanes: &'a mut Lanes,
-    outboxes: &'a mut Outboxes,
-    now: Now,
-}
-
 impl Router {
-    #[inline]
-    pub fn link_mover(&mut self) -> LinkMover<'_> {
-        LinkMover {
-            interest: &mut self.interest,
-            links: &mut self.links,
-            lanes: &mut self.lanes,
-            outboxes: &mut self.outboxes,
-            now: self.now,
-        }
-    }
-
     /// Whether the router lets a link move now.
     pub fn is_link_movable(&self, slot: Slot) -> bool {
         let has_room =
@@ -233,102 +219,69 @@ impl Router {
     }
 }
 
-impl LinkMover<'_> {
-    #[inline]
-    fn link_registry(&mut self) -> LinkRegistry<'_> {
-        LinkRegistry {
-            interest: self.interest,
-            links: self.links,
-            lanes: self.lanes,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
-    }
-
-    #[inline]
-    fn reply_router(&mut self) -> ReplyRouter<'_> {
-        ReplyRouter {
-            interest: self.interest,
-            links: self.links,
-            lanes: self.lanes,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
-    }
-
-    #[inline]
-    fn announcer(&mut self) -> Announcer<'_> {
-        Announcer {
-            interest: self.interest,
-            links: self.links,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
-    }
-
-    /// The session of a link leaves. The link stays until `finish_link_move`.
-    pub fn depart_link(&mut self, slot: Slot, wanted: &LinkInterest) -> MovedLink {
-        let link = self.links.get(slot).expect("it was found movable").clone();
-        self.links.begin_move(&link, true);
-        MovedLink {
-            layer: wanted.layer(),
-            wishes: wanted.wishes(self.interest),
-            awaited: self.links.awaited.take_link(slot),
-            implicit: self.links.implicit_interest_of(&link),
-            link,
-        }
-    }
-
-    /// All messages have come that this shard gives to a link.
-    pub fn finish_link_move(&mut self, moved: Move, mut wanted: LinkInterest) -> LinkRest {
-        let (slot, links) = (moved.old_id.slot, &mut self.links);
-        let mut own = links.moving.take(slot).expect("it has departed");
-        links.touch_fading(&mut own);
-        let touched = own.touched;
-        let (shards, until) = &mut links.moving.left_for;
-        let lately = if self.now < *until {
-            *shards
-        } else {
-            ShardSet::EMPTY
-        };
-        (*shards, *until) = (
-            lately.union(ShardSet::only(moved.to)),
-            self.now.after(HEARD_AFTER),
-        );
-        let dropped = links.get(slot).map_or(0, |link| link.dropped);
-        if let Some(name) = self.link_registry().remove_link(slot) {
-            self.reply_router().renew_reply_routes_on(name);
-        }
-        let (interest, lanes) = (&mut self.interest, &mut self.lanes);
-        while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
-        LinkRest { touched, dropped }
+/// The session of a link leaves. The link stays until `finish_link_move`.
+pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> MovedLink {
+    let link = router
+        .links
+        .get(slot)
+        .expect("it was found movable")
+        .clone();
+    router.links.begin_move(&link, true);
+    MovedLink {
+        layer: wanted.layer(),
+        wishes: wanted.wishes(&router.interest),
+        awaited: router.links.awaited.take_link(slot),
+        implicit: router.links.implicit_interest_of(&link),
+        link,
     }
 }
 
-/// All shards but the new one.
-impl LinkMover<'_> {
-    /// Follows [`LinkMail::Moved`].
-    pub fn note_link_move(&mut self, news: &LinkMove) {
-        let (old, new) = places_of(news.moved);
-        let is_old_shard = old.shard == self.lanes.shard();
-        for wish in &news.groups {
-            let group = (wish.layer, &*wish.pattern, &*wish.queue);
-            self.interest.set_linked_elsewhere(group, new, wish.weight);
-            if is_old_shard {
-                let announce = &mut |wants: &InterestUpdate<'_>| self.lanes.announce_change(wants);
-                Interest::announce_moved_group(wish, (old.slot, new.shard), announce);
-            } else {
-                self.interest.set_linked_elsewhere(group, old, 0);
-            }
-        }
-        if is_old_shard {
-            self.link_registry()
-                .mail(new.shard, LinkMail::Closed(old.slot));
-        }
-        self.links.directory.remove(old);
-        self.link_registry()
-            .note_open_link(new.shard, Arc::clone(&news.link));
+/// All messages have come that this shard gives to a link.
+pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkInterest) -> LinkRest {
+    let (slot, links) = (moved.old_id.slot, &mut router.links);
+    let mut own = links.moving.take(slot).expect("it has departed");
+    links.touch_fading(&mut own);
+    let touched = own.touched;
+    let (shards, until) = &mut links.moving.left_for;
+    let lately = if router.now < *until {
+        *shards
+    } else {
+        ShardSet::EMPTY
+    };
+    (*shards, *until) = (
+        lately.union(ShardSet::only(moved.to)),
+        router.now.after(HEARD_AFTER),
+    );
+    let dropped = links.get(slot).map_or(0, |link| link.dropped);
+    if let Some(name) = relay::remove_link(router, slot) {
+        reply_routes::renew_reply_routes_on(router, name);
     }
+    let (interest, lanes) = (&mut router.interest, &mut router.lanes);
+    while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
+    LinkRest { touched, dropped }
+}
+
+/// Follows [`LinkMail::Moved`].
+pub fn note_link_move(router: &mut Router, news: &LinkMove) {
+    let (old, new) = places_of(news.moved);
+    let is_old_shard = old.shard == router.lanes.shard();
+    for wish in &news.groups {
+        let group = (wish.layer, &*wish.pattern, &*wish.queue);
+        router
+            .interest
+            .set_linked_elsewhere(group, new, wish.weight);
+        if is_old_shard {
+            let announce = &mut |wants: &InterestUpdate<'_>| router.lanes.announce_change(wants);
+            Interest::announce_moved_group(wish, (old.slot, new.shard), announce);
+        } else {
+            router.interest.set_linked_elsewhere(group, old, 0);
+        }
+    }
+    if is_old_shard {
+        link_mail::mail(router, new.shard, LinkMail::Closed(old.slot));
+    }
+    router.links.directory.remove(old);
+    link_directory::note_open_link(router, new.shard, Arc::clone(&news.link));
 }
 
 /// The new shard.
@@ -370,14 +323,13 @@ impl Router {
         for wish in &wishes {
             interest.set_linked_elsewhere((wish.layer, &wish.pattern, &wish.queue), old, 0);
         }
-        self.reply_router().renew_reply_routes_on(shared.name());
+        reply_routes::renew_reply_routes_on(self, shared.name());
         let news = Arc::new(LinkMove {
             moved,
             link: shared,
             groups: wishes,
         });
-        self.link_registry()
-            .mail_all(|| LinkMail::Moved(Arc::clone(&news)));
+        link_mail::mail_all(self, || LinkMail::Moved(Arc::clone(&news)));
         wanted
     }
 }
@@ -395,13 +347,15 @@ impl Links {
     }
 }
 
-impl LinkMover<'_> {
-    /// Tells a link the present weight of one of these names.
-    pub fn tell_again(&mut self, slot: Slot, touched: &mut Touched) {
-        if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
-            self.announcer()
-                .tell_weight(slot, (account, &name, origin.as_deref()), may_be_stale);
-        }
+/// Tells a link the present weight of one of these names.
+pub fn tell_again(router: &mut Router, slot: Slot, touched: &mut Touched) {
+    if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
+        interest_updates::tell_weight(
+            router,
+            slot,
+            (account, &name, origin.as_deref()),
+            may_be_stale,
+        );
     }
 }
 

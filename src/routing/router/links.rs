@@ -1,6 +1,7 @@
 //! The links of this shard to other servers. `announcer` tells them of subscriptions, and
 //! `link_delivery` has their messages.
 
+use super::announcer::Announcer;
 use super::interest_bootstrap::Preparation;
 use super::link_directory::Directory;
 use super::link_move::MovingLinks;
@@ -9,16 +10,14 @@ use super::relay::{Edge, Relay};
 use super::remote_backpressure::RemoteHolds;
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::interest::{Entry, InterestUpdate, led_subject};
+use crate::interest::{Entry, led_subject};
 use crate::links::{Family, LinkKind, LinkName, Share};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_protocols::protocol::route::marks::NameHash;
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
-/// For a weight that the links were told: it differs from any other.
-const UNKNOWN: u32 = u32::MAX;
 /// The verb, the blanks, the weight and the end of a line of interest.
 const INTEREST_FRAME_BYTES: usize = 20;
 /// Each server answers these requests to the system account itself.
@@ -48,15 +47,7 @@ pub struct Links {
     pub(super) relay: Option<Box<Relay>>,
     pub(super) holds: RemoteHolds,
     pub(super) awaited: OpenRequests,
-    /// Changes of this shard's subscriptions that the links have not been told, and whether none of
-    /// these subscriptions is left.
-    pub(super) noted: Vec<(Change, bool)>,
-    /// Interest that has ended on another shard, with the weight that the links were told last.
-    pub(super) fading: BTreeMap<Change, u32>,
-    /// The links that have got a part of the list of all subscriptions.
-    pub(super) listing: BTreeSet<Slot>,
-    /// A list may have told a link something else than `fading` says.
-    pub(super) has_listed: bool,
+    pub(super) announcer: Announcer,
     /// Since the start. Accounts without any are not here.
     traffic: KeyMap<AccountId, [LinkTraffic; 3]>,
     /// The last one that the log has not had.
@@ -105,14 +96,6 @@ pub struct OpenLink {
     pub dropped: u64,
 }
 
-/// Subscriptions of one shard that have begun or ended.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Change {
-    account: AccountId,
-    pattern: Box<[u8]>,
-    queue: Box<[u8]>,
-}
-
 impl Links {
     pub(super) fn new(shard: ShardId) -> Links {
         Links {
@@ -126,10 +109,7 @@ impl Links {
             relay: None,
             holds: RemoteHolds::default(),
             awaited: OpenRequests::default(),
-            noted: Vec::new(),
-            fading: BTreeMap::new(),
-            listing: BTreeSet::new(),
-            has_listed: false,
+            announcer: Announcer::default(),
             traffic: KeyMap::default(),
             oversized: None,
         }
@@ -177,7 +157,7 @@ impl Links {
     }
 
     pub(super) fn remove(&mut self, slot: Slot) -> Option<OpenLink> {
-        self.listing.remove(&slot);
+        self.announcer.end_list(slot);
         let link = match self.place_of(slot) {
             Ok(place) => self.all.remove(place),
             Err(_) => *self.edges.get_mut(slot.index())?.take()?,
@@ -197,55 +177,21 @@ impl Links {
         &mut self.traffic.get_or_default(account)[family as usize]
     }
 
+    /// Panics if its parts contradict each other. The simulators call it after each turn.
+    pub fn check_invariants(&self) {
+        assert!(self.all.is_sorted_by_key(|link| link.id.slot));
+        for (name, slot) in &self.named {
+            assert_eq!(self.get(*slot).map(OpenLink::name), Some(*name));
+        }
+        self.announcer.check_invariants(self);
+        self.directory.check_invariants();
+        self.moving.check_invariants(self);
+        self.preparation.check_invariants(self);
+        self.relay.iter().for_each(|it| it.check_invariants());
+    }
+
     pub(super) fn has_routes(&self) -> bool {
         !self.all.is_empty()
-    }
-
-    /// Whether `take_back_faded` has something to do.
-    pub fn has_fading(&self) -> bool {
-        !self.fading.is_empty()
-    }
-
-    /// A link is told a weight apart from the others, so it may know something else than `fading`
-    /// says.
-    pub(super) fn note_listed(&mut self) {
-        self.has_listed = true;
-    }
-
-    pub(super) fn is_fading(&self, entry: Entry<'_>) -> bool {
-        self.fading.contains_key(&Change {
-            account: entry.account,
-            pattern: entry.pattern.into(),
-            queue: entry.queue.into(),
-        })
-    }
-
-    /// The interest whose end the links have not been told.
-    pub(super) fn fading(&self) -> impl Iterator<Item = Entry<'_>> {
-        self.fading.keys().map(Change::entry)
-    }
-
-    /// Notes what this shard announces to the other shards.
-    #[inline]
-    pub(super) fn note(&mut self, wants: &InterestUpdate<'_>) {
-        // That there are many plain subscriptions concerns the shards only.
-        if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
-            self.noted.push((Change::of(wants), wants.weight == 0));
-        }
-    }
-
-    /// What the links were told of interest whose end waits. It waits no longer.
-    pub(super) fn take_fading(&mut self, change: &Change) -> Option<u32> {
-        if self.fading.is_empty() {
-            self.has_listed = !self.listing.is_empty();
-        }
-        let told = self.fading.remove(change)?;
-        Some(if self.has_listed { UNKNOWN } else { told })
-    }
-
-    #[inline]
-    pub(super) fn are_concerned_by(&self, wants: &InterestUpdate<'_>) -> bool {
-        (!self.all.is_empty() || self.has_interest_tables()) && !wants.layer.is_links()
     }
 
     fn place_of(&self, slot: Slot) -> Result<usize, usize> {
@@ -337,24 +283,6 @@ impl OpenLink {
                     false => writer::write_interest(name, pattern, queue, weight, into),
                 }
             });
-        }
-    }
-}
-
-impl Change {
-    pub(super) fn of(wants: &InterestUpdate<'_>) -> Change {
-        Change {
-            account: wants.layer.account(),
-            pattern: wants.pattern.into(),
-            queue: wants.queue.into(),
-        }
-    }
-
-    pub(super) fn entry(&self) -> Entry<'_> {
-        Entry {
-            account: self.account,
-            pattern: &self.pattern,
-            queue: &self.queue,
         }
     }
 }

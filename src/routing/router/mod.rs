@@ -28,6 +28,9 @@
 //! | `budget` | what routing may cost |
 //! | `delivery_reports`, `delivery_hooks` | deliveries that the log, clients or traces observe |
 //!
+//! Each file about links owns one type with private fields, such as `Directory` or `ReplyRoutes`.
+//! Its steps that also need the interest, the lanes or the outboxes are functions of the router.
+//!
 //! Invariants
 //! - A message goes to every plain subscription once, and to one member of each queue group in the
 //!   whole server. The publisher's shard picks the shard of the member, and that shard picks the
@@ -40,21 +43,21 @@
 //!
 //! [`QUEUE_HOPS_MAX`]: trunkline_base::limits::QUEUE_HOPS_MAX
 
-mod announcer;
+pub mod announcer;
 mod budget;
 mod client_move;
 mod delivery;
 mod delivery_batch;
 mod delivery_hooks;
 mod delivery_reports;
-mod imported_pulls;
-mod interest_bootstrap;
+pub(crate) mod imported_pulls;
+pub mod interest_bootstrap;
 mod jetstream_permissions;
 mod lane_intake;
 mod link_delivery;
-mod link_directory;
-mod link_mail;
-mod link_move;
+pub mod link_directory;
+pub mod link_mail;
+pub mod link_move;
 mod link_permissions;
 mod links;
 mod lost_requests;
@@ -64,7 +67,7 @@ mod publish;
 mod publish_batch;
 mod queue_batch;
 mod queue_choice;
-mod relay;
+pub mod relay;
 mod remote_backpressure;
 mod send_batch;
 
@@ -76,9 +79,10 @@ use crate::interest::{
     Entry, Interest, InterestUpdate, Layer, LimitExceeded, NewSubscription, SubscriptionId,
 };
 use crate::lanes::Lanes;
+use crate::router::relay::{remote_subscriptions, reply_routes};
 use delivery::Scratch;
 use delivery_reports::Observed;
-use imported_pulls::Pulls;
+use imported_pulls::ImportedPulls;
 use orphaned_requests::WaitingOrphans;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -130,7 +134,7 @@ pub struct Router {
     scratch: Scratch,
     /// For the publish batch that is being read. It is kept because it has memory.
     places: Vec<Place>,
-    pulls: Pulls,
+    pulls: ImportedPulls,
     orphans: WaitingOrphans,
     /// How many messages at the end of the last uniform batch were not published, because the
     /// budget was spent.
@@ -198,7 +202,7 @@ impl Router {
             observed: Observed::traces(trace),
             scratch: Scratch::default(),
             places: Vec::new(),
-            pulls: Pulls::new(),
+            pulls: ImportedPulls::default(),
             orphans: WaitingOrphans::default(),
             held_back: 0,
         }
@@ -234,7 +238,7 @@ impl Router {
             lanes.announce(wants);
             links.note(wants);
         });
-        self.announcer().tell_links_noted();
+        announcer::tell_links_noted(self);
         result
     }
 
@@ -286,7 +290,7 @@ impl Router {
                 links.note(wants);
             }
         });
-        self.announcer().tell_links_noted();
+        announcer::tell_links_noted(self);
     }
 
     /// A subscription that has had its last delivery. Its session ends it.
@@ -351,7 +355,7 @@ impl Router {
             pattern,
             queue,
         };
-        self.announcer().tell_links(entry, 1);
+        announcer::tell_links(self, entry, 1);
     }
 
     /// Notes what another shard has announced.
@@ -359,10 +363,10 @@ impl Router {
         if !wants.layer.has_patterns() {
             return self.note_special(peer, wants);
         }
-        let before = self.announcer().weight_before(wants);
+        let before = announcer::weight_before(self, wants);
         self.interest.peer_wants(peer, wants);
         if let Some(before) = before {
-            self.announcer().tell_links_of_peer(wants, before);
+            announcer::tell_links_of_peer(self, wants, before);
         }
     }
 
@@ -371,11 +375,11 @@ impl Router {
     fn note_special(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let (layer, account) = (wants.layer, wants.layer.account());
         if layer == Layer::pulls(account) {
-            self.imported_pulls().note_pull(wants);
+            imported_pulls::note_pull(self, wants);
         } else if layer == Layer::interest_table(account) {
-            self.remote_subscriptions().note_shift(wants);
+            remote_subscriptions::note_shift(self, wants);
         } else if layer == Layer::reply_routes(account) {
-            self.reply_router().note_reply_route(wants);
+            reply_routes::note_reply_route(self, wants);
         } else {
             debug_assert_eq!(layer, Layer::moved_groups(account));
             let this_shard = self.lanes.shard();

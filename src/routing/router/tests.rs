@@ -1,11 +1,13 @@
 //! Routers without shards around them: queue groups on several shards, and runs for outboxes that
 //! are nearly full.
 
+use super::link_directory;
 use super::queue_choice::draw;
 use super::*;
 use crate::interest::{Memo, Scope};
 use crate::lanes;
 use crate::links::{LinkKind, RouteSlot, Share};
+use crate::router::relay::remote_subscriptions::set_link_interest;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
 use trunkline_base::secrets::Secrets;
@@ -480,10 +482,7 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 pattern,
                 queue,
             };
-            all[1]
-                .remote_subscriptions()
-                .set_link_interest(&mut link, &wish, weight)
-                .expect("not too much");
+            set_link_interest(&mut all[1], &mut link, &wish, weight).expect("not too much");
             let slot = if queue.is_empty() {
                 &[][..]
             } else {
@@ -503,18 +502,12 @@ fn subscriptions_behind_links_count_on_each_shard() {
                 router
                     .interest
                     .is_heard_in_group(Scope::published(account), b"b", b"q"),
-                router
-                    .imported_pulls()
-                    .is_wanted(account, b"_R_.there.pull_"),
+                router.is_wanted(account, b"_R_.there.pull_"),
                 router.foreign_jetstream(),
             ];
             assert_eq!(found, [weight > 0; 5]);
             assert!(!router.interest.has_subscription(account, b"b", true));
-            assert!(
-                !router
-                    .imported_pulls()
-                    .is_wanted(account, b"_R_.here.pull_")
-            );
+            assert!(!router.is_wanted(account, b"_R_.here.pull_"));
         }
     }
 }
@@ -528,17 +521,12 @@ fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
         let wants = InterestUpdate::new(Layer::links(account), pattern.as_bytes(), b"", 1);
         router.peer_wants(shard, &wants);
     }
-    let wanted = |router: &mut Router| {
-        ["a", "x.b"].map(|it| router.imported_pulls().is_wanted(account, it.as_bytes()))
-    };
+    let wanted =
+        |router: &mut Router| ["a", "x.b"].map(|it| router.is_wanted(account, it.as_bytes()));
     for _ in 0..2 {
-        router
-            .link_registry()
-            .note_open_link(shard, Arc::new(route(slot, 1)));
+        link_directory::note_open_link(&mut router, shard, Arc::new(route(slot, 1)));
         assert_eq!(wanted(&mut router), [true; 2]);
-        router
-            .link_registry()
-            .note_closed_link(LinkPlace { shard, slot });
+        link_directory::note_closed_link(&mut router, LinkPlace { shard, slot });
         assert_eq!(wanted(&mut router), [false; 2]);
     }
 }

@@ -56,7 +56,7 @@ mod tests;
 
 use crate::interest::{Audience, Hop, Memo, Scope, SubscriptionId};
 use crate::lanes::Carried;
-use crate::router::{Publisher, Router, Sender, Shown, Unwatched, Watch as _};
+use crate::router::{Publisher, Router, Sender, Shown, Unwatched, Watch as _, imported_pulls};
 use crate::tracing::{Journal, TraceEvent};
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -368,7 +368,7 @@ impl Services {
     #[inline]
     fn end_pulls(&mut self, router: &mut Router) {
         while let Some((subject, importer)) = self.replies.next_ended_pull() {
-            router.imported_pulls().end_pull(&subject, importer);
+            imported_pulls::end_pull(router, &subject, importer);
         }
     }
 

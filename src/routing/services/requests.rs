@@ -7,7 +7,8 @@ use super::replies::Awaited;
 use super::{Services, narrow};
 use crate::account::ServiceImport;
 use crate::interest::Scope;
-use crate::router::{ApiTurn, Router};
+use crate::router::relay::message_origin;
+use crate::router::{ApiTurn, Router, imported_pulls};
 use crate::tracing::request::TraceRequest;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -128,10 +129,10 @@ impl Services {
             // The exporter must see the subject that it has exported, whatever a stream shows.
             let shown = import_path.shown.take();
             if needs_turn {
-                router.line_facts().set_api_turn(ApiTurn::Taken);
+                message_origin::set_api_turn(router, ApiTurn::Taken);
             }
             let reached = self.travel(router, scope, &message, shared, import_path);
-            router.line_facts().set_api_turn(turn);
+            message_origin::set_api_turn(router, turn);
             import_path.shown = shown;
             import_path.passed.pop();
             reached
@@ -199,9 +200,7 @@ impl Services {
         let key = self.wait_for(router, awaited)?;
         if is_pull {
             let (account, reply) = self.replies.requester(key);
-            router
-                .imported_pulls()
-                .begin_pull(&self.replies.subject(key), account, reply);
+            imported_pulls::begin_pull(router, &self.replies.subject(key), account, reply);
         }
         Ok(Some(key))
     }

@@ -75,7 +75,8 @@ impl Sessions {
                 .charge(price::STORED / 2 + bytes.len() / price::COPIED);
             if let Some(news) = News::read(&mut { bytes }) {
                 self.step_device(account, connection_of(news.handle()), |client, context| {
-                    client.mqtt().hear_store(index, news, context)
+                    let (device, user) = client.mqtt();
+                    device.hear_store(user, index, news, context)
                 });
             } else {
                 self.router.charge(bytes.len());
@@ -103,7 +104,8 @@ impl Sessions {
         {
             self.router.charge(price::LOOK_UP);
             self.step_device(account, connection_of(handle), |client, context| {
-                client.mqtt().hear_of_rival(rival, context)
+                let (device, user) = client.mqtt();
+                device.hear_of_rival(user, rival, context)
             });
             if self.router.is_spent() {
                 return true;
@@ -134,7 +136,8 @@ impl Sessions {
         let only = Concerned::Accounts(Arc::new(BTreeSet::from([account])));
         let next = self.visit_some(&only, (account, from), |sessions, id| {
             sessions.step_device(account, id, |client, context| {
-                client.mqtt().follow_uplink(context)
+                let (device, user) = client.mqtt();
+                device.follow_uplink(user, context)
             });
             true
         });

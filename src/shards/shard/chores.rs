@@ -27,6 +27,7 @@ use super::reload::Reloading;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
 use trunkline_base::budget::price;
+use trunkline_routing::router::announcer;
 
 /// Long work for all sessions, as far as any is unfinished.
 #[derive(Debug, Default)]
@@ -71,7 +72,7 @@ impl Chores {
         }
         sessions.run_uplink();
         sessions.end_subscriptions();
-        sessions.router.announcer().take_back_faded();
+        announcer::take_back_faded(&mut sessions.router);
         sessions.work_for_links();
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.following_clock = (self.following_clock).and_then(|from| follow_clock(sessions, from));

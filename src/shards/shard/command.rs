@@ -122,9 +122,7 @@ impl Sessions {
             Command::Wanted(subjects) => {
                 let system = self.settings.system;
                 let is_wanted = |subject: &[u8]| {
-                    system.is_some_and(|system| {
-                        self.router.imported_pulls().is_wanted(system, subject)
-                    })
+                    system.is_some_and(|system| self.router.is_wanted(system, subject))
                 };
                 Outcome::Wanted(subjects.iter().map(AsRef::as_ref).map(is_wanted).collect())
             }

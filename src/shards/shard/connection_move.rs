@@ -49,7 +49,9 @@ use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::Move;
-use trunkline_routing::router::{Asked, Delivery, LinkRest, MovedLink, MovedOutbox};
+use trunkline_routing::router::{
+    Asked, Delivery, LinkRest, MovedLink, MovedOutbox, interest_bootstrap,
+};
 
 /// Connections that are between this shard and another one.
 #[derive(Debug, Default)]
@@ -236,7 +238,7 @@ impl Sessions {
     fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
         let subscriptions = self.check_move(id, to)?;
         if self.route(id).is_some() && !self.router.links.is_prepared(to) {
-            self.router.link_preparer().ask_to_prepare(to);
+            interest_bootstrap::ask_to_prepare(&mut self.router, to);
             return Err(Immovable::Busy);
         }
         let lanes = &self.router.lanes;

@@ -21,6 +21,7 @@ use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
+use trunkline_routing::router::relay::message_origin;
 use trunkline_routing::router::{HoldNotice, LinkMail};
 use trunkline_routing::services::Requester;
 
@@ -133,7 +134,7 @@ impl Shard {
         let mut lookahead = Lookahead::default();
         let mut runs = 0;
         self.sessions.router.outboxes.set_source(peer);
-        self.sessions.router.line_facts().pass_from(peer);
+        message_origin::pass_from(&mut self.sessions.router, peer);
         let left = loop {
             let left = items.left();
             let Some(item) = items.next() else {
@@ -214,11 +215,9 @@ impl Shard {
                     self.sessions.take_value(peer, account, value);
                     items = parcel.items_left(left);
                 }
-                Item::Passing(passing) => self
-                    .sessions
-                    .router
-                    .line_facts()
-                    .note_passing(peer, passing),
+                Item::Passing(passing) => {
+                    message_origin::note_passing(&mut self.sessions.router, peer, passing)
+                }
                 Item::Move(moved) => self.sessions.note_move(peer, moved),
             }
             self.sessions.router.charge(price::OPERATION);
@@ -228,7 +227,7 @@ impl Shard {
         };
         let this_shard = self.id();
         self.sessions.router.outboxes.set_source(this_shard);
-        self.sessions.router.line_facts().pass_from(this_shard);
+        message_origin::pass_from(&mut self.sessions.router, this_shard);
         self.lane_memos[peer.index()] = memo;
         self.sessions.history.tally.runs_from_lanes += runs;
         self.sessions.settle();

@@ -12,7 +12,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
 use trunkline_routing::interest::LinkPlace;
 use trunkline_routing::links::{Family, LinkOrder};
-use trunkline_routing::router::{LinkMail, LinkMove, OpenLink};
+use trunkline_routing::router::{
+    LinkMail, LinkMove, OpenLink, interest_bootstrap, link_directory, link_mail, link_move,
+};
 
 /// Patterns that one slice of an introduction looks at.
 const PATTERNS_AT_ONCE: usize = 256;
@@ -64,18 +66,16 @@ impl Sessions {
         match mail {
             LinkMail::Open(link) => {
                 let is_new = router.links.shard_of(link.name()).is_none();
-                router
-                    .link_registry()
-                    .note_open_link(shard, Arc::clone(&link));
+                link_directory::note_open_link(router, shard, Arc::clone(&link));
                 if is_new {
                     self.judge_twins_of(&link);
                 }
             }
-            LinkMail::Closed(slot) => router
-                .link_registry()
-                .note_closed_link(LinkPlace { shard, slot }),
+            LinkMail::Closed(slot) => {
+                link_directory::note_closed_link(router, LinkPlace { shard, slot })
+            }
             LinkMail::Moved(news) => self.note_link_move(&news),
-            LinkMail::Prepare => router.link_preparer().prepare(),
+            LinkMail::Prepare => interest_bootstrap::prepare(router),
             LinkMail::Introduce => {
                 router.links.note_reader(shard);
                 let earlier = self.waiting.links.introduction.take();
@@ -86,7 +86,7 @@ impl Sessions {
                     slot: 0,
                 });
             }
-            LinkMail::Introduced => router.link_preparer().note_introduced(shard),
+            LinkMail::Introduced => interest_bootstrap::note_introduced(router, shard),
             LinkMail::Prepared => router.links.note_prepared(shard),
             LinkMail::Order(number, order) => self.follow_link_order(number, &order),
             LinkMail::Reply(reply) => router.write_reply(&reply),
@@ -94,7 +94,7 @@ impl Sessions {
     }
 
     fn note_link_move(&mut self, news: &LinkMove) {
-        self.router.link_mover().note_link_move(news);
+        link_move::note_link_move(&mut self.router, news);
         self.note_move(news.moved.to, news.moved);
         for (number, order) in std::mem::take(&mut self.waiting.links.orders) {
             self.follow_link_order(number, &order);
@@ -135,7 +135,7 @@ impl Sessions {
         if let Some(introduction) = self.waiting.links.introduction.take() {
             self.waiting.links.introduction = self.introduce_some(introduction);
         }
-        self.router.link_preparer().go_on_preparing();
+        interest_bootstrap::go_on_preparing(&mut self.router);
         if self.router.links.takes_links()
             && let Some(id) = self.waiting.links.unopened.pop_front()
         {
@@ -153,7 +153,7 @@ impl Sessions {
             for _ in 0..PATTERNS_AT_ONCE {
                 own.pattern = own
                     .pattern
-                    .and_then(|id| self.router.link_preparer().announce_again(id));
+                    .and_then(|id| interest_bootstrap::announce_again(&mut self.router, id));
             }
             return Some(own);
         }
@@ -169,9 +169,7 @@ impl Sessions {
         });
         if next.is_none() {
             for shard in own.to.iter() {
-                self.router
-                    .link_registry()
-                    .mail(shard, LinkMail::Introduced);
+                link_mail::mail(&mut self.router, shard, LinkMail::Introduced);
             }
         }
         next.map(|slot| Introduction { slot, ..own })

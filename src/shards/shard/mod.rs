@@ -107,7 +107,8 @@ use trunkline_routing::interest::{Memo, Usage};
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
 use trunkline_routing::links::LinkNews;
-use trunkline_routing::router::{Counters, Outboxes, Router};
+use trunkline_routing::router::relay::reply_routes;
+use trunkline_routing::router::{Counters, Outboxes, Router, interest_bootstrap};
 use trunkline_routing::services::{ServiceCounters, Services};
 
 // Another path to the module, for code outside this repository.
@@ -210,7 +211,7 @@ impl Shard {
             .interest
             .limit_cache(settings.options.look_ups_max(shards));
         if router.lanes.shard() != FIRST_LINK_SHARD {
-            router.link_preparer().do_without_names();
+            interest_bootstrap::do_without_names(&mut router);
         }
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
@@ -462,7 +463,7 @@ impl Shard {
             self.stuck_check_at = sessions.close_stuck();
         }
         sessions.services.expire(&mut sessions.router);
-        sessions.router.reply_router().end_old_reply_routes();
+        reply_routes::end_old_reply_routes(&mut sessions.router);
         sessions.router.report_waiting_orphans();
         answer_lost_requests(&mut sessions.router, &mut sessions.services);
         sessions.router.give_back();

@@ -13,7 +13,7 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::Slot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_routing::links::{LinkFacts, LinkOrder};
-use trunkline_routing::router::{Edge, LinkMail, LinkName, Router};
+use trunkline_routing::router::{Edge, LinkMail, LinkName, Router, link_mail, relay};
 
 /// Patterns that one page of a link's subscriptions looks at.
 const PATTERNS_AT_ONCE: u32 = 512;
@@ -24,9 +24,7 @@ pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
     if options.has_edges() {
         let gateway = options.gateway.as_ref();
         let gateway = gateway.map(|own| (own.name.as_str(), settings.info.server_id.as_str()));
-        router
-            .link_preparer()
-            .begin_relaying(gateway, options.leafnodes.is_some());
+        relay::begin_relaying(router, gateway, options.leafnodes.is_some());
     }
 }
 
@@ -82,7 +80,7 @@ impl Sessions {
             self.router.write_to_link(slot, line);
         } else if let Some(shard) = shard {
             let mail = LinkMail::Order(number, order.clone());
-            self.router.link_registry().mail(shard, mail);
+            link_mail::mail(&mut self.router, shard, mail);
         } else if leaving.is_some() {
             self.waiting.links.keep_order(number, order.clone());
         } else if let LinkOrder::Close(_) = order

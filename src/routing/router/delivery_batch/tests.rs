@@ -5,6 +5,7 @@ use super::*;
 use crate::account::Accounts;
 use crate::interest::{LinkInterest, LinkLayer, NewSubscription, RemoteSubscription};
 use crate::lanes::{self, Item, Pause};
+use crate::router::relay::remote_subscriptions::set_link_interest;
 use crate::router::tests::route;
 use crate::router::{Counters, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched};
 use std::sync::Arc;
@@ -104,11 +105,7 @@ impl Server {
                     queue,
                 };
                 let weight = rng.below(2);
-                let set = self.shards[0].remote_subscriptions().set_link_interest(
-                    &mut self.of_route,
-                    &wish,
-                    weight,
-                );
+                let set = set_link_interest(&mut self.shards[0], &mut self.of_route, &wish, weight);
                 set.unwrap();
             }
             _ => {

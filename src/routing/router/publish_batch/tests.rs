@@ -5,8 +5,11 @@ use super::*;
 use crate::account::Accounts;
 use crate::interest::{LinkInterest, LinkLayer, NewSubscription, RemoteSubscription};
 use crate::lanes::{self, Item, Sender};
+use crate::router::relay::remote_subscriptions;
 use crate::router::tests::route;
-use crate::router::{Counters, LostRequest, OutboxLimits, SinkGate};
+use crate::router::{
+    Counters, LostRequest, OutboxLimits, SinkGate, interest_bootstrap, link_directory,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -97,9 +100,7 @@ impl Server {
                 pattern: Pattern::new(text.as_bytes()).expect("valid"),
                 queue: b"",
             };
-            let set = router
-                .remote_subscriptions()
-                .set_link_interest(&mut wanted, &wish, 1);
+            let set = remote_subscriptions::set_link_interest(router, &mut wanted, &wish, 1);
             set.expect("not too much");
             router.set_leader(account, text.as_bytes(), slot, index == 0);
         }
@@ -113,7 +114,7 @@ impl Server {
             router.outboxes.sent(ROUTE, batch.len());
             router.outboxes.finished(ROUTE, batch);
         }
-        router.link_registry().close_link(ROUTE);
+        link_directory::close_link(router, ROUTE);
         router.set_now(Now::ZERO.after(Duration::from_secs(1)));
         (0..8).for_each(|_| lost.extend(router.take_lost_requests()));
         (bytes, lost)
@@ -233,7 +234,7 @@ fn a_publish_batch_has_the_effects_of_its_messages() {
             server
                 .routers
                 .iter_mut()
-                .for_each(|it| it.link_preparer().do_without_names());
+                .for_each(|it| interest_bootstrap::do_without_names(it));
             for key in 0..4 {
                 let (shard, slot) = (rng.below(2), [SINK, SINK, CLIENT][rng.below(3) as usize]);
                 let pattern = PATTERNS[rng.below(12) as usize];

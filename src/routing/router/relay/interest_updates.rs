@@ -4,12 +4,11 @@
 //! its list, a line may come twice.
 
 use super::interest_table::{self, InterestTable, Name, TableCursor, WeightChange};
-use super::{Links, OpenLink};
+use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::Entry;
 use crate::links::{LinkKind, Source};
-use crate::router::announcer::Announcer;
-use crate::router::{LinkTerms, Outboxes};
+use crate::router::{LinkTerms, Outboxes, announcer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -40,230 +39,228 @@ pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
     }
 }
 
-impl Announcer<'_> {
-    /// The clients of this server have this weight now.
-    pub(in crate::router) fn relay_of_clients(&mut self, entry: Entry<'_>, weight: u32) {
-        let name = interest_table::name_of(entry.pattern, entry.queue);
-        self.relay_clients(entry.account, &name, weight);
-    }
+/// The clients of this server have this weight now.
+pub(in crate::router) fn relay_of_clients(router: &mut Router, entry: Entry<'_>, weight: u32) {
+    let name = interest_table::name_of(entry.pattern, entry.queue);
+    relay_clients(router, entry.account, &name, weight);
+}
 
-    pub(super) fn relay_clients(&mut self, account: AccountId, name: &[u8], after: u32) {
-        let table = self
-            .links
-            .relay
-            .as_ref()
-            .and_then(|it| it.tables.get(&account));
-        let before = table.map_or(0, |table| table.of_clients(name));
-        self.shift_inner(account, name, Source::Clients, [before, after]);
-    }
+pub(super) fn relay_clients(router: &mut Router, account: AccountId, name: &[u8], after: u32) {
+    let table = router
+        .links
+        .relay
+        .as_ref()
+        .and_then(|it| it.tables.get(&account));
+    let before = table.map_or(0, |table| table.of_clients(name));
+    shift_inner(router, account, name, Source::Clients, [before, after]);
+}
 
-    pub(super) fn shift_inner(
-        &mut self,
-        account: AccountId,
-        name: &[u8],
-        source: Source,
-        [before, after]: [u32; 2],
-    ) {
-        let shift = WeightChange {
-            name,
-            source,
-            origin: None,
-            before,
-            after,
-        };
-        self.shift(account, &shift);
-    }
+pub(super) fn shift_inner(
+    router: &mut Router,
+    account: AccountId,
+    name: &[u8],
+    source: Source,
+    [before, after]: [u32; 2],
+) {
+    let change = WeightChange {
+        name,
+        source,
+        origin: None,
+        before,
+        after,
+    };
+    shift(router, account, &change);
+}
 
-    /// Tells the leaf nodes of an account of its service imports and mappings, if these are new,
-    /// and of the subject that finds loops. Imports of the JetStream API are in the queue group
-    /// `api_group`, unless that is empty.
-    pub fn renew_implicit_interest(
-        &mut self,
-        account: AccountId,
-        loop_subject: &[u8],
-        api_group: &[u8],
-    ) {
-        let accounts = Arc::clone(self.interest.accounts());
-        let leafs = self
-            .links
-            .relay
-            .as_mut()
-            .and_then(|it| it.leafs.get_mut(&account));
-        let (Some(own), Some(leafs)) = (accounts.get(account), leafs) else {
-            return;
-        };
-        let is_current = |(services, mappings): &(Arc<ServiceImports>, Arc<Mappings>)| {
-            Arc::ptr_eq(services, &own.services) && Arc::ptr_eq(mappings, &own.mappings)
-        };
-        if leafs.implicit.made_from.as_ref().is_some_and(is_current) {
-            return;
-        }
-        let imports = own
-            .services
-            .iter()
-            .map(|import| match import.is_of_jetstream_api() {
-                true => interest_table::name_of(import.here(), api_group),
-                false => import.here().into(),
-            });
-        let mappings = own.model().mappings.iter().map(|it| it.source.as_bytes());
-        let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
-        let after = ImplicitInterest {
-            patterns: patterns.collect(),
-            made_from: Some((Arc::clone(&own.services), Arc::clone(&own.mappings))),
-        };
-        let before = std::mem::take(&mut leafs.implicit);
-        self.shift_implicit_interest(account, &before, &after);
-        if let Some(leafs) = self
-            .links
-            .relay
-            .as_mut()
-            .and_then(|it| it.leafs.get_mut(&account))
-        {
-            leafs.implicit = after;
-        }
+/// Tells the leaf nodes of an account of its service imports and mappings, if these are new,
+/// and of the subject that finds loops. Imports of the JetStream API are in the queue group
+/// `api_group`, unless that is empty.
+pub fn renew_implicit_interest(
+    router: &mut Router,
+    account: AccountId,
+    loop_subject: &[u8],
+    api_group: &[u8],
+) {
+    let accounts = Arc::clone(router.interest.accounts());
+    let leafs = router
+        .links
+        .relay
+        .as_mut()
+        .and_then(|it| it.leafs.get_mut(&account));
+    let (Some(own), Some(leafs)) = (accounts.get(account), leafs) else {
+        return;
+    };
+    let is_current = |(services, mappings): &(Arc<ServiceImports>, Arc<Mappings>)| {
+        Arc::ptr_eq(services, &own.services) && Arc::ptr_eq(mappings, &own.mappings)
+    };
+    if leafs.implicit.made_from.as_ref().is_some_and(is_current) {
+        return;
     }
-
-    pub(super) fn shift_implicit_interest(
-        &mut self,
-        account: AccountId,
-        before: &ImplicitInterest,
-        after: &ImplicitInterest,
-    ) {
-        for name in after.patterns.difference(&before.patterns) {
-            self.shift_inner(account, name, Source::Account, [0, 1]);
-        }
-        for name in before.patterns.difference(&after.patterns) {
-            self.shift_inner(account, name, Source::Account, [1, 0]);
-        }
-    }
-
-    /// Notes a shift, and tells the links for which it is news.
-    pub(super) fn shift(&mut self, account: AccountId, shift: &WeightChange<'_>) {
-        let Some(mut relay) = self.links.relay.take_if(|_| shift.before != shift.after) else {
-            return;
-        };
-        self.links.note_for_moving(account, shift);
-        let entry = entry_of(account, shift.name);
-        let table = relay.tables.entry(account).or_default();
-        let is_covered = table.note(shift) && entry.queue.is_empty();
-        let is_own = matches!(shift.source, Source::Clients | Source::Spoke);
-        if is_own && shift.before == 0 && relay.gateway.is_some() {
-            relay.subscribed_at.insert(account, self.now);
-        }
-        let leafs = relay.leafs.get(&account).into_iter().flat_map(|leafs| {
-            let isolated = (!shift.source.is_leaf()).then_some(&leafs.isolated);
-            leafs.open.iter().chain(isolated.into_iter().flatten())
+    let imports = own
+        .services
+        .iter()
+        .map(|import| match import.is_of_jetstream_api() {
+            true => interest_table::name_of(import.here(), api_group),
+            false => import.here().into(),
         });
-        let mut telling = InterestLine {
-            accounts: self.interest.accounts(),
-            outboxes: self.outboxes,
-            gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
-            steps: price::SUBSCRIPTION,
-        };
-        for slot in leafs.chain(&relay.inbound).take_while(|_| !is_covered) {
-            telling.steps += price::OPERATION;
-            let link = self.links.get_mut(*slot);
-            if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
-                let weight = table.weight(shift.name, link.listener());
-                // A name can move from a part of the interest table that the list has not reached
-                // to one that it has passed.
-                let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
-                // The list will have it. A link hears of its account before that begins.
-                let is_early = shift.source == Source::Account
-                    && link.edge.as_ref().is_some_and(|edge| !edge.has_list_begun);
-                if is_early {
-                    continue;
-                }
-                if !is_listed || is_news(link.kind, entry, shift, weight) {
-                    telling.tell(link, entry, weight);
-                }
-            }
-        }
-        if let Some(origin) = shift.origin.filter(|_| shift.source == Source::Spoke) {
-            let weight = table.of_spokes(shift.name, origin);
-            if is_news(LinkKind::Route, entry, shift, weight) {
-                for route in self.links.iter() {
-                    telling.tell_route(route, entry, origin, weight);
-                }
-            }
-        }
-        let steps = telling.steps;
-        if table.is_empty() {
-            relay.tables.remove(&account);
-        }
-        self.links.relay = Some(relay);
-        self.interest.budget.charge(steps);
+    let mappings = own.model().mappings.iter().map(|it| it.source.as_bytes());
+    let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
+    let after = ImplicitInterest {
+        patterns: patterns.collect(),
+        made_from: Some((Arc::clone(&own.services), Arc::clone(&own.mappings))),
+    };
+    let before = std::mem::take(&mut leafs.implicit);
+    shift_implicit_interest(router, account, &before, &after);
+    if let Some(leafs) = router
+        .links
+        .relay
+        .as_mut()
+        .and_then(|it| it.leafs.get_mut(&account))
+    {
+        leafs.implicit = after;
     }
+}
 
-    /// Tells a link the present weight of a name, although that may be no news. For a route, it is
-    /// that of the leaf nodes of `origin`, or else that of the clients. A weight of 0 is told
-    /// only if it `takes_back`.
-    pub(in crate::router) fn tell_weight(
-        &mut self,
-        slot: Slot,
-        (account, name, origin): (AccountId, &[u8], Option<&[u8]>),
-        takes_back: bool,
-    ) {
-        let entry = entry_of(account, name);
-        self.links.note_listed();
-        let of_responses = u32::from(self.interest.is_for_responses(entry));
-        let of_clients = u64::from(self.weight_on_links(entry).max(of_responses));
-        let is_fading = self.links.is_fading(entry);
-        let relay = self.links.relay.take();
-        let table = relay.as_ref().and_then(|relay| relay.tables.get(&account));
-        let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
-        let mut telling = InterestLine {
-            accounts: self.interest.accounts(),
-            outboxes: self.outboxes,
-            gateway: gateway.map_or("", |(name, _)| name),
-            steps: price::LOOK_UP,
-        };
-        if let Some(link) = self.links.get_mut(slot) {
-            let weight = match (link.kind, origin) {
-                // Its subscriber may just be moving. The link is told when that is clear.
-                (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
-                (_, Some(origin)) => Some(table.map_or(0, |table| table.of_spokes(name, origin))),
-                (_, None) => Some(table.map_or(0, |table| table.weight(name, link.listener()))),
-            };
-            match weight.filter(|weight| *weight > 0 || takes_back) {
-                Some(weight) if link.kind == LinkKind::Route => {
-                    telling.tell_route(link, entry, origin.unwrap_or_default(), weight);
-                }
-                Some(weight) => telling.tell(link, entry, weight),
-                None => {}
+pub(super) fn shift_implicit_interest(
+    router: &mut Router,
+    account: AccountId,
+    before: &ImplicitInterest,
+    after: &ImplicitInterest,
+) {
+    for name in after.patterns.difference(&before.patterns) {
+        shift_inner(router, account, name, Source::Account, [0, 1]);
+    }
+    for name in before.patterns.difference(&after.patterns) {
+        shift_inner(router, account, name, Source::Account, [1, 0]);
+    }
+}
+
+/// Notes a shift, and tells the links for which it is news.
+pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChange<'_>) {
+    let Some(mut relay) = router.links.relay.take_if(|_| shift.before != shift.after) else {
+        return;
+    };
+    router.links.note_for_moving(account, shift);
+    let entry = entry_of(account, shift.name);
+    let table = relay.tables.entry(account).or_default();
+    let is_covered = table.note(shift) && entry.queue.is_empty();
+    let is_own = matches!(shift.source, Source::Clients | Source::Spoke);
+    if is_own && shift.before == 0 && relay.gateway.is_some() {
+        relay.subscribed_at.insert(account, router.now);
+    }
+    let leafs = relay.leafs.get(&account).into_iter().flat_map(|leafs| {
+        let isolated = (!shift.source.is_leaf()).then_some(&leafs.isolated);
+        leafs.open.iter().chain(isolated.into_iter().flatten())
+    });
+    let mut telling = InterestLine {
+        accounts: router.interest.accounts(),
+        outboxes: &mut router.outboxes,
+        gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
+        steps: price::SUBSCRIPTION,
+    };
+    for slot in leafs.chain(&relay.inbound).take_while(|_| !is_covered) {
+        telling.steps += price::OPERATION;
+        let link = router.links.get_mut(*slot);
+        if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
+            let weight = table.weight(shift.name, link.listener());
+            // A name can move from a part of the interest table that the list has not reached
+            // to one that it has passed.
+            let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
+            // The list will have it. A link hears of its account before that begins.
+            let is_early = shift.source == Source::Account
+                && link.edge.as_ref().is_some_and(|edge| !edge.has_list_begun);
+            if is_early {
+                continue;
+            }
+            if !is_listed || is_news(link.kind, entry, shift, weight) {
+                telling.tell(link, entry, weight);
             }
         }
-        let steps = telling.steps;
-        self.links.relay = relay;
-        self.interest.budget.charge(steps);
     }
-
-    /// Tells a link of the next name in the interest tables. Takes it back if only the permissions
-    /// `before` have imported it. Returns `false` at the end.
-    pub fn tell_relayed_next(
-        &mut self,
-        slot: Slot,
-        cursor: &mut RelayCursor,
-        before: Option<&LinkTerms>,
-    ) -> bool {
-        let Some(relay) = self.links.relay.take() else {
-            return false;
-        };
-        let mut telling = InterestLine {
-            accounts: self.interest.accounts(),
-            outboxes: self.outboxes,
-            gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
-            steps: price::LOOK_UP,
-        };
-        let has_more = telling.list_next(&relay.tables, self.links, slot, cursor, before);
-        let steps = telling.steps;
-        self.links.relay = Some(relay);
-        self.interest.budget.charge(steps);
-        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
-            (edge.has_list_begun, edge.is_listed) = (true, has_more.is_none());
+    if let Some(origin) = shift.origin.filter(|_| shift.source == Source::Spoke) {
+        let weight = table.of_spokes(shift.name, origin);
+        if is_news(LinkKind::Route, entry, shift, weight) {
+            for route in router.links.iter() {
+                telling.tell_route(route, entry, origin, weight);
+            }
         }
-        has_more.is_some()
     }
+    let steps = telling.steps;
+    if table.is_empty() {
+        relay.tables.remove(&account);
+    }
+    router.links.relay = Some(relay);
+    router.interest.budget.charge(steps);
+}
+
+/// Tells a link the present weight of a name, although that may be no news. For a route, it is
+/// that of the leaf nodes of `origin`, or else that of the clients. A weight of 0 is told
+/// only if it `takes_back`.
+pub(in crate::router) fn tell_weight(
+    router: &mut Router,
+    slot: Slot,
+    (account, name, origin): (AccountId, &[u8], Option<&[u8]>),
+    takes_back: bool,
+) {
+    let entry = entry_of(account, name);
+    router.links.note_listed();
+    let of_responses = u32::from(router.interest.is_for_responses(entry));
+    let of_clients = u64::from(announcer::weight_on_links(router, entry).max(of_responses));
+    let is_fading = router.links.is_fading(entry);
+    let relay = router.links.relay.take();
+    let table = relay.as_ref().and_then(|relay| relay.tables.get(&account));
+    let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
+    let mut telling = InterestLine {
+        accounts: router.interest.accounts(),
+        outboxes: &mut router.outboxes,
+        gateway: gateway.map_or("", |(name, _)| name),
+        steps: price::LOOK_UP,
+    };
+    if let Some(link) = router.links.get_mut(slot) {
+        let weight = match (link.kind, origin) {
+            // Its subscriber may just be moving. The link is told when that is clear.
+            (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
+            (_, Some(origin)) => Some(table.map_or(0, |table| table.of_spokes(name, origin))),
+            (_, None) => Some(table.map_or(0, |table| table.weight(name, link.listener()))),
+        };
+        match weight.filter(|weight| *weight > 0 || takes_back) {
+            Some(weight) if link.kind == LinkKind::Route => {
+                telling.tell_route(link, entry, origin.unwrap_or_default(), weight);
+            }
+            Some(weight) => telling.tell(link, entry, weight),
+            None => {}
+        }
+    }
+    let steps = telling.steps;
+    router.links.relay = relay;
+    router.interest.budget.charge(steps);
+}
+
+/// Tells a link of the next name in the interest tables. Takes it back if only the permissions
+/// `before` have imported it. Returns `false` at the end.
+pub fn tell_relayed_next(
+    router: &mut Router,
+    slot: Slot,
+    cursor: &mut RelayCursor,
+    before: Option<&LinkTerms>,
+) -> bool {
+    let Some(relay) = router.links.relay.take() else {
+        return false;
+    };
+    let mut telling = InterestLine {
+        accounts: router.interest.accounts(),
+        outboxes: &mut router.outboxes,
+        gateway: relay.gateway.as_ref().map_or("", |(name, _)| name),
+        steps: price::LOOK_UP,
+    };
+    let has_more = telling.list_next(&relay.tables, &mut router.links, slot, cursor, before);
+    let steps = telling.steps;
+    router.links.relay = Some(relay);
+    router.interest.budget.charge(steps);
+    if let Some(edge) = router.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
+        (edge.has_list_begun, edge.is_listed) = (true, has_more.is_none());
+    }
+    has_more.is_some()
 }
 
 impl Links {

@@ -6,7 +6,7 @@
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::{Audience, Memo, Recipients, Scope};
 use crate::links::LinkKind;
-use crate::router::LinkMail;
+use crate::router::{LinkMail, link_mail};
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::marks::Mark;
@@ -69,7 +69,7 @@ impl Router {
             published: published_in.map(|account| (account, message.subject.into())),
         };
         match shard {
-            Some(shard) => self.link_registry().mail(shard, LinkMail::Reply(reply)),
+            Some(shard) => link_mail::mail(self, shard, LinkMail::Reply(reply)),
             None => self.write_reply(&reply),
         }
         true

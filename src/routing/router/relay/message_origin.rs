@@ -7,7 +7,6 @@
 //! Invariant: between two steps of a turn, all facts are empty.
 
 use super::{Links, Router};
-use crate::lanes::Lanes;
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::protocol::route::marks::Mark;
 
@@ -77,83 +76,67 @@ impl Links {
     }
 }
 
-/// Sets the facts of the next message, for the links here and on the lanes alike.
-#[derive(Debug)]
-pub struct LineFacts<'a> {
-    links: &'a mut Links,
-    lanes: &'a mut Lanes,
+/// Says which leaf node the next message of a route is from.
+#[inline]
+pub fn set_origin(router: &mut Router, origin: &[u8]) {
+    change_passing(
+        router,
+        |passing| passing.origin != origin,
+        |passing| origin.clone_into(&mut passing.origin),
+    );
 }
 
-impl Router {
-    #[inline]
-    pub fn line_facts(&mut self) -> LineFacts<'_> {
-        LineFacts {
-            links: &mut self.links,
-            lanes: &mut self.lanes,
-        }
+/// Says which mark the reply subject of the next message has had.
+pub fn set_mark(router: &mut Router, mark: Option<Mark>) {
+    change_passing(
+        router,
+        |passing| passing.mark != mark,
+        |passing| passing.mark = mark,
+    );
+}
+
+#[inline]
+pub fn set_api_turn(router: &mut Router, turn: ApiTurn) {
+    change_passing(
+        router,
+        |passing| passing.api_turn != turn,
+        |passing| passing.api_turn = turn,
+    );
+}
+
+/// Follows an [`Item::MessageOrigin`](crate::lanes::Item::MessageOrigin).
+#[inline(never)]
+pub fn note_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
+    if let Some(relay) = &mut router.links.relay {
+        relay.passing_from[peer.index()].unpack(packed);
+    }
+    pass_from(router, peer);
+}
+
+/// The next messages come from this shard. From the own one, they come without facts.
+#[inline]
+pub fn pass_from(router: &mut Router, shard: ShardId) {
+    if let Some(relay) = &mut router.links.relay
+        && let Some(next) = relay.passing_from.get(shard.index())
+        && *next != relay.passing
+    {
+        let passing = &mut relay.passing;
+        (passing.mark, passing.api_turn) = (next.mark, next.api_turn);
+        passing.origin.clone_from(&next.origin);
+        router.lanes.set_passing(|into| passing.pack(into));
     }
 }
 
-impl LineFacts<'_> {
-    /// Says which leaf node the next message of a route is from.
-    #[inline]
-    pub fn set_origin(&mut self, origin: &[u8]) {
-        self.change_passing(
-            |passing| passing.origin != origin,
-            |passing| origin.clone_into(&mut passing.origin),
-        );
-    }
-
-    /// Says which mark the reply subject of the next message has had.
-    pub fn set_mark(&mut self, mark: Option<Mark>) {
-        self.change_passing(
-            |passing| passing.mark != mark,
-            |passing| passing.mark = mark,
-        );
-    }
-
-    #[inline]
-    pub fn set_api_turn(&mut self, turn: ApiTurn) {
-        self.change_passing(
-            |passing| passing.api_turn != turn,
-            |passing| passing.api_turn = turn,
-        );
-    }
-
-    /// Follows an [`Item::MessageOrigin`](crate::lanes::Item::MessageOrigin).
-    #[inline(never)]
-    pub fn note_passing(&mut self, peer: ShardId, packed: &[u8]) {
-        if let Some(relay) = &mut self.links.relay {
-            relay.passing_from[peer.index()].unpack(packed);
-        }
-        self.pass_from(peer);
-    }
-
-    /// The next messages come from this shard. From the own one, they come without facts.
-    #[inline]
-    pub fn pass_from(&mut self, shard: ShardId) {
-        if let Some(relay) = &mut self.links.relay
-            && let Some(next) = relay.passing_from.get(shard.index())
-            && *next != relay.passing
-        {
-            let passing = &mut relay.passing;
-            (passing.mark, passing.api_turn) = (next.mark, next.api_turn);
-            passing.origin.clone_from(&next.origin);
-            self.lanes.set_passing(|into| passing.pack(into));
-        }
-    }
-
-    #[inline]
-    fn change_passing(
-        &mut self,
-        differs: impl FnOnce(&MessageOrigin) -> bool,
-        change: impl FnOnce(&mut MessageOrigin),
-    ) {
-        let passing = self.links.relay.as_mut().map(|relay| &mut relay.passing);
-        if let Some(passing) = passing.filter(|passing| differs(passing)) {
-            change(passing);
-            self.lanes.set_passing(|into| passing.pack(into));
-        }
+#[inline]
+fn change_passing(
+    router: &mut Router,
+    differs: impl FnOnce(&MessageOrigin) -> bool,
+    change: impl FnOnce(&mut MessageOrigin),
+) {
+    let passing = router.links.relay.as_mut().map(|relay| &mut relay.passing);
+    if let Some(passing) = passing.filter(|passing| differs(passing)) {
+        change(passing);
+        router.lanes.set_passing(|into| passing.pack(into));
     }
 }
 

@@ -22,16 +22,13 @@
 mod forwarding_rules;
 mod hub_requests;
 mod interest_table;
-mod interest_updates;
+pub mod interest_updates;
 mod marked_replies;
-mod message_origin;
+pub mod message_origin;
 mod mqtt_copies;
-mod remote_subscriptions;
-mod reply_routes;
+pub mod remote_subscriptions;
+pub mod reply_routes;
 
-use super::announcer::Announcer;
-use super::interest_bootstrap::LinkPreparer;
-use super::link_directory::LinkRegistry;
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Cursor;
 use crate::links::LinkKind;
@@ -54,7 +51,6 @@ pub use marked_replies::MarkedReply;
 pub use message_origin::{API_GROUP_PREFIX, ApiTurn};
 pub(super) use mqtt_copies::{NotedTail, imports_copy};
 pub use remote_subscriptions::Relayed;
-pub(super) use reply_routes::ReplyRouter;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
@@ -138,6 +134,21 @@ impl Relay {
         };
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert_eq!(
+            self.passing,
+            MessageOrigin::default(),
+            "no message is being routed"
+        );
+        for leafs in self.leafs.values() {
+            assert_eq!(
+                leafs.open.len() + leafs.isolated.len(),
+                leafs.by_origin.len()
+            );
+        }
+        self.reply_routes.check_invariants();
+    }
+
     fn remove(&mut self, slot: Slot, edge: &Edge) {
         self.inbound.remove(&slot);
         self.outbound.remove(&slot);
@@ -212,63 +223,58 @@ impl Router {
     }
 }
 
-impl LinkPreparer<'_> {
-    /// From now on the server can have leaf nodes, if it `may_have_leafs`, and gateways. At the
-    /// first call it must have no routes yet. `gateway` has the name of the server's gateway and
-    /// the id of the server.
-    pub fn begin_relaying(&mut self, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
-        if let Some(relay) = &mut self.links.relay {
-            relay.may_have_leafs |= may_have_leafs;
-            return;
-        }
-        self.links.relay = Some(Box::new(Relay {
-            gateway: gateway.map(|(name, server)| (name.to_owned(), Mark::new(name, server))),
-            passing_from: vec![MessageOrigin::default(); self.lanes.peers().count() + 1],
-            may_have_leafs,
-            ..Relay::default()
-        }));
-        let mut cursor = Cursor::default();
-        while self.links.takes_links() && self.announcer().index_next_clients(&mut cursor) {}
+/// From now on the server can have leaf nodes, if it `may_have_leafs`, and gateways. At the
+/// first call it must have no routes yet. `gateway` has the name of the server's gateway and
+/// the id of the server.
+pub fn begin_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
+    if let Some(relay) = &mut router.links.relay {
+        relay.may_have_leafs |= may_have_leafs;
+        return;
     }
+    router.links.relay = Some(Box::new(Relay {
+        gateway: gateway.map(|(name, server)| (name.to_owned(), Mark::new(name, server))),
+        passing_from: vec![MessageOrigin::default(); router.lanes.peers().count() + 1],
+        may_have_leafs,
+        ..Relay::default()
+    }));
+    let mut cursor = Cursor::default();
+    while router.links.takes_links() && index_next_clients(router, &mut cursor) {}
 }
 
-impl Announcer<'_> {
-    /// Puts the clients' subscriptions of the next pattern into the interest tables. Returns
-    /// `false` at the end.
-    pub(super) fn index_next_clients(&mut self, cursor: &mut Cursor) -> bool {
-        let mut found = Vec::new();
-        let has_more = self.interest.walk_ledger(cursor, |entry, weight| {
-            found.push((entry.account, name_of(entry.pattern, entry.queue), weight));
-        });
-        self.interest.budget.charge(price::NODE);
-        for (account, name, weight) in found {
-            self.relay_clients(account, &name, weight);
-        }
-        has_more
+/// Puts the clients' subscriptions of the next pattern into the interest tables. Returns
+/// `false` at the end.
+pub(super) fn index_next_clients(router: &mut Router, cursor: &mut Cursor) -> bool {
+    let mut found = Vec::new();
+    let has_more = router.interest.walk_ledger(cursor, |entry, weight| {
+        found.push((entry.account, name_of(entry.pattern, entry.queue), weight));
+    });
+    router.interest.budget.charge(price::NODE);
+    for (account, name, weight) in found {
+        interest_updates::relay_clients(router, account, &name, weight);
     }
+    has_more
 }
 
-impl LinkRegistry<'_> {
-    /// Takes a link away from this shard. Returns its name, if it was here.
-    pub(super) fn remove_link(&mut self, slot: Slot) -> Option<LinkName> {
-        let link = self.links.remove(slot)?;
-        self.links.moving.end(slot);
-        let (Some(edge), Some(relay)) = (&link.edge, &mut self.links.relay) else {
-            return Some(link.name());
-        };
-        relay.remove(slot, edge);
-        let is_deserted = |account: &AccountId| {
-            let leafs = relay.leafs.get(account);
-            leafs.is_some_and(|leafs| leafs.by_origin.is_empty())
-        };
-        if let Some(account) = edge.account.filter(is_deserted) {
-            let leafs = relay.leafs.remove(&account).unwrap_or_default();
-            self.announcer().shift_implicit_interest(
-                account,
-                &leafs.implicit,
-                &ImplicitInterest::default(),
-            );
-        }
-        Some(link.name())
+/// Takes a link away from this shard. Returns its name, if it was here.
+pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkName> {
+    let link = router.links.remove(slot)?;
+    router.links.moving.end(slot);
+    let (Some(edge), Some(relay)) = (&link.edge, &mut router.links.relay) else {
+        return Some(link.name());
+    };
+    relay.remove(slot, edge);
+    let is_deserted = |account: &AccountId| {
+        let leafs = relay.leafs.get(account);
+        leafs.is_some_and(|leafs| leafs.by_origin.is_empty())
+    };
+    if let Some(account) = edge.account.filter(is_deserted) {
+        let leafs = relay.leafs.remove(&account).unwrap_or_default();
+        interest_updates::shift_implicit_interest(
+            router,
+            account,
+            &leafs.implicit,
+            &ImplicitInterest::default(),
+        );
     }
+    Some(link.name())
 }

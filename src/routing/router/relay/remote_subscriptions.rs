@@ -10,17 +10,14 @@
 
 use super::interest_table::{self, Name, WeightChange};
 use super::interest_updates::entry_of;
-use super::{Links, Router};
-use crate::interest::{Entry, Interest, InterestUpdate, Layer, LinkInterest, RemoteSubscription};
-use crate::lanes::Lanes;
+use super::{Links, Router, interest_updates};
+use crate::interest::{Entry, InterestUpdate, Layer, LinkInterest, RemoteSubscription};
 use crate::links::{LinkKind, Source};
-use crate::router::announcer::Announcer;
-use crate::router::{LimitExceeded, Outboxes};
+use crate::router::LimitExceeded;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::{AccountId, ShardSet};
 
@@ -102,7 +99,7 @@ impl Links {
     fn readers_for(&self, kind: LinkKind) -> ShardSet {
         let is_heard = |may_have_leafs| may_have_leafs || kind != LinkKind::GatewayOut;
         match &self.relay {
-            Some(relay) if is_heard(relay.may_have_leafs) => self.preparation.readers,
+            Some(relay) if is_heard(relay.may_have_leafs) => self.preparation.readers(),
             _ => ShardSet::EMPTY,
         }
     }
@@ -114,167 +111,136 @@ impl Links {
     }
 }
 
-/// Takes the subscriptions that other servers announce, and tells the other shards of them.
-#[derive(Debug)]
-pub struct RemoteSubscriptions<'a> {
-    interest: &'a mut Interest,
-    links: &'a mut Links,
-    lanes: &'a mut Lanes,
-    outboxes: &'a mut Outboxes,
-    now: Now,
+/// Passes on what a link has announced.
+pub fn relay(
+    router: &mut Router,
+    relayed: &mut Relayed,
+    entry: Entry<'_>,
+    tag: &[u8],
+    weight: u32,
+) {
+    if !router.links.relays() {
+        return;
+    }
+    if relayed.weights.is_empty() {
+        (relayed.informed, relayed.catching_up) = (router.links.readers_for(relayed.kind), None);
+    }
+    let name = interest_table::name_of(entry.pattern, entry.queue);
+    let key = (entry.account, name, tag.into());
+    let before = match weight {
+        0 => relayed.weights.remove(&key),
+        _ => relayed.weights.insert(key.clone(), weight),
+    };
+    let weights = [before.unwrap_or(0), weight];
+    share_shift(router, relayed, &key, weights, relayed.readers_of(&key));
 }
 
-impl Router {
-    #[inline]
-    pub fn remote_subscriptions(&mut self) -> RemoteSubscriptions<'_> {
-        RemoteSubscriptions {
-            interest: &mut self.interest,
-            links: &mut self.links,
-            lanes: &mut self.lanes,
-            outboxes: &mut self.outboxes,
-            now: self.now,
+/// Takes back what a link has announced, as far as the budget allows. Returns whether that was
+/// all.
+pub fn end_some_relayed(router: &mut Router, relayed: &mut Relayed) -> bool {
+    while let Some((key, before)) = relayed.weights.pop_first() {
+        router.interest.budget.charge(price::OPERATION);
+        share_shift(router, relayed, &key, [before, 0], relayed.readers_of(&key));
+        if router.interest.budget.is_spent() {
+            break;
         }
+    }
+    relayed.weights.is_empty()
+}
+
+/// Gives new readers the next name of a link.
+pub fn inform_readers(router: &mut Router, relayed: &mut Relayed) {
+    router.interest.budget.charge(price::OPERATION);
+    let (readers, last) = relayed.catching_up.take().unzip();
+    let all = router.links.readers_for(relayed.kind);
+    let readers = readers.unwrap_or_else(|| all.without(relayed.informed));
+    let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+    match relayed.weights.range((after, Bound::Unbounded)).next() {
+        Some((key, weight)) => {
+            share_shift(router, relayed, key, [0, *weight], readers);
+            relayed.catching_up = Some((readers, key.clone()));
+        }
+        None => relayed.informed = relayed.informed.union(readers),
     }
 }
 
-impl RemoteSubscriptions<'_> {
-    #[inline]
-    fn announcer(&mut self) -> Announcer<'_> {
-        Announcer {
-            interest: self.interest,
-            links: self.links,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
+/// Changes a weight in the interest tables of these shards.
+fn share_shift(
+    router: &mut Router,
+    relayed: &Relayed,
+    (account, name, tag): &Tagged,
+    [before, after]: [u32; 2],
+    readers: ShardSet,
+) {
+    if before == after || readers.is_empty() {
+        return;
     }
-
-    /// Passes on what a link has announced.
-    pub fn relay(&mut self, relayed: &mut Relayed, entry: Entry<'_>, tag: &[u8], weight: u32) {
-        if !self.links.relays() {
-            return;
-        }
-        if relayed.weights.is_empty() {
-            (relayed.informed, relayed.catching_up) = (self.links.readers_for(relayed.kind), None);
-        }
-        let name = interest_table::name_of(entry.pattern, entry.queue);
-        let key = (entry.account, name, tag.into());
-        let before = match weight {
-            0 => relayed.weights.remove(&key),
-            _ => relayed.weights.insert(key.clone(), weight),
-        };
-        let weights = [before.unwrap_or(0), weight];
-        self.share_shift(relayed, &key, weights, relayed.readers_of(&key));
+    let (own, (source, origin)) = (router.lanes.shard(), relayed.source_of(tag));
+    if readers != ShardSet::only(own) {
+        let number = SOURCES.iter().position(|one| *one == source);
+        let number = number.expect("the source is a link") as u64;
+        let mut facts = Vec::new();
+        facts.numbers(&[readers.bits(), number, before.into()]);
+        facts.extend_from_slice(origin.as_deref().unwrap_or_default());
+        let wants = InterestUpdate::new(Layer::interest_table(*account), name, &facts, after);
+        router.lanes.announce_change(&wants);
+        router.interest.budget.charge(price::SUBSCRIPTION);
     }
-
-    /// Takes back what a link has announced, as far as the budget allows. Returns whether that was
-    /// all.
-    pub fn end_some_relayed(&mut self, relayed: &mut Relayed) -> bool {
-        while let Some((key, before)) = relayed.weights.pop_first() {
-            self.interest.budget.charge(price::OPERATION);
-            self.share_shift(relayed, &key, [before, 0], relayed.readers_of(&key));
-            if self.interest.budget.is_spent() {
-                break;
-            }
-        }
-        relayed.weights.is_empty()
-    }
-
-    /// Gives new readers the next name of a link.
-    pub fn inform_readers(&mut self, relayed: &mut Relayed) {
-        self.interest.budget.charge(price::OPERATION);
-        let (readers, last) = relayed.catching_up.take().unzip();
-        let all = self.links.readers_for(relayed.kind);
-        let readers = readers.unwrap_or_else(|| all.without(relayed.informed));
-        let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        match relayed.weights.range((after, Bound::Unbounded)).next() {
-            Some((key, weight)) => {
-                self.share_shift(relayed, key, [0, *weight], readers);
-                relayed.catching_up = Some((readers, key.clone()));
-            }
-            None => relayed.informed = relayed.informed.union(readers),
-        }
-    }
-
-    /// Changes a weight in the interest tables of these shards.
-    fn share_shift(
-        &mut self,
-        relayed: &Relayed,
-        (account, name, tag): &Tagged,
-        [before, after]: [u32; 2],
-        readers: ShardSet,
-    ) {
-        if before == after || readers.is_empty() {
-            return;
-        }
-        let (own, (source, origin)) = (self.lanes.shard(), relayed.source_of(tag));
-        if readers != ShardSet::only(own) {
-            let number = SOURCES.iter().position(|one| *one == source);
-            let number = number.expect("the source is a link") as u64;
-            let mut facts = Vec::new();
-            facts.numbers(&[readers.bits(), number, before.into()]);
-            facts.extend_from_slice(origin.as_deref().unwrap_or_default());
-            let wants = InterestUpdate::new(Layer::interest_table(*account), name, &facts, after);
-            self.lanes.announce_change(&wants);
-            self.interest.budget.charge(price::SUBSCRIPTION);
-        }
-        if readers.contains(own) {
-            let shift = WeightChange {
-                name,
-                source,
-                origin: origin.as_ref(),
-                before,
-                after,
-            };
-            self.announcer().shift(*account, &shift);
-        }
-    }
-
-    /// Follows what another shard has announced in `share_shift`.
-    pub(in crate::router) fn note_shift(&mut self, wants: &InterestUpdate<'_>) {
-        let mut facts = wants.queue;
-        let [readers, source, before] = facts.numbers().expect("a shard has packed them");
-        if !ShardSet::from_bits(readers).contains(self.lanes.shard()) {
-            return;
-        }
-        let source = SOURCES[usize::try_from(source).unwrap_or(usize::MAX)];
-        let origin = source.is_leaf().then(|| Arc::from(facts));
+    if readers.contains(own) {
         let shift = WeightChange {
-            name: wants.pattern,
+            name,
             source,
             origin: origin.as_ref(),
-            before: u32::try_from(before).expect("it was a weight"),
-            after: wants.weight,
+            before,
+            after,
         };
-        self.announcer().shift(wants.layer.account(), &shift);
+        interest_updates::shift(router, *account, &shift);
     }
 }
 
-impl RemoteSubscriptions<'_> {
-    /// Notes what a link wants, and announces it to the other shards. Returns whether the link had
-    /// wanted it before.
-    ///
-    /// # Errors
-    /// If the pattern or the group is one too many.
-    pub fn set_link_interest(
-        &mut self,
-        wanted: &mut LinkInterest,
-        wish: &RemoteSubscription<'_>,
-        weight: u32,
-    ) -> Result<bool, LimitExceeded> {
-        let Self {
-            interest, lanes, ..
-        } = self;
-        wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
+/// Follows what another shard has announced in `share_shift`.
+pub(in crate::router) fn note_shift(router: &mut Router, wants: &InterestUpdate<'_>) {
+    let mut facts = wants.queue;
+    let [readers, source, before] = facts.numbers().expect("a shard has packed them");
+    if !ShardSet::from_bits(readers).contains(router.lanes.shard()) {
+        return;
     }
+    let source = SOURCES[usize::try_from(source).unwrap_or(usize::MAX)];
+    let origin = source.is_leaf().then(|| Arc::from(facts));
+    let shift = WeightChange {
+        name: wants.pattern,
+        source,
+        origin: origin.as_ref(),
+        before: u32::try_from(before).expect("it was a weight"),
+        after: wants.weight,
+    };
+    interest_updates::shift(router, wants.layer.account(), &shift);
+}
 
-    /// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
-    pub fn end_some_link_interest(&mut self, wanted: &mut LinkInterest) -> bool {
-        let Self {
-            interest, lanes, ..
-        } = self;
-        while wanted.end_one(interest, &mut |wants| lanes.announce(wants))
-            && !interest.budget.is_spent()
-        {}
-        wanted.is_empty()
-    }
+/// Notes what a link wants, and announces it to the other shards. Returns whether the link had
+/// wanted it before.
+///
+/// # Errors
+/// If the pattern or the group is one too many.
+pub fn set_link_interest(
+    router: &mut Router,
+    wanted: &mut LinkInterest,
+    wish: &RemoteSubscription<'_>,
+    weight: u32,
+) -> Result<bool, LimitExceeded> {
+    let Router {
+        interest, lanes, ..
+    } = router;
+    wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
+}
+
+/// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
+pub fn end_some_link_interest(router: &mut Router, wanted: &mut LinkInterest) -> bool {
+    let Router {
+        interest, lanes, ..
+    } = router;
+    while wanted.end_one(interest, &mut |wants| lanes.announce(wants))
+        && !interest.budget.is_spent()
+    {}
+    wanted.is_empty()
 }

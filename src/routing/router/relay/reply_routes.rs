@@ -15,12 +15,9 @@
 //! time.
 
 use super::forwarding_rules::UNKNOWN_FOR;
-use super::{LinkName, Links, OpenLink, Router};
-use crate::interest::{Interest, InterestUpdate, Layer, Memo, Recipients, ReplyRoute, Scope};
-use crate::lanes::Lanes;
+use super::{LinkName, Links, OpenLink, Router, interest_updates};
+use crate::interest::{InterestUpdate, Layer, Memo, Recipients, ReplyRoute, Scope};
 use crate::links::{LinkKind, Source};
-use crate::router::Outboxes;
-use crate::router::announcer::Announcer;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -52,14 +49,22 @@ struct PendingRoute {
     /// miss the subscribers on the first one.
     is_detour: bool,
     /// The shard has had interest tables when it began.
-    is_in_book: bool,
+    is_in_table: bool,
 }
 
 impl ReplyRoutes {
+    pub(super) fn check_invariants(&self) {
+        let count: usize = self.all.values().map(Vec::len).sum();
+        assert_eq!(self.counts.values().sum::<usize>(), count);
+        assert!(
+            (count..=ROUTES_MAX).contains(&self.ends.len()),
+            "each route has an end"
+        );
+    }
     #[inline]
     fn find(&self, link: LinkName, account: AccountId, reply: &[u8]) -> Option<&PendingRoute> {
-        let mut routed_replies = self.all.get(reply)?.iter();
-        routed_replies.find(|route| route.link == link && route.account == account)
+        let mut routes = self.all.get(reply)?.iter();
+        routes.find(|route| route.link == link && route.account == account)
     }
 }
 
@@ -72,10 +77,10 @@ impl Links {
         account: AccountId,
         subject: &[u8],
     ) -> Option<Mark> {
-        let routed_replies = self
+        let routes = self
             .reply_routes()
-            .filter(|routed_replies| !routed_replies.all.is_empty())?;
-        Some(routed_replies.find(link.name(), account, subject)?.mark)
+            .filter(|routes| !routes.all.is_empty())?;
+        Some(routes.find(link.name(), account, subject)?.mark)
     }
 
     /// When `end_old_reply_routes` has something to do.
@@ -90,10 +95,8 @@ impl Links {
         let all = self
             .reply_routes()
             .into_iter()
-            .flat_map(|routed_replies| &routed_replies.all);
-        let own = all.filter(|(_, routed_replies)| {
-            routed_replies.iter().any(|route| route.account == account)
-        });
+            .flat_map(|routes| &routes.all);
+        let own = all.filter(|(_, routes)| routes.iter().any(|route| route.account == account));
         own.map(|(reply, _)| reply.clone()).collect()
     }
 
@@ -103,278 +106,249 @@ impl Links {
     }
 }
 
-/// Begins, renews and ends the reply routes.
-#[derive(Debug)]
-pub struct ReplyRouter<'a> {
-    pub(in crate::router) interest: &'a mut Interest,
-    pub(in crate::router) links: &'a mut Links,
-    pub(in crate::router) lanes: &'a mut Lanes,
-    pub(in crate::router) outboxes: &'a mut Outboxes,
-    pub(in crate::router) now: Now,
+/// A message with a marked reply subject has come on the link `from`.
+pub fn begin_reply_route(
+    router: &mut Router,
+    from: Slot,
+    account: AccountId,
+    reply: &[u8],
+    mark: Mark,
+) {
+    let is_it = |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
+    let gateway = router.links.peers().find(is_it);
+    // A leaf node must not lead replies to a cluster of its choice.
+    let leaf = router.links.get(from).filter(|link| link.kind.is_leaf());
+    let is_literal = Pattern::new(reply).is_some_and(Pattern::is_literal);
+    let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
+        return;
+    };
+    let (name, is_gateway) = (link.name(), leaf.is_none());
+    // nats-server does not do that with the responses of service imports.
+    let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
+    // Only the shard of the link knows whether the reply route has been replaced.
+    let is_here = router.links.named(name).is_some();
+    let routes = router.links.reply_routes();
+    if routes.is_none_or(|routes| is_here && routes.find(name, account, reply).is_some())
+        || !is_here && is_told_elsewhere(router, name, account, reply)
+    {
+        return;
+    }
+    // A wildcard that is known may be of another client than the requester.
+    let (is_covered, has_others) = recipients_of_reply(router, name, account, reply);
+    if is_covered && (!is_gateway || router.interest.is_linked(account, reply)) {
+        return;
+    }
+    let mut facts = mark.to_bytes().as_flattened().to_vec();
+    let flags = [name.is_accepted_leaf, publishes_anew && has_others].map(u64::from);
+    let ends_at = router.now.after(UNKNOWN_FOR).nanos();
+    facts.numbers(&[name.number.0, flags[0], flags[1], ends_at]);
+    let wants = InterestUpdate::new(Layer::reply_routes(account), reply, &facts, 1);
+    router.lanes.announce_change(&wants);
+    note_reply_route(router, &wants);
 }
 
-impl Router {
-    #[inline]
-    pub fn reply_router(&mut self) -> ReplyRouter<'_> {
-        ReplyRouter {
-            interest: &mut self.interest,
-            links: &mut self.links,
-            lanes: &mut self.lanes,
-            outboxes: &mut self.outboxes,
-            now: self.now,
+/// Whether the gateway of another shard is known to have told of exactly this subject. That
+/// shard announces what its gateways want together, so it must have no other one.
+fn is_told_elsewhere(router: &Router, gateway: LinkName, account: AccountId, reply: &[u8]) -> bool {
+    let shard = router.links.shard_of(gateway);
+    let dialled = router
+        .links
+        .peers()
+        .filter(|it| it.kind == LinkKind::GatewayOut);
+    let there = dialled.filter(|link| router.links.shard_of(link.name()) == shard);
+    let wanting = router.interest.shards_with_gateway_for(account, reply);
+    shard.is_some_and(|shard| wanting.contains(shard)) && there.count() == 1
+}
+
+/// Whether a link is known to get a reply, and whether the reply may have other recipients.
+fn recipients_of_reply(
+    router: &mut Router,
+    link: LinkName,
+    account: AccountId,
+    reply: &[u8],
+) -> (bool, bool) {
+    let slot = router.links.named(link).map(|link| link.id.slot);
+    let scope = Scope::published(account);
+    let known = router.interest.answer(scope, reply, &mut Memo::default());
+    match known.map(|known| known.answer.recipients()) {
+        None | Some(Recipients::None) => (false, false),
+        Some(Recipients::Many(all)) if slot.is_some_and(|slot| all.links.contains(&slot)) => {
+            let is_alone = all.targets.is_empty() && all.groups.is_empty();
+            let has_others = !is_alone || !all.shards.is_empty() || all.links.len() > 1;
+            (true, has_others)
         }
+        Some(_) => (false, true),
     }
 }
 
-impl ReplyRouter<'_> {
-    #[inline]
-    fn announcer(&mut self) -> Announcer<'_> {
-        Announcer {
-            interest: self.interest,
-            links: self.links,
-            outboxes: self.outboxes,
-            now: self.now,
-        }
-    }
-
-    /// A message with a marked reply subject has come on the link `from`.
-    pub fn begin_reply_route(&mut self, from: Slot, account: AccountId, reply: &[u8], mark: Mark) {
-        let is_it =
-            |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
-        let gateway = self.links.peers().find(is_it);
-        // A leaf node must not lead replies to a cluster of its choice.
-        let leaf = self.links.get(from).filter(|link| link.kind.is_leaf());
-        let is_literal = Pattern::new(reply).is_some_and(Pattern::is_literal);
-        let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
-            return;
-        };
-        let (name, is_gateway) = (link.name(), leaf.is_none());
-        // nats-server does not do that with the responses of service imports.
-        let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
-        // Only the shard of the link knows whether the reply route has been replaced.
-        let is_here = self.links.named(name).is_some();
-        let routed_replies = self.links.reply_routes();
-        if routed_replies.is_none_or(|routed_replies| {
-            is_here && routed_replies.find(name, account, reply).is_some()
-        }) || !is_here && self.is_told_elsewhere(name, account, reply)
-        {
-            return;
-        }
-        // A wildcard that is known may be of another client than the requester.
-        let (is_covered, has_others) = self.recipients_of_reply(name, account, reply);
-        if is_covered && (!is_gateway || self.interest.is_linked(account, reply)) {
-            return;
-        }
-        let mut facts = mark.to_bytes().as_flattened().to_vec();
-        let flags = [name.is_accepted_leaf, publishes_anew && has_others].map(u64::from);
-        let ends_at = self.now.after(UNKNOWN_FOR).nanos();
-        facts.numbers(&[name.number.0, flags[0], flags[1], ends_at]);
-        let wants = InterestUpdate::new(Layer::reply_routes(account), reply, &facts, 1);
-        self.lanes.announce_change(&wants);
-        self.note_reply_route(&wants);
-    }
-
-    /// Whether the gateway of another shard is known to have told of exactly this subject. That
-    /// shard announces what its gateways want together, so it must have no other one.
-    fn is_told_elsewhere(&self, gateway: LinkName, account: AccountId, reply: &[u8]) -> bool {
-        let shard = self.links.shard_of(gateway);
-        let dialled = self
-            .links
-            .peers()
-            .filter(|it| it.kind == LinkKind::GatewayOut);
-        let there = dialled.filter(|link| self.links.shard_of(link.name()) == shard);
-        let wanting = self.interest.shards_with_gateway_for(account, reply);
-        shard.is_some_and(|shard| wanting.contains(shard)) && there.count() == 1
-    }
-
-    /// Whether a link is known to get a reply, and whether the reply may have other recipients.
-    fn recipients_of_reply(
-        &mut self,
-        link: LinkName,
-        account: AccountId,
-        reply: &[u8],
-    ) -> (bool, bool) {
-        let slot = self.links.named(link).map(|link| link.id.slot);
-        let scope = Scope::published(account);
-        let known = self.interest.answer(scope, reply, &mut Memo::default());
-        match known.map(|known| known.answer.recipients()) {
-            None | Some(Recipients::None) => (false, false),
-            Some(Recipients::Many(all)) if slot.is_some_and(|slot| all.links.contains(&slot)) => {
-                let is_alone = all.targets.is_empty() && all.groups.is_empty();
-                let has_others = !is_alone || !all.shards.is_empty() || all.links.len() > 1;
-                (true, has_others)
-            }
-            Some(_) => (false, true),
-        }
-    }
-
-    /// Follows what `begin_reply_route` has announced, on any shard.
-    pub(in crate::router) fn note_reply_route(&mut self, wants: &InterestUpdate<'_>) {
-        let (account, reply) = (wants.layer.account(), wants.pattern);
-        let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
-        let numbers = facts.numbers().expect("they follow the mark");
-        let [number, is_accepted_leaf, is_detour, ends_at] = numbers;
-        let ends_at = Now::ZERO.after(Duration::from_nanos(ends_at));
-        let link = LinkName {
-            number: ClientNumber(number),
-            is_accepted_leaf: is_accepted_leaf > 0,
-        };
-        let is_in_book = self.links.has_interest_tables();
-        let routed_replies = self
-            .links
-            .relay
-            .as_mut()
-            .map(|relay| &mut relay.reply_routes);
-        // A shard without sessions may have slept through it.
-        let routed_replies = routed_replies.filter(|_| self.now < ends_at);
-        let Some(routed_replies) = routed_replies
-            .filter(|routed_replies| routed_replies.find(link, account, reply).is_none())
-        else {
-            return;
-        };
-        routed_replies
-            .all
-            .entry(reply.into())
-            .or_default()
-            .push(PendingRoute {
-                link,
-                account,
-                mark,
-                is_detour: is_detour > 0,
-                is_in_book,
-            });
-        *routed_replies.counts.entry(link).or_default() += 1;
-        routed_replies
-            .ends
-            .push_back((ends_at, link, account, reply.into()));
-        self.renew_reply_route(account, reply);
-        self.announcer()
-            .shift_inner(account, reply, Source::Gateway, [0, is_in_book.into()]);
-        self.end_old_reply_routes();
-    }
-
-    pub fn end_old_reply_routes(&mut self) {
-        while let Some(relay) = &mut self.links.relay {
-            let ends = &mut relay.reply_routes.ends;
-            let is_due = ends.len() > ROUTES_MAX || ends.front().is_some_and(|it| it.0 <= self.now);
-            let Some((_, link, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
-                return;
-            };
-            self.end_reply_route(link, account, &reply);
-        }
-    }
-
-    /// A link has told of a plain subscription: the reply routes that it serves are not needed.
-    #[inline]
-    pub fn replace_reply_routes(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
-        if self.links.reply_route_ends_at().is_some() {
-            self.end_served_routes(slot, account, pattern);
-        }
-    }
-
-    #[inline(never)]
-    fn end_served_routes(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
-        let Some(link) = self.links.get(slot).map(OpenLink::name) else {
-            return;
-        };
-        if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-            let route =
-                (self.links.reply_routes()).and_then(|all| all.find(link, account, pattern));
-            if route.is_some_and(|route| !route.is_detour) {
-                self.end_reply_route(link, account, pattern);
-            }
-            return;
-        }
-        let is_served = |route: &PendingRoute, reply: &[u8]| {
-            route.account == account && !route.is_detour && matches(pattern, reply)
-        };
-        for (account, reply) in self.reply_routes_on(link, is_served) {
-            self.end_reply_route(link, account, &reply);
-        }
-    }
-
-    /// A link has begun, ended or moved.
-    pub(in crate::router) fn renew_reply_routes_on(&mut self, link: LinkName) {
-        for (account, reply) in self.reply_routes_on(link, |_, _| true) {
-            self.renew_reply_route(account, &reply);
-        }
-    }
-
-    /// The accounts and subjects of some reply routes of a link.
-    fn reply_routes_on(
-        &mut self,
-        link: LinkName,
-        is_wanted: impl Fn(&PendingRoute, &[u8]) -> bool,
-    ) -> Vec<(AccountId, Box<[u8]>)> {
-        let routed_replies = self.links.reply_routes();
-        let Some(routed_replies) =
-            routed_replies.filter(|routed_replies| routed_replies.counts.contains_key(&link))
-        else {
-            return Vec::new();
-        };
-        let mut found = Vec::new();
-        for (reply, all) in &routed_replies.all {
-            let own = all
-                .iter()
-                .filter(|it| it.link == link && is_wanted(it, reply));
-            found.extend(own.map(|route| (route.account, reply.clone())));
-        }
-        self.interest
-            .budget
-            .charge(routed_replies.all.len() * price::NODE);
-        found
-    }
-
-    /// Lets the messages of a subject go where the links of its reply routes are now.
-    fn renew_reply_route(&mut self, account: AccountId, reply: &[u8]) {
-        let links = &self.links;
-        let all = links
-            .reply_routes()
-            .and_then(|routed_replies| routed_replies.all.get(reply));
-        let mut found: Option<ReplyRoute> = None;
-        for route in all.into_iter().flatten().filter(|it| it.account == account) {
-            let slot = links.named(route.link).map(|link| link.id.slot);
-            let shard = links.shard_of(route.link);
-            if slot.is_none() && shard.is_none() {
-                continue;
-            }
-            let found = found.get_or_insert_default();
-            if route.is_detour {
-                *found = ReplyRoute::default();
-            }
-            found.links.extend(slot);
-            shard.into_iter().for_each(|it| found.shards.insert(it));
-            if route.is_detour {
-                found.is_detour = true;
-                break;
-            }
-        }
-        self.interest.set_reply_route(account, reply, found);
-    }
-
-    fn end_reply_route(&mut self, link: LinkName, account: AccountId, reply: &[u8]) {
-        let Some(relay) = &mut self.links.relay else {
-            return;
-        };
-        let ReplyRoutes { all, counts, .. } = &mut relay.reply_routes;
-        let Some(routed_replies) = all.get_mut(reply) else {
-            return;
-        };
-        let is_it = |route: &mut PendingRoute| route.link == link && route.account == account;
-        let Some(route) = routed_replies.extract_if(.., is_it).next() else {
-            return;
-        };
-        if routed_replies.is_empty() {
-            all.remove(reply);
-        }
-        let left = counts.remove(&link).map_or(0, |count| count - 1);
-        counts.extend((left > 0).then_some((link, left)));
-        self.renew_reply_route(account, reply);
-        self.announcer().shift_inner(
+/// Follows what `begin_reply_route` has announced, on any shard.
+pub(in crate::router) fn note_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
+    let (account, reply) = (wants.layer.account(), wants.pattern);
+    let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
+    let numbers = facts.numbers().expect("they follow the mark");
+    let [number, is_accepted_leaf, is_detour, ends_at] = numbers;
+    let ends_at = Now::ZERO.after(Duration::from_nanos(ends_at));
+    let link = LinkName {
+        number: ClientNumber(number),
+        is_accepted_leaf: is_accepted_leaf > 0,
+    };
+    let is_in_table = router.links.has_interest_tables();
+    let routes = router
+        .links
+        .relay
+        .as_mut()
+        .map(|relay| &mut relay.reply_routes);
+    // A shard without sessions may have slept through it.
+    let routes = routes.filter(|_| router.now < ends_at);
+    let Some(routes) = routes.filter(|routes| routes.find(link, account, reply).is_none()) else {
+        return;
+    };
+    routes
+        .all
+        .entry(reply.into())
+        .or_default()
+        .push(PendingRoute {
+            link,
             account,
-            reply,
-            Source::Gateway,
-            [route.is_in_book.into(), 0],
-        );
+            mark,
+            is_detour: is_detour > 0,
+            is_in_table,
+        });
+    *routes.counts.entry(link).or_default() += 1;
+    routes
+        .ends
+        .push_back((ends_at, link, account, reply.into()));
+    renew_reply_route(router, account, reply);
+    interest_updates::shift_inner(
+        router,
+        account,
+        reply,
+        Source::Gateway,
+        [0, is_in_table.into()],
+    );
+    end_old_reply_routes(router);
+}
+
+pub fn end_old_reply_routes(router: &mut Router) {
+    while let Some(relay) = &mut router.links.relay {
+        let ends = &mut relay.reply_routes.ends;
+        let is_due = ends.len() > ROUTES_MAX || ends.front().is_some_and(|it| it.0 <= router.now);
+        let Some((_, link, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
+            return;
+        };
+        end_reply_route(router, link, account, &reply);
     }
+}
+
+/// A link has told of a plain subscription: the reply routes that it serves are not needed.
+#[inline]
+pub fn replace_reply_routes(router: &mut Router, slot: Slot, account: AccountId, pattern: &[u8]) {
+    if router.links.reply_route_ends_at().is_some() {
+        end_served_routes(router, slot, account, pattern);
+    }
+}
+
+#[inline(never)]
+fn end_served_routes(router: &mut Router, slot: Slot, account: AccountId, pattern: &[u8]) {
+    let Some(link) = router.links.get(slot).map(OpenLink::name) else {
+        return;
+    };
+    if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
+        let route = (router.links.reply_routes()).and_then(|all| all.find(link, account, pattern));
+        if route.is_some_and(|route| !route.is_detour) {
+            end_reply_route(router, link, account, pattern);
+        }
+        return;
+    }
+    let is_served = |route: &PendingRoute, reply: &[u8]| {
+        route.account == account && !route.is_detour && matches(pattern, reply)
+    };
+    for (account, reply) in reply_routes_on(router, link, is_served) {
+        end_reply_route(router, link, account, &reply);
+    }
+}
+
+/// A link has begun, ended or moved.
+pub(in crate::router) fn renew_reply_routes_on(router: &mut Router, link: LinkName) {
+    for (account, reply) in reply_routes_on(router, link, |_, _| true) {
+        renew_reply_route(router, account, &reply);
+    }
+}
+
+/// The accounts and subjects of some reply routes of a link.
+fn reply_routes_on(
+    router: &mut Router,
+    link: LinkName,
+    is_wanted: impl Fn(&PendingRoute, &[u8]) -> bool,
+) -> Vec<(AccountId, Box<[u8]>)> {
+    let routes = router.links.reply_routes();
+    let Some(routes) = routes.filter(|routes| routes.counts.contains_key(&link)) else {
+        return Vec::new();
+    };
+    let mut found = Vec::new();
+    for (reply, all) in &routes.all {
+        let own = all
+            .iter()
+            .filter(|it| it.link == link && is_wanted(it, reply));
+        found.extend(own.map(|route| (route.account, reply.clone())));
+    }
+    router
+        .interest
+        .budget
+        .charge(routes.all.len() * price::NODE);
+    found
+}
+
+/// Lets the messages of a subject go where the links of its reply routes are now.
+fn renew_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
+    let links = &router.links;
+    let all = links
+        .reply_routes()
+        .and_then(|routes| routes.all.get(reply));
+    let mut found: Option<ReplyRoute> = None;
+    for route in all.into_iter().flatten().filter(|it| it.account == account) {
+        let slot = links.named(route.link).map(|link| link.id.slot);
+        let shard = links.shard_of(route.link);
+        if slot.is_none() && shard.is_none() {
+            continue;
+        }
+        let found = found.get_or_insert_default();
+        if route.is_detour {
+            *found = ReplyRoute::default();
+        }
+        found.links.extend(slot);
+        shard.into_iter().for_each(|it| found.shards.insert(it));
+        if route.is_detour {
+            found.is_detour = true;
+            break;
+        }
+    }
+    router.interest.set_reply_route(account, reply, found);
+}
+
+fn end_reply_route(router: &mut Router, link: LinkName, account: AccountId, reply: &[u8]) {
+    let Some(relay) = &mut router.links.relay else {
+        return;
+    };
+    let ReplyRoutes { all, counts, .. } = &mut relay.reply_routes;
+    let Some(routes) = all.get_mut(reply) else {
+        return;
+    };
+    let is_it = |route: &mut PendingRoute| route.link == link && route.account == account;
+    let Some(route) = routes.extract_if(.., is_it).next() else {
+        return;
+    };
+    if routes.is_empty() {
+        all.remove(reply);
+    }
+    let left = counts.remove(&link).map_or(0, |count| count - 1);
+    counts.extend((left > 0).then_some((link, left)));
+    renew_reply_route(router, account, reply);
+    interest_updates::shift_inner(
+        router,
+        account,
+        reply,
+        Source::Gateway,
+        [route.is_in_table.into(), 0],
+    );
 }

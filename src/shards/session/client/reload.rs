@@ -11,6 +11,7 @@
 
 use super::Client;
 use super::login::{Purpose, Stage};
+use super::mqtt::device_of;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use crate::session::settings::Settings;
@@ -44,10 +45,10 @@ impl Client {
         let was_stamped = self.user.member.rules.stamps_sender;
         self.user.renew_rules(context.settings);
         if kind.is_mqtt() && !was_stamped && self.user.member.rules.stamps_sender {
-            self.mqtt().stamp_will();
+            device_of(&mut self.device).stamp_will(&self.user);
         }
         if self.device.is_some() {
-            self.mqtt().renew_window(context)?;
+            device_of(&mut self.device).renew_window(&mut self.user, context)?;
         }
         self.renew_flow_rules(context);
         self.user.check_revocation(context)?;

@@ -2,6 +2,7 @@
 
 use super::login::{Login, Stage};
 use super::mqtt::Device;
+use super::mqtt::device_of;
 use super::{Client, trace};
 use crate::session::carry;
 use crate::session::close::CloseReason;
@@ -225,7 +226,7 @@ impl Role for Client {
 
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
         if self.device.is_some() {
-            self.mqtt().end_device(ending.reason, context);
+            device_of(&mut self.device).end_device(&mut self.user, ending.reason, context);
         } else if let Some(error_reply) = ending.reason.error_reply() {
             self.user.endpoint.send_error(&error_reply, context);
         }

@@ -42,9 +42,7 @@ fn report_leaf(account: &str, context: &mut Context<'_>) {
     let subject = LeafConnected::subject(account);
     let subject = subject.as_bytes();
     let system = settings.system;
-    if let Some(system) =
-        system.filter(|system| context.router.imported_pulls().is_wanted(*system, subject))
-    {
+    if let Some(system) = system.filter(|system| context.router.is_wanted(*system, subject)) {
         let time = rfc3339(status.wall.at(context.now));
         let server = EventServer::new(&settings.info, status.events.next_number(), &time);
         let event = serde_json::to_vec(&LeafConnected { server, account }).unwrap_or_default();
@@ -120,12 +118,7 @@ fn is_count_wanted(account: AccountId, context: &mut Context<'_>) -> bool {
         format!("$SYS.SERVER.ACCOUNT.{name}.CONNS"),
     ];
     let mut subjects = subjects.iter();
-    subjects.any(|subject| {
-        context
-            .router
-            .imported_pulls()
-            .is_wanted(system, subject.as_bytes())
-    })
+    subjects.any(|subject| context.router.is_wanted(system, subject.as_bytes()))
 }
 
 fn report(
@@ -149,11 +142,7 @@ fn publish(
     ending: Option<Why<'_>>,
     context: &mut Context<'_>,
 ) {
-    if context
-        .router
-        .imported_pulls()
-        .is_wanted(account, subject.as_bytes())
-    {
+    if context.router.is_wanted(account, subject.as_bytes()) {
         let event = event(user, ending, context);
         let subject = subject.as_bytes();
         context

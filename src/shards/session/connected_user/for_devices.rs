@@ -167,10 +167,7 @@ impl ConnectedUser {
     fn inject(&self, reply: &[u8], content: Content<'_>, context: &mut Context<'_>) {
         let is_unheard = !reply.is_empty()
             && self.profile.options.no_responders
-            && !context
-                .router
-                .imported_pulls()
-                .is_wanted(self.account(), content.subject);
+            && !context.router.is_wanted(self.account(), content.subject);
         if self.profile.options.verbose {
             self.endpoint.send(reply::OK, context);
         }

@@ -38,7 +38,7 @@ pub(super) use for_devices::{Withheld, is_reserved_reply};
 pub(super) use stamps::needs_no_stamp;
 
 #[derive(Debug)]
-pub(super) struct ConnectedUser {
+pub(crate) struct ConnectedUser {
     pub(super) endpoint: Endpoint,
     pub(super) profile: Profile,
     pub(super) member: Member,

@@ -16,11 +16,7 @@ impl ConnectedUser {
     /// Describes this client to the streams, if they will report its request to `subject`.
     pub(super) fn introduce_as_requester(&self, subject: &[u8], context: &mut Context<'_>) {
         let (account, router) = (self.member.rules.account, &mut *context.router);
-        if may_be_audited(subject)
-            && router
-                .imported_pulls()
-                .is_wanted(account, AUDIT_SUBJECT.as_bytes())
-        {
+        if may_be_audited(subject) && router.is_wanted(account, AUDIT_SUBJECT.as_bytes()) {
             let requester = Requester {
                 sender: Sender::new(router.lanes.shard(), self.endpoint.id),
                 info: self.info(Detail::Full, context.settings, context.status),

@@ -163,9 +163,7 @@ impl Interest for Clients<'_> {
     fn exists(&mut self, subject: &[u8]) -> bool {
         self.router
             .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
-        self.router
-            .imported_pulls()
-            .is_wanted(self.account, subject)
+        self.router.is_wanted(self.account, subject)
     }
 
     fn has_further_recipient(&mut self, subject: &[u8]) -> bool {
@@ -176,7 +174,7 @@ impl Interest for Clients<'_> {
 
     fn exists_in_system(&mut self, subject: &[u8]) -> bool {
         let system = self.router.interest.accounts().system();
-        self.router.imported_pulls().is_wanted(system, subject)
+        self.router.is_wanted(system, subject)
     }
 
     fn has_system_receiver(&mut self, subject: &[u8]) -> bool {

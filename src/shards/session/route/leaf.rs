@@ -31,8 +31,10 @@ use trunkline_protocols::protocol::route::{Announced, Groups, marks};
 use trunkline_protocols::protocol::sender;
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::links::{LinkKind, LinkNews};
+use trunkline_routing::router::relay::{interest_updates, message_origin};
 use trunkline_routing::router::{
     API_GROUP_PREFIX, ApiTurn, LOOP_PREFIX, LeafPolicy, LinkTerms, Router, SystemApi,
+    link_directory,
 };
 
 /// After a fault of the configuration, which will not be mended within a second.
@@ -325,9 +327,9 @@ impl Route {
             true => ApiTurn::Own,
             false => ApiTurn::OfAnother,
         };
-        context.router.line_facts().set_api_turn(turn);
+        message_origin::set_api_turn(context.router, turn);
         let count = self.admit_and_map(account, uniform, shared, groups, context);
-        context.router.line_facts().set_api_turn(ApiTurn::Alone);
+        message_origin::set_api_turn(context.router, ApiTurn::Alone);
         count
     }
 
@@ -585,10 +587,7 @@ impl Route {
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = terms;
         }
-        context
-            .router
-            .link_registry()
-            .share_link(self.endpoint.id.slot);
+        link_directory::share_link(context.router, self.endpoint.id.slot);
         renew_implicit_interest(account, settings, context.router);
         if renews_imported {
             self.renew_imported(context);
@@ -663,9 +662,7 @@ pub(super) fn renew_implicit_interest(
     router: &mut Router,
 ) {
     let (subject, group) = (loop_subject(account, settings), api_group(settings));
-    router
-        .announcer()
-        .renew_implicit_interest(account, &subject, &group);
+    interest_updates::renew_implicit_interest(router, account, &subject, &group);
 }
 
 /// The queue group by which a hub chooses the server of this JetStream cluster that imports a

@@ -10,8 +10,8 @@ use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::interest::{Cursor, Entry};
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::RelayCursor;
-use trunkline_routing::router::{LinkTerms, Router};
+use trunkline_routing::router::relay::interest_updates;
+use trunkline_routing::router::{LinkTerms, RelayCursor, Router, announcer};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
@@ -75,9 +75,7 @@ impl Listing {
     /// Tells the link of the next pattern. Returns `false` at the end.
     pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
         if let Some(cursor) = &mut self.relayed {
-            return router
-                .announcer()
-                .tell_relayed_next(slot, cursor, self.before.as_ref());
+            return interest_updates::tell_relayed_next(router, slot, cursor, self.before.as_ref());
         }
         let (before, mut steps) = (self.before.as_ref(), 0);
         let is_skipped = |entry: Entry<'_>| match &self.wanted {
@@ -97,9 +95,7 @@ impl Listing {
             }
         };
         let has_more =
-            router
-                .announcer()
-                .tell_link_next(slot, &mut self.cursor, before, is_skipped);
+            announcer::tell_link_next(router, slot, &mut self.cursor, before, is_skipped);
         router.charge(steps);
         self.relayed = (!has_more && router.links.relays()).then(RelayCursor::default);
         has_more || self.relayed.is_some()

@@ -16,6 +16,7 @@ use trunkline_protocols::protocol::route::{Groups, delivery};
 use trunkline_protocols::protocol::tail::Parts;
 use trunkline_routing::interest::{Audience, Memo, Scope};
 use trunkline_routing::links::LinkKind;
+use trunkline_routing::router::relay::{message_origin, reply_routes};
 use trunkline_routing::router::{Published, Publisher, Router, Sender, Shown, Unwatched};
 use trunkline_routing::services::is_measured;
 
@@ -239,9 +240,7 @@ impl Route {
         // Routes would pass the mark on, and lead replies to a cluster of the leaf node's choice.
         let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
         if let Some(mark) = mark {
-            router
-                .reply_router()
-                .begin_reply_route(slot, account, reply, mark);
+            reply_routes::begin_reply_route(router, slot, account, reply, mark);
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let unmarked = Message::write(
@@ -251,7 +250,7 @@ impl Route {
             message.payload(),
             &mut tail,
         );
-        context.router.line_facts().set_mark(mark);
+        message_origin::set_mark(context.router, mark);
         if to.is_some() && !is_usual {
             self.publish_mapped(account, (subject, &unmarked), context);
         } else {
@@ -273,7 +272,7 @@ impl Route {
                 .router
                 .forward_reply((name, to), &message, Some(account));
         }
-        context.router.line_facts().set_mark(None);
+        message_origin::set_mark(context.router, None);
     }
 
     /// Publishes a message for which the other server has picked no queue groups: a leaf node's

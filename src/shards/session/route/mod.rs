@@ -83,8 +83,11 @@ use trunkline_protocols::wire::tls::revocation;
 use trunkline_routing::interest::Memo;
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
-use trunkline_routing::router::FOREIGN_VOTES;
-use trunkline_routing::router::{DeliveryBatch, PublishBatchTries, Router, Touched, Traffic};
+use trunkline_routing::router::relay::{message_origin, reply_routes};
+use trunkline_routing::router::{
+    DeliveryBatch, FOREIGN_VOTES, PublishBatchTries, Router, Touched, Traffic, link_directory,
+    link_move,
+};
 use watch::Watch;
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
@@ -293,9 +296,9 @@ impl Route {
                 context
                     .router
                     .charge(uniform.first.tail.len() / price::COPIED);
-                context.router.line_facts().set_origin(origin);
+                message_origin::set_origin(context.router, origin);
                 self.publish(account, &uniform, None, groups, context);
-                context.router.line_facts().set_origin(b"");
+                message_origin::set_origin(context.router, b"");
                 if tail.capacity() <= BATCH_BYTES {
                     self.tail = tail;
                 }
@@ -333,10 +336,7 @@ impl Route {
             account.filter(|_| announced.weight > 0 && announced.queue.is_empty())
         {
             let slot = self.endpoint.id.slot;
-            context
-                .router
-                .reply_router()
-                .replace_reply_routes(slot, account, announced.pattern);
+            reply_routes::replace_reply_routes(context.router, slot, account, announced.pattern);
         }
         Ok(())
     }
@@ -458,10 +458,7 @@ impl Route {
             }
             // Each shard picks the nearest gateway for a queue group.
             if self.kind == LinkKind::GatewayOut {
-                context
-                    .router
-                    .link_registry()
-                    .share_link(self.endpoint.id.slot);
+                link_directory::share_link(context.router, self.endpoint.id.slot);
             }
             self.choose_compression(context);
         }
@@ -533,7 +530,7 @@ impl Route {
             if self.stage != Stage::Open {
                 break Now::NEVER;
             } else if !self.touched.is_empty() {
-                router.link_mover().tell_again(slot, &mut self.touched);
+                link_move::tell_again(router, slot, &mut self.touched);
             } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_imported) {
                 self.renew_imported(context);
             } else if self.remote_interest.has_to_apply(router) {

@@ -22,7 +22,9 @@ use trunkline_protocols::protocol::route::marks::hash_of;
 use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_routing::interest::Memo;
 use trunkline_routing::links::{LinkFacts, LinkKind};
-use trunkline_routing::router::{Edge, OpenLink, Touched, Traffic};
+use trunkline_routing::router::{
+    Edge, OpenLink, Touched, Traffic, interest_bootstrap, link_directory,
+};
 
 /// A leaf node waits for the answer to its `CONNECT`. It may send a few pings meanwhile.
 const EARLY_BYTES_MAX: usize = 4096;
@@ -127,7 +129,7 @@ impl Route {
             return Ok(());
         }
         if !context.router.links.takes_links() {
-            context.router.link_preparer().prepare();
+            interest_bootstrap::prepare(context.router);
             return Ok(());
         }
         self.stage = Stage::Open;
@@ -172,19 +174,22 @@ impl Route {
             begun: BTreeSet::new(),
         });
         let cluster = facts.edge.as_ref().map(|edge| &edge.cluster);
-        context.router.link_registry().open_link(OpenLink {
-            id: self.endpoint.id,
-            number: facts.link.number,
-            kind: self.kind,
-            edge,
-            hash: hash_of(cluster.unwrap_or(&facts.server_id)),
-            share: facts.share.clone(),
-            has_headers: facts.has_headers,
-            is_trunkline: facts.is_trunkline,
-            has_traces: facts.has_traces,
-            terms,
-            dropped: 0,
-        });
+        link_directory::open_link(
+            context.router,
+            OpenLink {
+                id: self.endpoint.id,
+                number: facts.link.number,
+                kind: self.kind,
+                edge,
+                hash: hash_of(cluster.unwrap_or(&facts.server_id)),
+                share: facts.share.clone(),
+                has_headers: facts.has_headers,
+                is_trunkline: facts.is_trunkline,
+                has_traces: facts.has_traces,
+                terms,
+                dropped: 0,
+            },
+        );
         let (name, cluster) = (&facts.server_name, cluster.map_or("", String::as_str));
         let text = match self.kind {
             LinkKind::Route => "Route connection created".to_owned(),

@@ -22,7 +22,8 @@ use trunkline_routing::interest::{
 };
 use trunkline_routing::lanes::Move;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of};
+use trunkline_routing::router::relay::remote_subscriptions;
+use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of, link_move};
 
 /// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
 const ENTRY_BYTES: usize = 128;
@@ -166,7 +167,8 @@ impl RemoteInterest {
             return Ok(());
         };
         self.apply(&wish, weight, router)?;
-        router.remote_subscriptions().relay(
+        remote_subscriptions::relay(
+            router,
             &mut self.relayed,
             entry_of(&wish),
             announced.origin,
@@ -232,9 +234,7 @@ impl RemoteInterest {
             return Err(TOO_MANY_BYTES);
         }
         let was_there =
-            router
-                .remote_subscriptions()
-                .set_link_interest(&mut self.applied, wish, weight);
+            remote_subscriptions::set_link_interest(router, &mut self.applied, wish, weight);
         let was_there = was_there.map_err(|_| "there are too many wildcards or queue groups")?;
         for sum in [own, &mut self.bytes] {
             *sum += bytes * usize::from(weight > 0);
@@ -333,9 +333,7 @@ impl RemoteInterest {
     /// Gives new readers of the books some names. Returns whether they have all.
     pub(super) fn inform_some(&mut self, router: &mut Router) -> bool {
         while router.links.owes_readers(&self.relayed) {
-            router
-                .remote_subscriptions()
-                .inform_readers(&mut self.relayed);
+            remote_subscriptions::inform_readers(router, &mut self.relayed);
             if router.is_spent() {
                 return false;
             }
@@ -347,9 +345,7 @@ impl RemoteInterest {
     /// account that has come.
     pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
         if router.links.owes_readers(&self.relayed) {
-            router
-                .remote_subscriptions()
-                .inform_readers(&mut self.relayed);
+            remote_subscriptions::inform_readers(router, &mut self.relayed);
             return Ok(());
         }
         if let Some(from) = self.to_check {
@@ -371,7 +367,8 @@ impl RemoteInterest {
             };
             applied = self.apply(&wish, weight, router);
             for (origin, weight) in origins.iter().filter(|_| applied.is_ok()) {
-                router.remote_subscriptions().relay(
+                remote_subscriptions::relay(
+                    router,
                     &mut self.relayed,
                     entry_of(&wish),
                     origin,
@@ -403,13 +400,9 @@ impl RemoteInterest {
         {
             router.set_leader(account, &subject, self.link, false);
         }
-        let has_ended = router
-            .remote_subscriptions()
-            .end_some_link_interest(&mut self.applied)
+        let has_ended = remote_subscriptions::end_some_link_interest(router, &mut self.applied)
             && self.led.is_empty();
-        router
-            .remote_subscriptions()
-            .end_some_relayed(&mut self.relayed)
+        remote_subscriptions::end_some_relayed(router, &mut self.relayed)
             && has_ended
             && self.kept.is_empty()
     }
@@ -443,7 +436,7 @@ impl LeftBehind {
         for (account, subject) in &self.led {
             router.set_leader(*account, subject, moved.old_id.slot, false);
         }
-        router.link_mover().finish_link_move(moved, self.applied)
+        link_move::finish_link_move(router, moved, self.applied)
     }
 }
 

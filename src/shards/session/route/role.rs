@@ -15,7 +15,7 @@ use trunkline_base::log::Level;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::links::LinkNews;
-use trunkline_routing::router::Asked;
+use trunkline_routing::router::{Asked, link_directory};
 
 impl Route {
     /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind
@@ -141,10 +141,7 @@ impl Role for Route {
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = settings.terms.clone();
         }
-        context
-            .router
-            .link_registry()
-            .share_link(self.endpoint.id.slot);
+        link_directory::share_link(context.router, self.endpoint.id.slot);
         if before.options.is_replicated() != context.settings.options.is_replicated() {
             self.review_fronts(context);
         }
@@ -191,10 +188,7 @@ impl Role for Route {
         if reason == CloseReason::DuplicateLeafnode && !self.facts.is_dialled {
             self.send(format!("-ERR '{reason}'\r\n").as_bytes(), context);
         }
-        context
-            .router
-            .link_registry()
-            .close_link(self.endpoint.id.slot);
+        link_directory::close_link(context.router, self.endpoint.id.slot);
         self.end_leaf(ending, context);
         let remote = &self.facts.server_name;
         let text = match self.kind {

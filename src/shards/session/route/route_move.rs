@@ -10,7 +10,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::limits::{MOVED_LINK_SUBSCRIPTIONS_MAX, MOVED_SUBSCRIPTIONS_MAX};
 use trunkline_routing::interest::Memo;
 use trunkline_routing::lanes::Move;
-use trunkline_routing::router::{LinkRest, MovedLink, Router};
+use trunkline_routing::router::{LinkRest, MovedLink, Router, link_move};
 
 /// The part of a link that its old shard keeps until all shards have taken in its move.
 #[derive(Debug)]
@@ -50,9 +50,11 @@ impl Route {
     /// The session leaves its shard. Returns its last record there too.
     pub(crate) fn depart(&mut self, router: &mut Router) -> (MovedLink, DepartedLink, RouteRecord) {
         let record = self.record(router);
-        let moved = router
-            .link_mover()
-            .depart_link(self.endpoint.id.slot, self.remote_interest.applied());
+        let moved = link_move::depart_link(
+            router,
+            self.endpoint.id.slot,
+            self.remote_interest.applied(),
+        );
         (self.stage, self.memo, self.batch) = (Stage::Arriving, Memo::default(), None);
         (moved, DepartedLink(self.remote_interest.leave()), record)
     }

@@ -235,7 +235,7 @@ impl Shard {
         }
     }
 
-    /// Panics if the state of its WAL, its streams or their replicas contradicts itself. It visits
+    /// Panics if the state of its WAL, links, devices or streams contradicts itself. It visits
     /// all of that state, so only tests call it.
     pub fn check_invariants(&self) {
         self.sessions
@@ -243,10 +243,12 @@ impl Shard {
             .jetstream_accounts
             .wal
             .check_invariants();
+        self.sessions.router.links.check_invariants();
         let slots = &self.sessions.slots;
         for session in (0..slots.bound()).filter_map(|slot| slots.in_slot(Slot(slot))) {
             match session {
                 Session::JetStream(own) => own.streams().check_invariants(),
+                Session::Client(own) => own.check_invariants(),
                 Session::Coordinator(own) => own.get().check_invariants(),
                 _ => {}
             }

@@ -8,7 +8,7 @@ use super::output::send_packet;
 use super::publish::{ALIASES_MAX, TOO_LARGE};
 use super::retainers::with_retainer;
 use super::session_store::NO_ANSWER;
-use super::{MqttSession, PENDING_MAX, Stage, agent, options_of};
+use super::{Device, PENDING_MAX, Stage, agent, device_of, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
 use crate::session::connected_user::ConnectedUser;
@@ -48,8 +48,10 @@ impl Client {
     pub(super) fn connect_device(&mut self, body: &[u8], context: &mut Context<'_>) -> Handled {
         context.router.charge(price::CONNECT);
         self.active_at = context.now;
-        let read = self.mqtt().read_connect(body, context);
-        if !read.map_err(|fault| self.mqtt().fail(fault, context))? {
+        let read = device_of(&mut self.device).read_connect(&mut self.user, body, context);
+        if !read
+            .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context))?
+        {
             return self.log_in_device(context);
         }
         let (endpoint, mut properties) = (&self.user.endpoint, Vec::new());
@@ -91,7 +93,8 @@ impl Client {
             .bytes(kind::AUTHENTICATION_DATA)
             .filter(|_| is_awaited)
         else {
-            return Err(self.mqtt().fail(
+            return Err(device_of(&mut self.device).fail(
+                &mut self.user,
                 Fault(Reason::PROTOCOL_ERROR, "this AUTH is not expected"),
                 context,
             ));
@@ -123,7 +126,7 @@ impl Client {
                 Reason::UNAVAILABLE,
                 "JetStream is not enabled for the account, and MQTT needs it",
             );
-            return Err(self.mqtt().fail(fault, context));
+            return Err(device_of(&mut self.device).fail(&mut self.user, fault, context));
         }
         let written = self.device().will.take();
         if let Some(will) = written
@@ -131,7 +134,7 @@ impl Client {
             .and_then(|mut bytes| Will::read(&mut bytes))
         {
             if !has_room_for(&self.user, &will) {
-                return Err(self.mqtt().fail(TOO_LARGE, context));
+                return Err(device_of(&mut self.device).fail(&mut self.user, TOO_LARGE, context));
             }
             let attempt = Attempt {
                 subject: will.content.subject,
@@ -170,7 +173,8 @@ impl Client {
         );
         let uplink = context.requests.uplinks.touch(account);
         if uplink.is_overloaded() {
-            return Err(self.mqtt().fail(
+            return Err(device_of(&mut self.device).fail(
+                &mut self.user,
                 Fault(
                     Reason::BUSY,
                     "too much waits for the keeper of MQTT sessions",
@@ -179,7 +183,7 @@ impl Client {
             ));
         } else if uplink.outage.is_cut_off && !self.device().is_clean() {
             // Its claim would wait, and later displace the connection that it has found elsewhere.
-            return Err(self.mqtt().fail(NO_ANSWER, context));
+            return Err(device_of(&mut self.device).fail(&mut self.user, NO_ANSWER, context));
         }
         uplink.connections += 1;
         (uplink.outage.by_id).extend(is_behind_link.then(|| id_entry(&self.user)));
@@ -195,14 +199,14 @@ impl Client {
             (device.store_id, device.can_queue) = (uplink.lease.store_id, true);
             device.begin_layout(uplink.layout);
             let all = uplink.layout.all();
-            self.mqtt().accept_device(false, context);
-            self.mqtt().claim_at(all, false, context);
+            device_of(&mut self.device).accept_device(&mut self.user, false, context);
+            device_of(&mut self.device).claim_at(&mut self.user, all, false, context);
             return Ok(());
         }
-        self.mqtt().begin_to_wait(context);
-        self.mqtt()
-            .seek_session(context)
-            .map_err(|fault| self.mqtt().fail(fault, context))
+        device_of(&mut self.device).begin_to_wait(&mut self.user, context);
+        device_of(&mut self.device)
+            .seek_session(&mut self.user, context)
+            .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context))
     }
 }
 
@@ -259,13 +263,18 @@ fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
             .is_some_and(|account| account.jetstream.is_none())
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Reads `CONNECT`. Returns whether the client wants to sign a nonce.
-    fn read_connect(&mut self, body: &[u8], context: &mut Context<'_>) -> Result<bool, Fault> {
+    fn read_connect(
+        &mut self,
+        user: &mut ConnectedUser,
+        body: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<bool, Fault> {
         let (version, options) = (packet::version(body)?, options_of(context));
-        self.device.version = version;
+        self.version = version;
         let connect = packet::connect(body, version)?;
-        let (properties, device) = (connect.properties, &mut *self.device);
+        let properties = connect.properties;
         let wanted_expiry = match version {
             Version::V5 => properties.number(kind::SESSION_EXPIRY).unwrap_or(0),
             Version::V311 if connect.is_clean_start => 0,
@@ -275,28 +284,28 @@ impl MqttSession<'_> {
             .number(kind::RECEIVE_MAXIMUM)
             .and_then(|it| it.try_into().ok());
         let resend = Some(options.resend_after().as_millis()).filter(|_| version == Version::V311);
-        device.receive_max = window.unwrap_or(u16::MAX).min(KEPT_ID_MAX);
-        device.terms = SessionSettings {
+        self.receive_max = window.unwrap_or(u16::MAX).min(KEPT_ID_MAX);
+        self.terms = SessionSettings {
             expiry_seconds: wanted_expiry.min(expiry_max(options)),
-            in_flight_max: device.receive_max.min(options.in_flight_max()),
+            in_flight_max: self.receive_max.min(options.in_flight_max()),
             resend_millis: resend.map_or(0, |it| it.try_into().unwrap_or(u32::MAX).max(1)),
             queue_bytes_max: options.max_session_bytes,
         };
-        if wanted_expiry > device.terms.expiry_seconds {
-            device.rare().is_expiry_cut = true;
+        if wanted_expiry > self.terms.expiry_seconds {
+            self.rare().is_expiry_cut = true;
         }
-        device.packet_bytes_max = properties
+        self.packet_bytes_max = properties
             .number(kind::MAXIMUM_PACKET_SIZE)
             .unwrap_or(u32::MAX);
-        (device.keep_alive, device.is_bridge) = (connect.keep_alive, connect.is_bridge);
-        (device.is_clean_start, device.has_assigned_id) =
+        (self.keep_alive, self.is_bridge) = (connect.keep_alive, connect.is_bridge);
+        (self.is_clean_start, self.has_assigned_id) =
             (connect.is_clean_start, connect.client_id.is_empty());
         if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
             return Err(Fault(
                 Reason::INVALID_CLIENT_ID,
                 "the client id has more than 1,024 bytes",
             ));
-        } else if device.has_assigned_id && version == Version::V311 && !connect.is_clean_start {
+        } else if self.has_assigned_id && version == Version::V311 && !connect.is_clean_start {
             let text = "when client ID is empty, clean session flag must be set to 1";
             return Err(Fault(Reason::INVALID_CLIENT_ID, text));
         }
@@ -305,7 +314,7 @@ impl MqttSession<'_> {
         } else {
             0
         };
-        device.will = connect
+        self.will = connect
             .will
             .map(|will| read_will(&will, from, options))
             .transpose()?;
@@ -328,48 +337,49 @@ impl MqttSession<'_> {
                 ));
             }
         };
-        take_credentials(self.user, &connect, signs, context);
+        take_credentials(user, &connect, signs, context);
         Ok(signs)
     }
 
     /// The account has begun to stamp messages. A will that has no room for the stamp is dropped.
-    pub(in crate::session::client) fn stamp_will(&mut self) {
-        if !matches!(self.device.stage, Stage::Claiming | Stage::Connected) {
+    pub(in crate::session::client) fn stamp_will(&mut self, user: &ConnectedUser) {
+        if !matches!(self.stage, Stage::Claiming | Stage::Connected) {
             return;
         }
-        let written = self.device.will.take();
+        let written = self.will.take();
         let will = (written.as_deref()).and_then(|mut bytes| Will::read(&mut bytes));
-        if let Some(will) = will.filter(|will| has_room_for(self.user, will)) {
+        if let Some(will) = will.filter(|will| has_room_for(user, will)) {
             let mut headers = will.content.headers.to_vec();
-            self.user.stamp(&mut headers);
+            user.stamp(&mut headers);
             let content = Content {
                 headers: &headers,
                 ..will.content
             };
-            self.device.will = Some(packed(&Will { content, ..will }));
+            self.will = Some(packed(&Will { content, ..will }));
         }
     }
 
     /// Sends `CONNACK` and opens the window, when the device has its session.
-    pub(super) fn accept_device(&mut self, has_session: bool, context: &mut Context<'_>) {
-        let (slot, payload_max) = (
-            self.user.endpoint.id.slot,
-            self.user.member.rules.payload_max,
-        );
-        let id = self.user.profile.options.name.as_bytes();
-        let device = &mut *self.device;
-        let has_session = has_session && !device.is_clean_start;
-        device.is_persistent = has_session || device.terms.expiry_seconds > 0;
-        (device.stage, device.is_kept) = (Stage::Connected, device.is_persistent);
+    pub(super) fn accept_device(
+        &mut self,
+        user: &mut ConnectedUser,
+        has_session: bool,
+        context: &mut Context<'_>,
+    ) {
+        let (slot, payload_max) = (user.endpoint.id.slot, user.member.rules.payload_max);
+        let id = user.profile.options.name.as_bytes();
+        let has_session = has_session && !self.is_clean_start;
+        self.is_persistent = has_session || self.terms.expiry_seconds > 0;
+        (self.stage, self.is_kept) = (Stage::Connected, self.is_persistent);
         let window = Window::new(window::WindowSettings {
-            version: device.version,
-            in_flight_max: device.terms.in_flight_max,
-            packet_bytes_max: device.packet_bytes_max,
-            store_id: device.store_id,
-            own: if device.is_persistent { from_of(id) } else { 0 },
+            version: self.version,
+            in_flight_max: self.terms.in_flight_max,
+            packet_bytes_max: self.packet_bytes_max,
+            store_id: self.store_id,
+            own: if self.is_persistent { from_of(id) } else { 0 },
         });
         context.router.outboxes.open_window(slot, window);
-        let (mut properties, rare) = (Vec::new(), device.rare.take().unwrap_or_default());
+        let (mut properties, rare) = (Vec::new(), self.rare.take().unwrap_or_default());
         let payload_max = u32::try_from(payload_max).unwrap_or(u32::MAX);
         for (is_told, kind, value) in [
             (
@@ -389,14 +399,14 @@ impl MqttSession<'_> {
                 Value::Number(1),
             ),
             (
-                device.has_assigned_id,
+                self.has_assigned_id,
                 kind::ASSIGNED_CLIENT_ID,
                 Value::Bytes(id),
             ),
             (
                 rare.is_expiry_cut,
                 kind::SESSION_EXPIRY,
-                Value::Number(device.terms.expiry_seconds),
+                Value::Number(self.terms.expiry_seconds),
             ),
             (
                 rare.signs_nonce,
@@ -404,15 +414,15 @@ impl MqttSession<'_> {
                 Value::Bytes(NKEY_METHOD),
             ),
         ] {
-            if is_told && device.version == Version::V5 {
+            if is_told && self.version == Version::V5 {
                 kind::put(kind, value, &mut properties);
             }
         }
-        let version = device.version;
-        send_packet(self.user, context, |into| {
+        let version = self.version;
+        send_packet(user, context, |into| {
             write::connack(version, has_session, Reason::SUCCESS, &properties, into)
         });
-        context.requests.changed.push(self.user.endpoint.id);
+        context.requests.changed.push(user.endpoint.id);
     }
 }
 

@@ -13,7 +13,7 @@
 use super::agent::publish_privately;
 use super::session_store::agent_handle;
 use super::uplink::Uplink;
-use super::{Device, MqttSession, Stage, UNCLAIMED};
+use super::{Device, Stage, UNCLAIMED};
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use std::collections::{BTreeSet, VecDeque};
@@ -238,58 +238,61 @@ pub(super) fn id_entry(user: &ConnectedUser) -> (u64, u64) {
     (from_of(id), agent_handle(user))
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Whether it has a clean session, on a server that is cut off.
-    pub(super) fn is_served_alone(&mut self, context: &mut Context<'_>) -> bool {
-        let uplink = context.requests.uplinks.of(self.user.account());
-        uplink.outage.is_cut_off && self.device.is_clean()
+    pub(super) fn is_served_alone(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let uplink = context.requests.uplinks.of(user.account());
+        uplink.outage.is_cut_off && self.is_clean()
     }
 
     /// Tells the other agents of a new connection. It is accepted after [`ANNOUNCEMENT_WAIT`].
-    pub(super) fn connect_alone(&mut self, context: &mut Context<'_>) {
-        let store_id = (context.requests.uplinks.of(self.user.account()).lease).store_id;
-        let device = &mut *self.device;
-        (device.alone_since, device.waits_since) = (wall_of(context).max(1), context.now);
-        device.store_id = store_id;
-        if let Some(spread) = &mut device.spread {
+    pub(super) fn connect_alone(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        let store_id = (context.requests.uplinks.of(user.account()).lease).store_id;
+        (self.alone_since, self.waits_since) = (wall_of(context).max(1), context.now);
+        self.store_id = store_id;
+        if let Some(spread) = &mut self.spread {
             spread.joining = None;
-            if device.generation != UNCLAIMED {
+            if self.generation != UNCLAIMED {
                 // Some stores may know it already, and the others would wait for its join.
-                let all = device.layout().all();
-                self.claim_session(all, context);
+                let all = self.layout().all();
+                self.claim_session(user, all, context);
             }
         }
-        self.announce_id(context);
-        self.check_within(ANNOUNCEMENT_WAIT, context);
+        self.announce_id(user, context);
+        self.check_within(user, ANNOUNCEMENT_WAIT, context);
     }
 
-    fn announce_id(&mut self, context: &mut Context<'_>) {
+    fn announce_id(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let notice = Notice::Connected {
-            id: id_entry(self.user).0,
-            since: self.device.alone_since,
-            token: self.device.token,
+            id: id_entry(user).0,
+            since: self.alone_since,
+            token: self.token,
         };
-        if !self.device.has_assigned_id {
-            announce(self.user.account(), &notice, context);
+        if !self.has_assigned_id {
+            announce(user.account(), &notice, context);
         }
     }
 
     /// Another connection has announced the same client id.
     pub(super) fn meet_rival(
         &mut self,
+        user: &mut ConnectedUser,
         rival: Rank,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = &mut *self.device;
-        let own = (device.alone_since, device.token);
-        if own.1 == rival.1 || device.stage == Stage::Claiming && own.0 == 0 {
+        let own = (self.alone_since, self.token);
+        if own.1 == rival.1 || self.stage == Stage::Claiming && own.0 == 0 {
             // A connection that still waits will be the later one.
             return Ok(());
         } else if own < rival {
-            return self.give_way(context);
+            return self.give_way(user, context);
         }
         // The rival may have connected after this one's announcement, by a clock that is behind.
-        self.announce_id(context);
+        self.announce_id(user, context);
         Ok(())
     }
 }

@@ -72,7 +72,7 @@ const PUBLISH_TYPE: u8 = 3;
 const UNCLAIMED: u64 = u64::MAX;
 
 #[derive(Debug)]
-pub(super) struct Device {
+pub(crate) struct Device {
     stage: Stage,
     version: Version,
     /// Bytes that could not be handled yet.
@@ -181,6 +181,15 @@ impl Device {
         })
     }
 
+    fn check_invariants(&self) {
+        let awaited = self.pending.iter().filter(|it| it.is_awaited()).count();
+        assert_eq!(self.awaited as usize, awaited);
+        assert!(
+            self.stage >= Stage::Claiming || self.pending.is_empty(),
+            "a device asks nothing of a store before its login"
+        );
+    }
+
     fn rare(&mut self) -> &mut Rare {
         self.rare.get_or_insert_default()
     }
@@ -210,26 +219,23 @@ fn options_of<'a>(context: &Context<'a>) -> &'a Mqtt {
     options.expect("a reload does not remove the listener")
 }
 
-/// A device together with its user: the claim of its session, and its requests to the stores.
-/// It cannot touch the login or the rate limits of its client.
-#[derive(Debug)]
-pub(crate) struct MqttSession<'a> {
-    device: &'a mut Device,
-    user: &'a mut ConnectedUser,
+/// It borrows only this field of a client, so that the device can be given its user.
+#[inline]
+pub(super) fn device_of(field: &mut Option<Box<Device>>) -> &mut Device {
+    field.as_deref_mut().expect("it speaks MQTT")
 }
 
 impl Client {
-    #[inline]
-    pub(crate) fn mqtt(&mut self) -> MqttSession<'_> {
-        MqttSession {
-            device: self.device.as_deref_mut().expect("it speaks MQTT"),
-            user: &mut self.user,
-        }
+    pub(crate) fn mqtt(&mut self) -> (&mut Device, &mut ConnectedUser) {
+        (device_of(&mut self.device), &mut self.user)
     }
 
+    pub(crate) fn check_invariants(&self) {
+        self.device.iter().for_each(|it| it.check_invariants());
+    }
     #[inline]
     fn device(&mut self) -> &mut Device {
-        self.device.as_deref_mut().expect("it speaks MQTT")
+        device_of(&mut self.device)
     }
 
     /// As [`Role::receive`](crate::session::role::Role::receive).
@@ -243,7 +249,8 @@ impl Client {
         let device = self.device();
         device.heard_at = context.now;
         if is_checking && device.buffer.len() + bytes.len() > UNPROVEN_BYTES_MAX {
-            return Err(self.mqtt().fail(
+            return Err(device_of(&mut self.device).fail(
+                &mut self.user,
                 Fault(
                     Reason::QUOTA_EXCEEDED,
                     "too much data before the password was checked",
@@ -291,7 +298,7 @@ impl Client {
         if self.device().buffer.is_empty() || !self.intake.is_open() {
             return;
         }
-        if self.mqtt().must_wait(context) {
+        if device_of(&mut self.device).must_wait(&mut self.user, context) {
             self.device().is_held = true;
             let (own, uplink) = (
                 as_sender(&self.user, context),
@@ -312,12 +319,16 @@ impl Client {
     ) -> Result<usize, CloseReason> {
         let mut taken = 0;
         self.user.expire_passes(context);
-        while taken < bytes.len() && self.intake.is_open() && !self.mqtt().must_wait(context) {
+        while taken < bytes.len()
+            && self.intake.is_open()
+            && !device_of(&mut self.device).must_wait(&mut self.user, context)
+        {
             let rest = &bytes[taken..];
-            let head = self
-                .mqtt()
-                .check_head(rest)
-                .map_err(|fault| self.mqtt().fail(fault, context))?;
+            let head = device_of(&mut self.device)
+                .check_head(&mut self.user, rest)
+                .map_err(|fault| {
+                    device_of(&mut self.device).fail(&mut self.user, fault, context)
+                })?;
             let Some((head, body)) = head.and_then(|it| Some((it, rest.get(it.body_at..it.end)?)))
             else {
                 break;
@@ -347,39 +358,43 @@ impl Client {
     #[inline]
     fn handle_packet(&mut self, first: u8, body: &[u8], context: &mut Context<'_>) -> Handled {
         let (version, stage) = (self.device().version, self.device().stage);
-        let packet =
-            packet::parse(first, body, version).map_err(|it| self.mqtt().fail(it, context))?;
+        let packet = packet::parse(first, body, version)
+            .map_err(|it| device_of(&mut self.device).fail(&mut self.user, it, context))?;
         if context.log.trace && !matches!(packet, Packet::Auth(..)) {
             trace_packet(&self.user, &packet, context);
         }
+        let (device, user) = (device_of(&mut self.device), &mut self.user);
         let handled = match packet {
             Packet::Auth(reason, properties) => {
                 return self.authenticate(reason, properties, context);
             }
             Packet::Disconnect(reason, properties) => {
-                return Err(self.mqtt().disconnect(reason, properties, context));
+                return Err(device.disconnect(user, reason, properties, context));
             }
             _ if stage != Stage::Connected => {
                 Err(Fault(Reason::PROTOCOL_ERROR, "AUTH must come first"))
             }
-            Packet::Publish(publish) => self.mqtt_publisher().publish_packet(publish, context),
-            Packet::Ack(ack, id, reason) => {
-                self.mqtt_publisher().acknowledge(ack, id, reason, context)
+            Packet::Publish(publish) => {
+                self.active_at = context.now;
+                device.publish_packet(user, publish, context)
             }
-            Packet::Subscribe(id, properties, filters) => self
-                .mqtt_subscriber()
-                .subscribe_all(id, properties, filters, context),
+            Packet::Ack(ack, id, reason) => device.acknowledge(user, ack, id, reason, context),
+            Packet::Subscribe(id, properties, filters) => {
+                self.active_at = context.now;
+                device.subscribe_all(user, id, properties, filters, context)
+            }
             Packet::Unsubscribe(id, filters) => {
-                self.mqtt_subscriber().unsubscribe_all(id, filters, context)
+                self.active_at = context.now;
+                device.unsubscribe_all(user, id, filters, context)
             }
             Packet::Ping => {
-                send_packet(&self.user, context, |into| {
+                send_packet(user, context, |into| {
                     into.extend_from_slice(write::PINGRESP)
                 });
                 Ok(())
             }
         };
-        handled.map_err(|fault| self.mqtt().fail(fault, context))
+        handled.map_err(|fault| device.fail(user, fault, context))
     }
 
     /// Ends a connection whose login or permission a reload has taken. Only a device is told why.
@@ -408,10 +423,9 @@ impl Client {
             Stage::New | Stage::Challenged => Err(CloseReason::AuthenticationTimeout),
             // The login has a time limit of its own.
             Stage::LoggingIn => Ok(()),
-            Stage::Claiming | Stage::Connected => self
-                .mqtt()
-                .check_waits(context)
-                .map_err(|fault| self.mqtt().fail(fault, context)),
+            Stage::Claiming | Stage::Connected => device_of(&mut self.device)
+                .check_waits(&mut self.user, context)
+                .map_err(|fault| device_of(&mut self.device).fail(&mut self.user, fault, context)),
         }
     }
 
@@ -459,30 +473,33 @@ fn trace_packet(user: &ConnectedUser, packet: &Packet<'_>, context: &mut Context
         .trace(|| user.endpoint.line(&format!("<<- [{text}]")));
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Whether the next packet must wait for the session store.
     #[inline]
-    fn must_wait(&mut self, context: &mut Context<'_>) -> bool {
-        let account = self.user.account();
-        let device = &mut *self.device;
-        if device.pending.is_empty() || device.stage == Stage::Claiming {
-            return device.stage == Stage::Claiming;
+    fn must_wait(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) -> bool {
+        let account = user.account();
+        if self.pending.is_empty() || self.stage == Stage::Claiming {
+            return self.stage == Stage::Claiming;
         }
         let uplink = context.requests.uplinks.of(account);
         // Messages of QoS 0 go on while the session store is away.
-        let counts = |store: &StoreChannel| store.is_open || device.awaited > 0;
-        device.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
+        let counts = |store: &StoreChannel| store.is_open || self.awaited > 0;
+        self.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
             || (uplink.stores.iter()).any(|store| store.channel.is_congested() && counts(store))
     }
 
     #[inline]
-    fn check_head(&mut self, bytes: &[u8]) -> Result<Option<Head>, Fault> {
-        let mut bytes_max = self.user.member.rules.payload_max + PACKET_EXTRA_BYTES;
-        if self.device.stage < Stage::Connected {
+    fn check_head(
+        &mut self,
+        user: &mut ConnectedUser,
+        bytes: &[u8],
+    ) -> Result<Option<Head>, Fault> {
+        let mut bytes_max = user.member.rules.payload_max + PACKET_EXTRA_BYTES;
+        if self.stage < Stage::Connected {
             bytes_max = bytes_max.min(CONNECT_BYTES_MAX);
         }
         let why = match bytes[0] {
-            _ if self.device.stage != Stage::New => "",
+            _ if self.stage != Stage::New => "",
             packet::CONNECT => "",
             b'G' => {
                 "MQTT clients over websocket must connect to the Websocket port, not the MQTT port"
@@ -501,26 +518,31 @@ impl MqttSession<'_> {
 
     fn disconnect(
         &mut self,
+        user: &mut ConnectedUser,
         reason: Reason,
         properties: Properties<'_>,
         context: &mut Context<'_>,
     ) -> CloseReason {
         if let Some(seconds) = properties.number(properties::SESSION_EXPIRY) {
-            if seconds > 0 && self.device.terms.expiry_seconds == 0 {
+            if seconds > 0 && self.terms.expiry_seconds == 0 {
                 let text = "DISCONNECT cannot give an expiry to a session without one";
-                return self.fail(Fault(Reason::PROTOCOL_ERROR, text), context);
+                return self.fail(user, Fault(Reason::PROTOCOL_ERROR, text), context);
             }
-            self.device.terms.expiry_seconds =
-                seconds.min(connect::expiry_max(options_of(context)));
+            self.terms.expiry_seconds = seconds.min(connect::expiry_max(options_of(context)));
         }
-        self.device.will.take_if(|_| reason == Reason::SUCCESS);
+        self.will.take_if(|_| reason == Reason::SUCCESS);
         CloseReason::ClientClosed
     }
 
     /// Logs why the connection must end. Its client hears it from `end_device`.
     #[cold]
-    fn fail(&mut self, fault: Fault, context: &mut Context<'_>) -> CloseReason {
-        self.device.rare().fault = Some(fault);
+    fn fail(
+        &mut self,
+        user: &mut ConnectedUser,
+        fault: Fault,
+        context: &mut Context<'_>,
+    ) -> CloseReason {
+        self.rare().fault = Some(fault);
         let reason = match fault.0 {
             Reason::TAKEN_OVER => return CloseReason::DuplicateClientId,
             Reason::TOO_LARGE => CloseReason::MaximumPayloadExceeded,
@@ -529,29 +551,30 @@ impl MqttSession<'_> {
             }
             _ => CloseReason::ProtocolViolation,
         };
-        let uplink = context
-            .requests
-            .uplinks
-            .by_account
-            .get(&self.user.account());
+        let uplink = context.requests.uplinks.by_account.get(&user.account());
         let text =
             match uplink.filter(|it| fault.0 == Reason::UNAVAILABLE && !it.trouble.is_empty()) {
                 Some(uplink) => format!("{}: {}", fault.1, uplink.trouble),
                 None => fault.1.to_owned(),
             };
-        self.user.endpoint.log_seldom(&text, context);
+        user.endpoint.log_seldom(&text, context);
         reason
     }
 
     /// Tells the client why its connection ends, and the session store that it does.
-    pub(super) fn end_device(&mut self, why: CloseReason, context: &mut Context<'_>) {
-        let fault = self.device.rare.as_ref().and_then(|rare| rare.fault);
+    pub(super) fn end_device(
+        &mut self,
+        user: &mut ConnectedUser,
+        why: CloseReason,
+        context: &mut Context<'_>,
+    ) {
+        let fault = self.rare.as_ref().and_then(|rare| rare.fault);
         let Device {
             stage,
             version,
             packet_bytes_max,
             ..
-        } = *self.device;
+        } = *self;
         if let Some(reason) = fault
             .map(|it| it.0)
             .or_else(|| code_of(why, context.status.is_lame_duck))
@@ -567,7 +590,7 @@ impl MqttSession<'_> {
                     &mut properties,
                 );
             }
-            send_packet(self.user, context, |into| match stage {
+            send_packet(user, context, |into| match stage {
                 Stage::Connected if version == Version::V5 => {
                     // `DISCONNECT` lacks this code, and clients check that.
                     let reason = match reason {
@@ -592,7 +615,7 @@ impl MqttSession<'_> {
             });
         }
         if stage >= Stage::Claiming {
-            self.leave_store(context);
+            self.leave_store(user, context);
         }
     }
 }

@@ -12,14 +12,13 @@ use super::filters::may_get;
 use super::requests::{Answer, Pending, To};
 use super::retainers::with_retainer;
 use super::session_store::NO_ANSWER;
-use super::{Device, MqttSession, PENDING_MAX, options_of};
+use super::{Device, PENDING_MAX, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
 use crate::session::connected_user::{ConnectedUser, Withheld, is_reserved_reply};
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
 use trunkline_mqtt::from_of;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Added, Content, Request};
@@ -37,24 +36,7 @@ pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload ex
 /// A buffer with more room is freed after its message.
 const SCRATCH_BYTES_KEPT: usize = 128 << 10;
 
-/// Handles the `PUBLISH` packets and the acknowledgements of a device that is connected.
-#[derive(Debug)]
-pub(super) struct MqttPublisher<'a> {
-    device: &'a mut Device,
-    user: &'a mut ConnectedUser,
-    active_at: &'a mut Now,
-}
-
 impl Client {
-    #[inline]
-    pub(super) fn mqtt_publisher(&mut self) -> MqttPublisher<'_> {
-        MqttPublisher {
-            device: self.device.as_deref_mut().expect("it speaks MQTT"),
-            user: &mut self.user,
-            active_at: &mut self.active_at,
-        }
-    }
-
     /// Whether a packet of a device with grants must wait until JetStream has been asked. A packet
     /// that is not valid fails where it is handled.
     #[inline(never)]
@@ -68,10 +50,7 @@ impl Client {
             return false;
         };
         let mut subject = Vec::new();
-        if self
-            .mqtt_publisher()
-            .write_subject(&publish, &mut subject)
-            .is_err()
+        if self.device().write_subject(&publish, &mut subject).is_err()
             || subject.starts_with(b"$JS.")
         {
             return false;
@@ -96,37 +75,39 @@ fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>
     is_full
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Ends the queued messages that have expired while they waited in the window. Later ones wait
     /// behind them.
-    pub(super) fn drop_expired(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let (slot, token) = (self.user.endpoint.id.slot, self.device.token);
+    pub(super) fn drop_expired(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let (slot, token) = (user.endpoint.id.slot, self.token);
         while let Some(Some(id)) =
             (context.router.outboxes).with_window(slot, |window, _, into| window.drop_expired(into))
         {
-            self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
+            self.tell_store(
+                user,
+                To::SenderOf(id),
+                &Request::Done { token, id },
+                context,
+            )?;
         }
         Ok(())
     }
 }
 
-impl MqttPublisher<'_> {
-    #[inline]
-    fn mqtt(&mut self) -> MqttSession<'_> {
-        MqttSession {
-            device: self.device,
-            user: self.user,
-        }
-    }
-
+impl Device {
     #[inline]
     pub(super) fn publish_packet(
         &mut self,
+        user: &mut ConnectedUser,
         publish: Publish<'_>,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let mut scratch = std::mem::take(&mut context.requests.uplinks.scratch);
-        let published = self.publish_with(publish, &mut scratch, context);
+        let published = self.publish_with(user, publish, &mut scratch, context);
         for buffer in &mut scratch {
             buffer.clear();
             buffer.shrink_to(SCRATCH_BYTES_KEPT);
@@ -138,6 +119,7 @@ impl MqttPublisher<'_> {
     #[inline]
     fn publish_with(
         &mut self,
+        user: &mut ConnectedUser,
         publish: Publish<'_>,
         [subject, headers, tail]: &mut [Vec<u8>; 3],
         context: &mut Context<'_>,
@@ -150,12 +132,11 @@ impl MqttPublisher<'_> {
             ..
         } = publish;
         self.write_subject(&publish, subject)?;
-        let (is_persistent, store_id) = (self.device.is_persistent, self.device.store_id);
-        if payload.len() > self.user.member.rules.payload_max {
+        let (is_persistent, store_id) = (self.is_persistent, self.store_id);
+        if payload.len() > user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
-        *self.active_at = context.now;
-        self.user.member.published.count(payload.len());
+        user.member.published.count(payload.len());
         context.router.counters.published.count(payload.len());
         let answer = [
             Answer::None,
@@ -167,26 +148,26 @@ impl MqttPublisher<'_> {
             qos == 2 && is_persistent,
         );
         if qos == 2 && !self.accept_id(id, context)? && !is_persistent
-            || is_once && self.holders_of(id, context)? != 0
+            || is_once && self.holders_of(user, id, context)? != 0
         {
-            return self.mqtt().answer_in_turn(pending, context);
+            return self.answer_in_turn(user, pending, context);
         }
-        let subject = match self.user.admit(subject, context) {
+        let subject = match user.admit(subject, context) {
             Ok(subject) => subject,
-            Err(Withheld::Unmapped) => return self.mqtt().answer_in_turn(pending, context),
+            Err(Withheld::Unmapped) => return self.answer_in_turn(user, pending, context),
             Err(Withheld::Forbidden) => {
                 let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.mqtt().answer_in_turn(refusal, context);
+                return self.answer_in_turn(user, refusal, context);
             }
         };
         let mut is_for_store = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
         let mut names_store = publish.is_retained;
         if qos > 0 {
-            let account = self.user.account();
+            let account = user.account();
             let uplink = context.requests.uplinks.of(account);
             is_for_store = is_for_store
                 || is_once
-                || self.device.is_taken_over
+                || self.is_taken_over
                 || uplink.needs_store(account, &subject, context.router);
             // During an outage, clean sessions that have a queue must take it from the router.
             names_store = is_for_store || !uplink.outage.is_cut_off;
@@ -205,8 +186,8 @@ impl MqttPublisher<'_> {
             is_retained: publish.is_retained,
             store_id: if names_store { store_id } else { 0 },
             subject: if qos > 0 { hash_of(&subject) } else { 0 },
-            from: if qos > 0 && self.device.is_kept {
-                from_of(self.user.profile.options.name.as_bytes())
+            from: if qos > 0 && self.is_kept {
+                from_of(user.profile.options.name.as_bytes())
             } else {
                 0
             },
@@ -218,40 +199,39 @@ impl MqttPublisher<'_> {
             // The session store may not have noticed a JetStream behind a link yet.
             copies::note_missing(headers);
         }
-        if headers.len() + payload.len() > self.user.member.rules.payload_max {
+        if headers.len() + payload.len() > user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
-        self.user.stamp(headers);
+        user.stamp(headers);
         context.router.charge(headers.len() / price::HEADER_BYTES);
         let reply = match properties.is_empty() {
             true => None,
-            false if !self.user.admits_envelope(&subject, b"", headers, context) => {
+            false if !user.admits_envelope(&subject, b"", headers, context) => {
                 let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
-                return self.mqtt().answer_in_turn(refusal, context);
+                return self.answer_in_turn(user, refusal, context);
             }
-            false => (self.reply_subject(properties, context))
-                .filter(|reply| self.user.admits_envelope(&subject, reply, b"", context)),
+            false => (self.reply_subject(user, properties, context))
+                .filter(|reply| user.admits_envelope(&subject, reply, b"", context)),
         };
         let reply = reply.as_deref().unwrap_or_default();
         if !is_once {
             let message = Message::write(&subject, reply, headers, payload, tail);
-            self.user
-                .route(&UniformBatch::of_one(message), None, context);
+            user.route(&UniformBatch::of_one(message), None, context);
         }
-        if qos == 0 && (!is_for_store || cannot_retain(self.user, &subject, context)) {
+        if qos == 0 && (!is_for_store || cannot_retain(user, &subject, context)) {
             return Ok(());
         } else if !is_for_store {
-            return self.mqtt().answer_in_turn(pending, context);
+            return self.answer_in_turn(user, pending, context);
         }
         if publish.is_retained
-            && let Some(named) = with_retainer(self.user, headers, payload.len(), context)
+            && let Some(named) = with_retainer(user, headers, payload.len(), context)
         {
             *headers = named;
         }
-        let uplink = context.requests.uplinks.of(self.user.account());
+        let uplink = context.requests.uplinks.of(user.account());
         let made_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
         let request = Request::Publish {
-            token: self.device.token,
+            token: self.token,
             id: if is_once { id } else { 0 },
             content: Content {
                 subject: &subject,
@@ -261,19 +241,22 @@ impl MqttPublisher<'_> {
             reply: Added(if is_once { reply } else { &[] }),
             made_at,
         };
-        let store = self
-            .mqtt()
-            .ask(To::Topic(&subject), &request, pending, context)?;
-        if is_once && let Some(spread) = &mut self.device.spread {
+        let store = self.ask(user, To::Topic(&subject), &request, pending, context)?;
+        if is_once && let Some(spread) = &mut self.spread {
             spread.hold_id(id, store);
         }
         Ok(())
     }
 
     /// Of several session stores, those that hold this identifier of the client's QoS 2 message.
-    fn holders_of(&mut self, id: u16, context: &mut Context<'_>) -> Result<Stores, Fault> {
-        self.mqtt().renew(context)?;
-        (self.device.spread.as_ref()).map_or(Ok(0), |spread| spread.holders_of(id))
+    fn holders_of(
+        &mut self,
+        user: &mut ConnectedUser,
+        id: u16,
+        context: &mut Context<'_>,
+    ) -> Result<Stores, Fault> {
+        self.renew(user, context)?;
+        (self.spread.as_ref()).map_or(Ok(0), |spread| spread.holders_of(id))
     }
 
     /// Writes the subject of a message, from its topic or its alias.
@@ -288,7 +271,7 @@ impl MqttPublisher<'_> {
                 "a topic alias must be 1 to 32",
             ));
         }
-        let aliases = &mut self.device.rare().aliases;
+        let aliases = &mut self.rare().aliases;
         aliases.resize(aliases.len().max(alias as usize), Vec::new());
         let known = &mut aliases[alias as usize - 1];
         if !publish.topic.is_empty() {
@@ -307,9 +290,8 @@ impl MqttPublisher<'_> {
         if options_of(context).rejects_qos2 {
             return Err(QOS_2_REJECTED);
         }
-        let device = &mut *self.device;
-        let is_new = device.rare().accepted.insert(id);
-        match device.version == Version::V5 && device.rare().accepted.len() > PENDING_MAX.into() {
+        let is_new = self.rare().accepted.insert(id);
+        match self.version == Version::V5 && self.rare().accepted.len() > PENDING_MAX.into() {
             true => Err(Fault(
                 Reason::RECEIVE_MAXIMUM_EXCEEDED,
                 "more than 1,024 messages are not released",
@@ -321,6 +303,7 @@ impl MqttPublisher<'_> {
     /// Where a NATS service answers a message with a response topic.
     fn reply_subject(
         &mut self,
+        user: &mut ConnectedUser,
         properties: Properties<'_>,
         context: &mut Context<'_>,
     ) -> Option<Vec<u8>> {
@@ -328,26 +311,21 @@ impl MqttPublisher<'_> {
         topic::to_subject(properties.bytes(kind::RESPONSE_TOPIC)?, &mut response).ok()?;
         let Some(correlation) = properties.bytes(kind::CORRELATION_DATA) else {
             let is_reserved =
-                is_reserved_reply(&response) || self.user.is_server_subject(&response, context);
-            let is_closed = self.user.has_grants()
-                && response.starts_with(trunkline_base::subject::INBOX_PREFIX);
+                is_reserved_reply(&response) || user.is_server_subject(&response, context);
+            let is_closed =
+                user.has_grants() && response.starts_with(trunkline_base::subject::INBOX_PREFIX);
             return (!is_reserved && !is_closed).then_some(response);
         };
-        may_get(self.user, &response, b"", context).then_some(())?;
+        may_get(user, &response, b"", context).then_some(())?;
         // The token is a secret, and this is not.
-        let inbox = format!("_INBOX.mqtt{:x}", from_of(&self.device.token.to_le_bytes()));
-        let (all, slot, account) = (
-            format!("{inbox}.>"),
-            self.user.endpoint.id.slot,
-            self.user.account(),
-        );
+        let inbox = format!("_INBOX.mqtt{:x}", from_of(&self.token.to_le_bytes()));
+        let (all, slot, account) = (format!("{inbox}.>"), user.endpoint.id.slot, user.account());
         let subscribe = Subscribe {
             subject: all.as_bytes(),
             queue: b"",
             sid: RESPONSES_SID,
         };
-        self.user
-            .member
+        user.member
             .subscriptions
             .add(account, slot, subscribe, context.router)
             .ok()?;
@@ -357,22 +335,27 @@ impl MqttPublisher<'_> {
     #[inline]
     pub(super) fn acknowledge(
         &mut self,
+        user: &mut ConnectedUser,
         ack: Ack,
         id: u16,
         reason: Reason,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (token, slot) = (self.device.token, self.user.endpoint.id.slot);
+        let (token, slot) = (self.token, user.endpoint.id.slot);
         // A session that was imported from nats-server may wait for `PUBCOMP` with any identifier.
-        let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.device.is_persistent;
+        let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.is_persistent;
         let outboxes = &mut context.router.outboxes;
         match ack {
-            Ack::Pubrel => self.release_id(id, context),
+            Ack::Pubrel => self.release_id(user, id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {
                 outboxes.with_window(slot, |window, _, _| window.note_received(id));
-                self.mqtt()
-                    .tell_store(To::SenderOf(id), &Request::Received { token, id }, context)
-                    .map(drop)
+                self.tell_store(
+                    user,
+                    To::SenderOf(id),
+                    &Request::Received { token, id },
+                    context,
+                )
+                .map(drop)
             }
             Ack::Pubrec if !reason.is_failure() => {
                 outboxes.with_window(slot, |window, _, into| window.release(id, into));
@@ -382,36 +365,46 @@ impl MqttPublisher<'_> {
                 let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
                 context.router.charge(passed.unwrap_or(0) / 8);
                 if is_kept {
-                    self.mqtt().tell_store(
+                    self.tell_store(
+                        user,
                         To::SenderOf(id),
                         &Request::Done { token, id },
                         context,
                     )?;
                 }
-                self.mqtt().drop_expired(context)
+                self.drop_expired(user, context)
             }
         }
     }
 
-    fn release_id(&mut self, id: u16, context: &mut Context<'_>) -> Result<(), Fault> {
-        let device = &mut *self.device;
-        let was_accepted = device.rare().accepted.remove(&id);
-        let reason = match was_accepted || device.is_persistent {
+    fn release_id(
+        &mut self,
+        user: &mut ConnectedUser,
+        id: u16,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let was_accepted = self.rare().accepted.remove(&id);
+        let reason = match was_accepted || self.is_persistent {
             true => Reason::SUCCESS,
             false => Reason::ID_NOT_FOUND,
         };
         let (token, pending) = (
-            device.token,
+            self.token,
             Pending::now(Answer::Ack(Ack::Pubcomp), id, reason),
         );
-        if !device.is_persistent {
-            return self.mqtt().answer_in_turn(pending, context);
+        if !self.is_persistent {
+            return self.answer_in_turn(user, pending, context);
         }
         // The first store answers for an identifier that none has.
-        let holders = To::Stores(self.holders_of(id, context)?.max(1));
-        (self.device.spread.iter_mut()).for_each(|spread| spread.free_id(id));
-        self.mqtt()
-            .ask(holders, &Request::Release { token, id }, pending, context)
-            .map(drop)
+        let holders = To::Stores(self.holders_of(user, id, context)?.max(1));
+        (self.spread.iter_mut()).for_each(|spread| spread.free_id(id));
+        self.ask(
+            user,
+            holders,
+            &Request::Release { token, id },
+            pending,
+            context,
+        )
+        .map(drop)
     }
 }

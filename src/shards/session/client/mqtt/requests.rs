@@ -1,9 +1,10 @@
 //! The requests of a device to its session stores, and the answers to its client that wait for
 //! them. *Hot path* of QoS 1 and 2.
 
-use super::MqttSession;
+use super::Device;
 use super::output::{release_for_suback, send_packet};
 use super::session_store::{FULL, NO_ANSWER};
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use std::collections::VecDeque;
 use trunkline_mqtt::layout::Stores;
@@ -70,29 +71,27 @@ impl Pending {
     }
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Sends a request that gets no answer. Returns the stores that get it.
     #[inline]
     pub(super) fn tell_store(
         &mut self,
+        user: &mut ConnectedUser,
         to: To<'_>,
         request: &Request<'_>,
         context: &mut Context<'_>,
     ) -> Result<Stores, Fault> {
-        self.renew(context)?;
-        let (uplink, device) = (
-            context.requests.uplinks.touch(self.user.account()),
-            &mut *self.device,
-        );
+        self.renew(user, context)?;
+        let uplink = context.requests.uplinks.touch(user.account());
         if uplink.is_overloaded()
-            && device.pending.is_empty()
+            && self.pending.is_empty()
             && !matches!(request, Request::Publish { .. })
         {
             return Err(NO_ANSWER);
         }
         let stores = match to {
             To::Topic(subject) => uplink.stores_of(subject),
-            To::SenderOf(id) => device.sender_of(id),
+            To::SenderOf(id) => self.sender_of(id),
             To::Stores(stores) => stores & uplink.layout.all(),
         };
         uplink.push(stores, request);
@@ -103,19 +102,20 @@ impl MqttSession<'_> {
     #[inline]
     pub(super) fn ask(
         &mut self,
+        user: &mut ConnectedUser,
         to: To<'_>,
         request: &Request<'_>,
         pending: Pending,
         context: &mut Context<'_>,
     ) -> Result<Stores, Fault> {
-        let asked = self.tell_store(to, request, context)?;
+        let asked = self.tell_store(user, to, request, context)?;
         debug_assert!(asked != 0, "a store answers");
         let pending = Pending { asked, ..pending };
-        if pending.is_awaited() && self.device.awaited == 0 {
-            self.begin_to_wait(context);
+        if pending.is_awaited() && self.awaited == 0 {
+            self.begin_to_wait(user, context);
         }
-        self.device.awaited += u32::from(pending.is_awaited());
-        self.device.pending.push_back(pending);
+        self.awaited += u32::from(pending.is_awaited());
+        self.pending.push_back(pending);
         Ok(asked)
     }
 
@@ -123,46 +123,43 @@ impl MqttSession<'_> {
     #[inline]
     pub(super) fn answer_in_turn(
         &mut self,
+        user: &mut ConnectedUser,
         pending: Pending,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        if self.device.pending.is_empty() {
-            return self.answer(pending, context);
-        } else if self.device.awaited == 0
-            && !context.requests.uplinks.of(self.user.account()).is_open()
-        {
-            self.renew(context)?;
-            return self.answer(pending, context);
+        if self.pending.is_empty() {
+            return self.answer(user, pending, context);
+        } else if self.awaited == 0 && !context.requests.uplinks.of(user.account()).is_open() {
+            self.renew(user, context)?;
+            return self.answer(user, pending, context);
         }
-        self.device.pending.push_back(pending);
+        self.pending.push_back(pending);
         Ok(())
     }
 
     /// Sends the answers that wait for no store and for no earlier answer.
     #[inline]
-    pub(super) fn answer_those_in_turn(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        while let Some(next) = self
-            .device
-            .pending
-            .front()
-            .copied()
-            .filter(|it| it.asked == 0)
-        {
-            self.device.pending.pop_front();
-            self.answer(next, context)?;
+    pub(super) fn answer_those_in_turn(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        while let Some(next) = self.pending.front().copied().filter(|it| it.asked == 0) {
+            self.pending.pop_front();
+            self.answer(user, next, context)?;
         }
-        let (account, device) = (self.user.account(), &mut *self.device);
-        if device.pending.is_empty() {
-            device.pending = VecDeque::new();
-        } else if device.awaited == 0 && !context.requests.uplinks.of(account).is_open() {
+        let account = user.account();
+        if self.pending.is_empty() {
+            self.pending = VecDeque::new();
+        } else if self.awaited == 0 && !context.requests.uplinks.of(account).is_open() {
             // Later answers will not wait for the store that is away, so these cannot either.
-            context.router.charge(device.pending.len() / 8);
-            let all = std::mem::take(&mut device.pending).into_iter();
+            context.router.charge(self.pending.len() / 8);
+            let all = std::mem::take(&mut self.pending).into_iter();
             let (asked, ready): (VecDeque<_>, _) = all.partition(|it| it.asked != 0);
-            device.pending = asked;
+            self.pending = asked;
             ready
                 .into_iter()
-                .try_for_each(|it| self.answer(it, context))?;
+                .try_for_each(|it| self.answer(user, it, context))?;
         }
         Ok(())
     }
@@ -170,48 +167,51 @@ impl MqttSession<'_> {
     #[inline]
     fn answer(
         &mut self,
+        user: &mut ConnectedUser,
         Pending {
             answer, id, reason, ..
         }: Pending,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let version = self.device.version;
+        let version = self.version;
         match answer {
             Answer::None | Answer::Joined | Answer::CaughtUp => {}
             Answer::Ack(ack) => {
                 if ack == Ack::Pubrec && reason.is_failure() {
-                    self.device.rare().accepted.remove(&id);
-                    (self.device.spread.iter_mut()).for_each(|spread| spread.free_id(id));
+                    self.rare().accepted.remove(&id);
+                    (self.spread.iter_mut()).for_each(|spread| spread.free_id(id));
                 }
-                send_packet(self.user, context, |into| {
+                send_packet(user, context, |into| {
                     write::ack(version, ack, id, reason, into)
                 });
             }
-            Answer::Code => self.device.rare().codes.push(reason.0),
+            Answer::Code => self.rare().codes.push(reason.0),
             Answer::Subscribed {
                 number, is_dormant, ..
             } => {
                 let reason = match is_dormant && !reason.is_failure() {
-                    true => self.wake_filter(number, context).err().unwrap_or(reason),
+                    true => self
+                        .wake_filter(user, number, context)
+                        .err()
+                        .unwrap_or(reason),
                     false => reason,
                 };
-                self.device.rare().codes.push(reason.0);
+                self.rare().codes.push(reason.0);
                 if reason.is_failure() {
-                    self.take_filter_back(number, context)?;
+                    self.take_filter_back(user, number, context)?;
                 }
             }
             Answer::Filters(first) => {
-                let device = &mut *self.device;
-                let codes = std::mem::take(&mut device.rare().codes);
-                device.rare.take_if(|it| {
+                let codes = std::mem::take(&mut self.rare().codes);
+                self.rare.take_if(|it| {
                     it.accepted.is_empty() && it.aliases.is_empty() && !it.awaits_drain
                 });
-                send_packet(self.user, context, |into| {
+                send_packet(user, context, |into| {
                     write::filters_ack(version, first, id, &codes, into)
                 });
                 if first == write::SUBACK {
-                    release_for_suback(self.user, context);
-                    self.drop_expired(context)?;
+                    release_for_suback(user, context);
+                    self.drop_expired(user, context)?;
                 }
             }
         }
@@ -221,6 +221,7 @@ impl MqttSession<'_> {
     /// A store has answered its next `count` requests.
     pub(super) fn hear_answers(
         &mut self,
+        user: &mut ConnectedUser,
         store: Stores,
         reason: Reason,
         count: u32,
@@ -228,8 +229,7 @@ impl MqttSession<'_> {
     ) -> Result<(), Fault> {
         let (mut left, mut place) = (count, 0);
         while left > 0
-            && let device = &mut *self.device
-            && let Some(next) = device.pending.get_mut(place)
+            && let Some(next) = self.pending.get_mut(place)
         {
             place += 1;
             if next.asked & store == 0 {
@@ -237,31 +237,31 @@ impl MqttSession<'_> {
             }
             left -= 1;
             next.asked &= !store;
-            device.awaited -= u32::from(next.asked == 0 && next.answer != Answer::None);
+            self.awaited -= u32::from(next.asked == 0 && next.answer != Answer::None);
             if !reason.is_failure() {
                 continue;
             }
             next.reason = reason;
             match next.answer {
                 // The acknowledgements of 3.1.1 cannot say no.
-                Answer::Ack(Ack::Puback | Ack::Pubrec) if device.version == Version::V5 => {}
+                Answer::Ack(Ack::Puback | Ack::Pubrec) if self.version == Version::V5 => {}
                 Answer::Ack(Ack::Puback | Ack::Pubrec) | Answer::Joined => {
-                    device.pending.truncate(place - 1);
-                    self.answer_those_in_turn(context)?;
+                    self.pending.truncate(place - 1);
+                    self.answer_those_in_turn(user, context)?;
                     return Err(FULL);
                 }
                 Answer::CaughtUp
                 | Answer::Subscribed {
                     wants_retained: true,
                     ..
-                } => self.end_scan(context),
+                } => self.end_scan(user, context),
                 _ => {}
             }
         }
         context.router.charge(place / 8);
-        self.device.waits_since = context.now;
-        self.answer_those_in_turn(context)?;
-        self.go_on_if_held(context);
+        self.waits_since = context.now;
+        self.answer_those_in_turn(user, context)?;
+        self.go_on_if_held(user, context);
         Ok(())
     }
 }

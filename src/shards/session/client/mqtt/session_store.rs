@@ -6,7 +6,7 @@ use super::filters::may_get;
 use super::output::{hold_deliveries, release_deliveries};
 use super::requests::To;
 use super::retainers::is_withdrawn;
-use super::{MqttSession, Stage, UNCLAIMED, as_sender, options_of};
+use super::{Device, Stage, UNCLAIMED, as_sender, options_of};
 use crate::session::client::Client;
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::{Context, Handled};
@@ -82,63 +82,81 @@ fn log_takeover(user: &ConnectedUser, context: &mut Context<'_>) -> Fault {
     )
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Claims its session again if the agent has another channel, or ends if it gets no stream.
-    pub(crate) fn follow_uplink(&mut self, context: &mut Context<'_>) -> Handled {
-        let uplink = context.requests.uplinks.of(self.user.account());
-        if uplink.is_refused() && self.device.stage == Stage::Claiming {
-            return Err(self.fail(NO_STREAM, context));
+    pub(crate) fn follow_uplink(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        let uplink = context.requests.uplinks.of(user.account());
+        if uplink.is_refused() && self.stage == Stage::Claiming {
+            return Err(self.fail(user, NO_STREAM, context));
         }
-        self.seek_session(context)
-            .map_err(|fault| self.fail(fault, context))
+        self.seek_session(user, context)
+            .map_err(|fault| self.fail(user, fault, context))
     }
 
     /// Claims its session unless it has. On a server that can be cut off, a new clean session waits
     /// for an open channel first, because it may have to begin alone.
-    pub(super) fn seek_session(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let (account, device) = (self.user.account(), &mut *self.device);
-        let is_new = device.stage == Stage::Claiming;
-        let can_wait = device.is_clean()
-            && (is_new || device.generation == UNCLAIMED)
+    pub(super) fn seek_session(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let account = user.account();
+        let is_new = self.stage == Stage::Claiming;
+        let can_wait = self.is_clean()
+            && (is_new || self.generation == UNCLAIMED)
             && !context.requests.uplinks.of(account).is_open()
             && can_be_cut_off(account, context);
         if !can_wait {
-            return self.renew(context);
-        } else if is_new && device.alone_since == 0 && self.is_served_alone(context) {
-            self.connect_alone(context);
+            return self.renew(user, context);
+        } else if is_new && self.alone_since == 0 && self.is_served_alone(user, context) {
+            self.connect_alone(user, context);
         }
         Ok(())
     }
 
     /// A server that is cut off has accepted another connection with its client id.
-    pub(crate) fn hear_of_rival(&mut self, rival: Rank, context: &mut Context<'_>) -> Handled {
-        self.meet_rival(rival, context)
-            .map_err(|fault| self.fail(fault, context))
+    pub(crate) fn hear_of_rival(
+        &mut self,
+        user: &mut ConnectedUser,
+        rival: Rank,
+        context: &mut Context<'_>,
+    ) -> Handled {
+        self.meet_rival(user, rival, context)
+            .map_err(|fault| self.fail(user, fault, context))
     }
 
     /// Claims its session on each channel that is newer than its last claim.
     #[inline]
-    pub(super) fn renew(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let generation = context.requests.uplinks.of(self.user.account()).generation;
-        match self.device.generation == generation {
+    pub(super) fn renew(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let generation = context.requests.uplinks.of(user.account()).generation;
+        match self.generation == generation {
             true => Ok(()),
-            false => self.renew_now(context),
+            false => self.renew_now(user, context),
         }
     }
 
-    fn renew_now(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let (uplink, device) = (
-            context.requests.uplinks.of(self.user.account()),
-            &mut *self.device,
-        );
-        let (layout, is_same_layout) = (uplink.layout, uplink.layout == device.layout());
-        let lost = match is_same_layout && device.generation != UNCLAIMED {
-            true => uplink.reset_since(device.generation),
+    fn renew_now(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let uplink = context.requests.uplinks.of(user.account());
+        let (layout, is_same_layout) = (uplink.layout, uplink.layout == self.layout());
+        let lost = match is_same_layout && self.generation != UNCLAIMED {
+            true => uplink.reset_since(self.generation),
             false => Stores::MAX,
         };
-        let is_joining = (device.spread.as_ref()).is_some_and(|it| it.joining.is_some());
-        if device.scans > 0
-            || device
+        let is_joining = (self.spread.as_ref()).is_some_and(|it| it.joining.is_some());
+        if self.scans > 0
+            || self
                 .pending
                 .iter()
                 .any(|it| it.is_awaited() && it.asked & lost != 0)
@@ -146,54 +164,58 @@ impl MqttSession<'_> {
         {
             return Err(LOST);
         } else if !is_same_layout {
-            device.begin_layout(layout);
+            self.begin_layout(layout);
         }
-        (device.spread.iter_mut()).for_each(|spread| spread.forget(lost));
+        (self.spread.iter_mut()).for_each(|spread| spread.forget(lost));
         // A retained message of QoS 0 has no promise to keep, so the answers behind it leave.
-        device.pending.iter_mut().for_each(|it| it.asked &= !lost);
-        self.claim_session(lost & layout.all(), context);
-        self.answer_those_in_turn(context)?;
-        self.go_on_if_held(context);
+        self.pending.iter_mut().for_each(|it| it.asked &= !lost);
+        self.claim_session(user, lost & layout.all(), context);
+        self.answer_those_in_turn(user, context)?;
+        self.go_on_if_held(user, context);
         Ok(())
     }
 
     /// Claims its session at these stores. A new connection asks the first store, and the others
     /// when it has its grant.
-    pub(super) fn claim_session(&mut self, mut stores: Stores, context: &mut Context<'_>) {
-        let device = &mut *self.device;
-        let is_joining = (device.spread.as_ref()).is_some_and(|it| it.joining.is_some());
-        if device.stage == Stage::Claiming && device.alone_since == 0 && !is_joining {
+    pub(super) fn claim_session(
+        &mut self,
+        user: &mut ConnectedUser,
+        mut stores: Stores,
+        context: &mut Context<'_>,
+    ) {
+        let is_joining = (self.spread.as_ref()).is_some_and(|it| it.joining.is_some());
+        if self.stage == Stage::Claiming && self.alone_since == 0 && !is_joining {
             stores &= 1;
         }
-        let is_renewal = device.stage == Stage::Connected && device.alone_since == 0;
-        self.claim_at(stores, is_renewal, context);
+        let is_renewal = self.stage == Stage::Connected && self.alone_since == 0;
+        self.claim_at(user, stores, is_renewal, context);
     }
 
     pub(super) fn claim_at(
         &mut self,
+        user: &mut ConnectedUser,
         mut stores: Stores,
         is_renewal: bool,
         context: &mut Context<'_>,
     ) {
         let (handle, uplink) = (
-            agent_handle(self.user),
-            context.requests.uplinks.touch(self.user.account()),
+            agent_handle(user),
+            context.requests.uplinks.touch(user.account()),
         );
-        let device = &mut *self.device;
-        device.generation = uplink.generation;
+        self.generation = uplink.generation;
         let claim = Claim {
-            token: device.token,
+            token: self.token,
             handle,
-            id: self.user.profile.options.name.as_bytes(),
-            is_clean_start: device.is_clean_start,
+            id: user.profile.options.name.as_bytes(),
+            is_clean_start: self.is_clean_start,
             is_renewal,
             // A session store refuses the renewal of a session with an expiry if it has lost that
             // session. That is right for a clean one with a queue too. A renewal changes no terms.
             terms: SessionSettings {
-                expiry_seconds: device.terms.expiry_seconds.max(device.is_kept.into()),
-                ..device.terms
+                expiry_seconds: self.terms.expiry_seconds.max(self.is_kept.into()),
+                ..self.terms
             },
-            will: device
+            will: self
                 .will
                 .as_deref()
                 .and_then(|mut bytes| Will::read(&mut bytes)),
@@ -202,8 +224,8 @@ impl MqttSession<'_> {
                 .try_into()
                 .unwrap_or(u32::MAX),
         };
-        let alone_since = Added(device.alone_since);
-        if let Some(joining) = device.spread.as_ref().and_then(|it| it.joining.as_ref()) {
+        let alone_since = Added(self.alone_since);
+        if let Some(joining) = self.spread.as_ref().and_then(|it| it.joining.as_ref()) {
             let (is_clean_start, join) = (!joining.has_session, joining.join());
             let claim = Claim {
                 is_clean_start,
@@ -217,50 +239,44 @@ impl MqttSession<'_> {
         uplink.push(stores, &Request::Claim { claim, alone_since });
     }
 
-    pub(super) fn leave_store(&mut self, context: &mut Context<'_>) {
-        let uplink = context.requests.uplinks.touch(self.user.account());
+    pub(super) fn leave_store(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        let uplink = context.requests.uplinks.touch(user.account());
         uplink.connections -= 1;
         if !uplink.outage.by_id.is_empty() {
-            uplink.outage.by_id.remove(&id_entry(self.user));
+            uplink.outage.by_id.remove(&id_entry(user));
         }
-        let device = &mut *self.device;
         let mut is_told = true;
-        if device.generation == UNCLAIMED {
-            let has_will = device.will.is_some();
-            if device.stage != Stage::Connected || device.has_assigned_id && !has_will {
+        if self.generation == UNCLAIMED {
+            let has_will = self.will.is_some();
+            if self.stage != Stage::Connected || self.has_assigned_id && !has_will {
                 return;
             }
             is_told = uplink.has_room_for_visit(has_will);
             if is_told {
                 let all = uplink.layout.all();
-                self.claim_session(all, context);
+                self.claim_session(user, all, context);
             }
         }
-        let device = &mut *self.device;
-        let will = device
+        let will = self
             .will
             .as_deref()
-            .filter(|_| device.stage == Stage::Connected);
+            .filter(|_| self.stage == Stage::Connected);
         let will = will.and_then(|mut bytes| Will::read(&mut bytes));
         // A reload may have taken the permission away.
-        let granted = self
-            .user
-            .granted
-            .as_deref()
-            .map(|granted| granted.permissions());
+        let granted = user.granted.as_deref().map(|granted| granted.permissions());
         let will = will.filter(|will| granted.is_none_or(|it| it.may_write(will.content.subject)));
         if !is_told {
             if let Some(will) = will {
-                publish_will(self.user.account(), will.content, context);
+                publish_will(user.account(), will.content, context);
             }
             return;
         }
         let made_at = Added(wall_of(context));
-        let uplink = context.requests.uplinks.touch(self.user.account());
+        let uplink = context.requests.uplinks.touch(user.account());
         uplink.send_leave(&Request::Leave {
-            token: device.token,
-            id: self.user.profile.options.name.as_bytes(),
-            expiry_seconds: device.terms.expiry_seconds,
+            token: self.token,
+            id: user.profile.options.name.as_bytes(),
+            expiry_seconds: self.terms.expiry_seconds,
             will,
             is_published: Added(false),
             made_at,
@@ -268,90 +284,106 @@ impl MqttSession<'_> {
     }
 
     /// No live message overtakes the retained ones that are to come.
-    pub(super) fn expect_scans(&mut self, count: u32, context: &mut Context<'_>) {
-        self.device.scans += count;
-        (0..count).for_each(|_| hold_deliveries(self.user, context));
+    pub(super) fn expect_scans(
+        &mut self,
+        user: &mut ConnectedUser,
+        count: u32,
+        context: &mut Context<'_>,
+    ) {
+        self.scans += count;
+        (0..count).for_each(|_| hold_deliveries(user, context));
     }
 
-    pub(super) fn end_scan(&mut self, context: &mut Context<'_>) {
-        self.device.scans = self.device.scans.saturating_sub(1);
-        release_deliveries(self.user, context);
+    pub(super) fn end_scan(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        self.scans = self.scans.saturating_sub(1);
+        release_deliveries(user, context);
     }
 
     #[inline]
-    pub(super) fn begin_to_wait(&mut self, context: &mut Context<'_>) {
-        self.device.waits_since = context.now;
-        self.check_within(options_of(context).session_store_timeout(), context);
+    pub(super) fn begin_to_wait(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        self.waits_since = context.now;
+        self.check_within(user, options_of(context).session_store_timeout(), context);
     }
 
     #[inline]
-    pub(super) fn check_within(&mut self, time: Duration, context: &mut Context<'_>) {
+    pub(super) fn check_within(
+        &mut self,
+        user: &mut ConnectedUser,
+        time: Duration,
+        context: &mut Context<'_>,
+    ) {
         let at = context.now.after(time);
-        if at < self.device.check_at {
-            self.device.check_at = at;
-            context.requests.changed.push(self.user.endpoint.id);
+        if at < self.check_at {
+            self.check_at = at;
+            context.requests.changed.push(user.endpoint.id);
         }
     }
 
     /// Checks the time limit for the session store's answer, a takeover, and whether the outbox has
     /// drained.
-    pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let is_behind_link = can_be_cut_off(self.user.account(), context);
-        let uplink = context.requests.uplinks.of(self.user.account());
+    pub(super) fn check_waits(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let is_behind_link = can_be_cut_off(user.account(), context);
+        let uplink = context.requests.uplinks.of(user.account());
         let (heard_at, is_cut_off) = (uplink.heard_at(), uplink.outage.is_cut_off);
         let may_begin_alone = is_behind_link && (is_cut_off || uplink.may_become_cut_off());
-        let device = &mut *self.device;
-        if device.is_taken_over {
-            return Err(log_takeover(self.user, context));
-        } else if device.stage == Stage::Claiming && device.alone_since != 0 {
-            match device.waits_since.after(ANNOUNCEMENT_WAIT) {
-                at if at > context.now => device.check_at = at,
+        if self.is_taken_over {
+            return Err(log_takeover(user, context));
+        } else if self.stage == Stage::Claiming && self.alone_since != 0 {
+            match self.waits_since.after(ANNOUNCEMENT_WAIT) {
+                at if at > context.now => self.check_at = at,
                 _ => {
-                    self.accept_device(false, context);
+                    self.accept_device(user, false, context);
                     // Of several stores, some may have granted it meanwhile.
-                    if self.device.spread.is_some() {
-                        self.renew(context)?;
-                        self.resume_stores(context);
+                    if self.spread.is_some() {
+                        self.renew(user, context)?;
+                        self.resume_stores(user, context);
                     }
-                    self.go_on_if_held(context);
+                    self.go_on_if_held(user, context);
                 }
             }
-        } else if device.stage == Stage::Claiming || device.awaited > 0 {
+        } else if self.stage == Stage::Claiming || self.awaited > 0 {
             // The session store speaks in order. While it is heard, the answer comes nearer.
-            let ends_at: Now = (device.waits_since.max(heard_at))
-                .after(options_of(context).session_store_timeout());
+            let ends_at: Now =
+                (self.waits_since.max(heard_at)).after(options_of(context).session_store_timeout());
             if ends_at > context.now {
-                device.check_at = ends_at;
-            } else if device.stage == Stage::Claiming && device.is_clean() && may_begin_alone {
-                device.check_at = context.now.after(CUT_OFF_CHECKED_EVERY);
+                self.check_at = ends_at;
+            } else if self.stage == Stage::Claiming && self.is_clean() && may_begin_alone {
+                self.check_at = context.now.after(CUT_OFF_CHECKED_EVERY);
             } else {
                 return Err(NO_ANSWER);
             }
         }
-        let device = &mut *self.device;
-        if device.catches_up_at <= context.now {
-            device.catches_up_at = Now::NEVER;
-            self.catch_up(context)?;
+        if self.catches_up_at <= context.now {
+            self.catches_up_at = Now::NEVER;
+            self.catch_up(user, context)?;
         }
-        let device = &mut *self.device;
-        device.check_at = device.check_at.min(device.catches_up_at);
-        match device.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
-            true => self.await_drain(context),
+        self.check_at = self.check_at.min(self.catches_up_at);
+        match self.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
+            true => self.await_drain(user, context),
             false => Ok(()),
         }
     }
 
-    fn await_drain(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+    fn await_drain(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
         let drained = DRAINED_BYTES.min(context.settings.outbox.pending / 8);
-        let is_drained = context.router.outboxes.pending(self.user.endpoint.id.slot) <= drained;
-        self.device.rare().awaits_drain = !is_drained;
+        let is_drained = context.router.outboxes.pending(user.endpoint.id.slot) <= drained;
+        self.rare().awaits_drain = !is_drained;
         if !is_drained {
-            self.check_within(DRAIN_CHECKED_EVERY, context);
+            self.check_within(user, DRAIN_CHECKED_EVERY, context);
             return Ok(());
         }
-        let token = self.device.token;
+        let token = self.token;
         let in_flight_max = Added(0);
         self.tell_store(
+            user,
             To::ALL,
             &Request::Drained {
                 token,
@@ -365,21 +397,23 @@ impl MqttSession<'_> {
     /// Takes over the `max_ack_pending` of a reload.
     pub(in crate::session::client) fn renew_window(
         &mut self,
+        user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> Handled {
-        let (slot, device) = (self.user.endpoint.id.slot, &mut *self.device);
-        let max = device.receive_max.min(options_of(context).in_flight_max());
-        if device.stage != Stage::Connected || device.terms.in_flight_max == max {
+        let slot = user.endpoint.id.slot;
+        let max = self.receive_max.min(options_of(context).in_flight_max());
+        if self.stage != Stage::Connected || self.terms.in_flight_max == max {
             return Ok(());
         }
-        device.terms.in_flight_max = max;
+        self.terms.in_flight_max = max;
         let outboxes = &mut context.router.outboxes;
         outboxes.with_window(slot, |window, _, into| window.set_in_flight_max(max, into));
-        if device.generation == UNCLAIMED {
+        if self.generation == UNCLAIMED {
             return Ok(());
         }
-        let (token, in_flight_max) = (device.token, Added(max));
+        let (token, in_flight_max) = (self.token, Added(max));
         let told = self.tell_store(
+            user,
             To::ALL,
             &Request::Drained {
                 token,
@@ -387,16 +421,17 @@ impl MqttSession<'_> {
             },
             context,
         );
-        told.map(drop).map_err(|fault| self.fail(fault, context))
+        told.map(drop)
+            .map_err(|fault| self.fail(user, fault, context))
     }
 
-    pub(super) fn go_on_if_held(&mut self, context: &mut Context<'_>) {
-        if self.device.is_held && !self.must_wait(context) {
-            self.device.is_held = false;
+    pub(super) fn go_on_if_held(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        if self.is_held && !self.must_wait(user, context) {
+            self.is_held = false;
             context
                 .router
                 .outboxes
-                .pause(as_sender(self.user, context), Pause::Lifted);
+                .pause(as_sender(user, context), Pause::Lifted);
         }
     }
 
@@ -404,15 +439,16 @@ impl MqttSession<'_> {
     #[inline]
     pub(crate) fn hear_store(
         &mut self,
+        user: &mut ConnectedUser,
         index: u8,
         news: News<'_>,
         context: &mut Context<'_>,
     ) -> Handled {
-        let slot = self.user.endpoint.id.slot;
-        if self.device.spread.is_some() {
+        let slot = user.endpoint.id.slot;
+        if self.spread.is_some() {
             // The channel to another store may be a new one.
-            self.renew(context)
-                .map_err(|fault| self.fail(fault, context))?;
+            self.renew(user, context)
+                .map_err(|fault| self.fail(user, fault, context))?;
         }
         let heard = match news {
             News::Granted {
@@ -424,49 +460,48 @@ impl MqttSession<'_> {
                 grant,
                 ..
             } => {
-                let device = &mut *self.device;
-                (device.store_id, device.can_queue) = (store_id, can_queue.0);
-                if device.filters.misses_retained() {
-                    device.catches_up_at = context.now.after(CATCH_UP_AFTER);
-                    self.check_within(CATCH_UP_AFTER, context);
+                (self.store_id, self.can_queue) = (store_id, can_queue.0);
+                if self.filters.misses_retained() {
+                    self.catches_up_at = context.now.after(CATCH_UP_AFTER);
+                    self.check_within(user, CATCH_UP_AFTER, context);
                 }
                 let outboxes = &mut context.router.outboxes;
                 outboxes.with_window(slot, |window, _, _| window.set_store_id(store_id));
-                if self.device.stage == Stage::Connected
-                    && self.device.is_persistent
-                    && !has_session
-                {
-                    return Err(self.fail(Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
+                if self.stage == Stage::Connected && self.is_persistent && !has_session {
+                    return Err(self.fail(user, Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
                 }
-                match grant.0.filter(|_| self.device.spread.is_some()) {
+                match grant.0.filter(|_| self.spread.is_some()) {
                     Some(grant) => self.hear_grant(
+                        user,
                         (index, grant),
                         (has_session, scans),
                         subscriptions,
                         context,
                     ),
-                    None => self.hear_only_grant((has_session, scans), subscriptions, context),
+                    None => {
+                        self.hear_only_grant(user, (has_session, scans), subscriptions, context)
+                    }
                 }
             }
-            News::Missing { .. } => self.hear_missing(index, context),
+            News::Missing { .. } => self.hear_missing(user, index, context),
             News::CaughtUp { .. } => {
-                self.hear_caught_up(index, context);
+                self.hear_caught_up(user, index, context);
                 Ok(())
             }
-            News::Join { group, pattern, .. } => self.join_queue(group, pattern, context),
+            News::Join { group, pattern, .. } => self.join_queue(user, group, pattern, context),
             News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
                 // Each of several stores says so.
-                match self.device.is_taken_over && self.device.spread.is_some() {
+                match self.is_taken_over && self.spread.is_some() {
                     true => Ok(()),
-                    false => self.give_way(context),
+                    false => self.give_way(user, context),
                 }
             }
             News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
             News::Dismissed { reason, .. } => Err(Fault(Reason(reason), SESSION_LOST)),
             News::Answer { reason, count, .. } => {
-                self.hear_answers(1 << index, Reason(reason), count, context)
+                self.hear_answers(user, 1 << index, Reason(reason), count, context)
             }
-            News::Deliver { delivery, .. } => self.deliver(&delivery, context),
+            News::Deliver { delivery, .. } => self.deliver(user, &delivery, context),
             News::Release { id, .. } => {
                 context
                     .router
@@ -474,59 +509,64 @@ impl MqttSession<'_> {
                     .with_window(slot, |window, _, into| window.release(id, into));
                 Ok(())
             }
-            News::Mark { .. } => self.await_drain(context),
+            News::Mark { .. } => self.await_drain(user, context),
             News::Scanned { .. } => {
-                self.end_scan(context);
+                self.end_scan(user, context);
                 Ok(())
             }
         };
-        heard.map_err(|fault| self.fail(fault, context))
+        heard.map_err(|fault| self.fail(user, fault, context))
     }
 
     /// The only session store of the account has granted the session.
     fn hear_only_grant(
         &mut self,
+        user: &mut ConnectedUser,
         (has_session, scans): (bool, u32),
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        self.device.alone_since = 0;
-        let is_new = self.device.stage == Stage::Claiming;
+        self.alone_since = 0;
+        let is_new = self.stage == Stage::Claiming;
         if is_new {
-            self.accept_device(has_session, context);
+            self.accept_device(user, has_session, context);
         }
-        self.expect_scans(scans, context);
+        self.expect_scans(user, scans, context);
         if is_new {
-            self.restore_filters(subscriptions, context);
-            self.go_on_if_held(context);
+            self.restore_filters(user, subscriptions, context);
+            self.go_on_if_held(user, context);
         }
-        self.name_shared_filters(1, context)
+        self.name_shared_filters(user, 1, context)
     }
 
     /// Ends the connection for one with the same client id, now or after [`LAST_READ`].
-    pub(super) fn give_way(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let device = &mut *self.device;
-        if device.stage != Stage::Connected || device.will.is_none() || device.is_taken_over {
-            return Err(log_takeover(self.user, context));
+    pub(super) fn give_way(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        if self.stage != Stage::Connected || self.will.is_none() || self.is_taken_over {
+            return Err(log_takeover(user, context));
         }
-        (device.is_taken_over, device.check_at) = (true, Now::NEVER);
-        self.check_within(LAST_READ, context);
+        (self.is_taken_over, self.check_at) = (true, Now::NEVER);
+        self.check_within(user, LAST_READ, context);
         Ok(())
     }
 
     #[inline]
     fn deliver(
         &mut self,
+        user: &mut ConnectedUser,
         kept: &records::Delivery<'_>,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (content, slot) = (kept.content, self.user.endpoint.id.slot);
+        let (content, slot) = (kept.content, user.endpoint.id.slot);
         let delivery = Delivery {
             subject: content.subject,
             reply: b"",
             headers: content.headers,
             payload: content.payload,
-            envelope: match self.device.version {
+            envelope: match self.version {
                 Version::V5 => Envelope::read(content.headers),
                 Version::V311 => Envelope::default(),
             },
@@ -539,8 +579,8 @@ impl MqttSession<'_> {
         };
         let is_withheld = kept.is_retained
             && (kept.qos == 2 && options_of(context).rejects_qos2
-                || is_withdrawn(self.user, &content, context));
-        let is_allowed = !is_withheld && may_get(self.user, content.subject, kept.group, context);
+                || is_withdrawn(user, &content, context));
+        let is_allowed = !is_withheld && may_get(user, content.subject, kept.group, context);
         let router = &mut *context.router;
         let taken = match is_allowed {
             true => router.outboxes.with_window(slot, |window, scratch, into| {
@@ -556,22 +596,22 @@ impl MqttSession<'_> {
             Some(Taken::Unfit) => {
                 router.counters.dropped_unfit += u64::from(is_allowed);
                 if kept.qos > 0 {
-                    let token = self.device.token;
+                    let token = self.token;
                     // The client may keep the identifier of a first copy until it is released.
                     let request = match kept.qos == 2 && kept.is_duplicate {
                         true => Request::Received { token, id: kept.id },
                         false => Request::Done { token, id: kept.id },
                     };
                     return self
-                        .tell_store(To::SenderOf(kept.id), &request, context)
+                        .tell_store(user, To::SenderOf(kept.id), &request, context)
                         .map(drop);
                 }
             }
             Some(Taken::Received) => {
-                let token = self.device.token;
+                let token = self.token;
                 let request = Request::Received { token, id: kept.id };
                 return self
-                    .tell_store(To::SenderOf(kept.id), &request, context)
+                    .tell_store(user, To::SenderOf(kept.id), &request, context)
                     .map(drop);
             }
             Some(Taken::Skipped) | None => {}

@@ -7,7 +7,8 @@
 //! - A message of QoS 2 whose identifier any store holds goes to no store again.
 
 use super::session_store::LOST;
-use super::{Device, MqttSession, Stage, agent};
+use super::{Device, Stage, agent};
+use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use std::collections::BTreeMap;
 use trunkline_mqtt::layout::{Stores, before, each};
@@ -102,18 +103,19 @@ impl Device {
     }
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// One of several stores has granted the session. Only the first names its `subscriptions`.
     pub(super) fn hear_grant(
         &mut self,
+        user: &mut ConnectedUser,
         (index, grant): (u8, Grant<'_>),
         (has_session, scans): (bool, u32),
         subscriptions: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (store, device) = (1 << index, &mut *self.device);
-        let (is_claiming, is_alone) = (device.stage == Stage::Claiming, device.alone_since != 0);
-        let spread = device.spread();
+        let store = 1 << index;
+        let (is_claiming, is_alone) = (self.stage == Stage::Claiming, self.alone_since != 0);
+        let spread = self.spread();
         let is_first_grant = spread.known & store == 0;
         (spread.known, spread.answered) = (spread.known | store, spread.answered | store);
         spread.caught_up |= if grant.lag == Lag::None { store } else { 0 };
@@ -127,11 +129,11 @@ impl MqttSession<'_> {
         }
         if !is_claiming {
             if spread.answered == spread.layout.all() {
-                device.alone_since = 0;
+                self.alone_since = 0;
             }
-            self.expect_scans(scans, context);
-            self.resume_stores(context);
-            return self.name_shared_filters(store, context);
+            self.expect_scans(user, scans, context);
+            self.resume_stores(user, context);
+            return self.name_shared_filters(user, store, context);
         }
         let stamp = grant.stamp;
         match &mut spread.joining {
@@ -149,82 +151,94 @@ impl MqttSession<'_> {
                     scans,
                 }));
                 let others = spread.layout.all() & !1;
-                self.claim_session(others, context);
+                self.claim_session(user, others, context);
             }
         }
-        self.finish_joining(context)
+        self.finish_joining(user, context)
     }
 
     pub(super) fn hear_missing(
         &mut self,
+        user: &mut ConnectedUser,
         index: u8,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = &mut *self.device;
-        let Some(spread) = device.spread.as_mut().filter(|it| it.joining.is_some()) else {
+        let Some(spread) = self.spread.as_mut().filter(|it| it.joining.is_some()) else {
             return Err(LOST);
         };
         spread.answered |= 1 << index;
         spread.missing |= 1 << index;
-        self.finish_joining(context)
+        self.finish_joining(user, context)
     }
 
-    fn finish_joining(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let spread = self.device.spread();
+    fn finish_joining(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let spread = self.spread();
         let all = spread.layout.all();
         if spread.answered != all {
             return Ok(());
         } else if spread.missing != 0 {
-            self.claim_anew(context);
+            self.claim_anew(user, context);
             return Ok(());
         }
         let joining = spread.joining.take();
-        self.device.alone_since = 0;
-        self.accept_device(joining.as_ref().is_some_and(|it| it.has_session), context);
+        self.alone_since = 0;
+        self.accept_device(
+            user,
+            joining.as_ref().is_some_and(|it| it.has_session),
+            context,
+        );
         if let Some(joining) = joining {
-            self.expect_scans(joining.scans, context);
-            self.restore_filters(joining.join().subscriptions, context);
+            self.expect_scans(user, joining.scans, context);
+            self.restore_filters(user, joining.join().subscriptions, context);
         }
-        self.resume_stores(context);
-        self.go_on_if_held(context);
-        self.name_shared_filters(all, context)
+        self.resume_stores(user, context);
+        self.go_on_if_held(user, context);
+        self.name_shared_filters(user, all, context)
     }
 
     /// Ends a session that some store lacks, and begins a new one.
     #[cold]
-    fn claim_anew(&mut self, context: &mut Context<'_>) {
+    fn claim_anew(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let text = "Its session begins anew, because one of the session stores does not have it";
-        self.user.endpoint.log_seldom(text, context);
-        let token = std::mem::replace(&mut self.device.token, agent::draw(context.router));
-        let uplink = context.requests.uplinks.touch(self.user.account());
+        user.endpoint.log_seldom(text, context);
+        let token = std::mem::replace(&mut self.token, agent::draw(context.router));
+        let uplink = context.requests.uplinks.touch(user.account());
         uplink.send_leave(&Request::Leave {
             token,
-            id: self.user.profile.options.name.as_bytes(),
+            id: user.profile.options.name.as_bytes(),
             expiry_seconds: 0,
             will: None,
             is_published: Added(false),
             made_at: Added(0),
         });
-        self.device.begin_layout(uplink.layout);
-        self.claim_session(1, context);
+        self.begin_layout(uplink.layout);
+        self.claim_session(user, 1, context);
     }
 
-    pub(super) fn hear_caught_up(&mut self, index: u8, context: &mut Context<'_>) {
-        let device = &mut *self.device;
-        let is_connected = device.stage == Stage::Connected;
-        if let Some(spread) = &mut device.spread {
+    pub(super) fn hear_caught_up(
+        &mut self,
+        user: &mut ConnectedUser,
+        index: u8,
+        context: &mut Context<'_>,
+    ) {
+        let is_connected = self.stage == Stage::Connected;
+        if let Some(spread) = &mut self.spread {
             spread.caught_up |= 1 << index;
             spread.has_old_ids &= index > 0;
             if is_connected {
-                self.resume_stores(context);
+                self.resume_stores(user, context);
             }
         }
     }
 
     /// Asks those stores for their messages whose turn has come.
-    pub(super) fn resume_stores(&mut self, context: &mut Context<'_>) {
-        let (account, device) = (self.user.account(), &mut *self.device);
-        let (token, Some(spread)) = (device.token, &mut device.spread) else {
+    pub(super) fn resume_stores(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        let account = user.account();
+        let (token, Some(spread)) = (self.token, &mut self.spread) else {
             return;
         };
         let may_send = |index: &u8| before(*index) & !spread.caught_up == 0;

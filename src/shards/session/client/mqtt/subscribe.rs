@@ -14,12 +14,10 @@
 
 use super::filters::Filter;
 use super::requests::{Answer, Pending, To};
-use super::{Device, MqttSession, options_of};
-use crate::session::client::Client;
+use super::{Device, options_of};
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
-use trunkline_base::clock::Now;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Record, Request, Subscription, packed};
 use trunkline_protocols::protocol::mqtt::delivery::Queued;
@@ -41,17 +39,21 @@ fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
     }
 }
 
-impl MqttSession<'_> {
+impl Device {
     /// Asks for the retained messages of the filters that were made while the server was cut off.
     /// These filters stay without a queue, because messages would be lost in the change.
-    pub(super) fn catch_up(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        if !context.requests.uplinks.of(self.user.account()).is_open() {
+    pub(super) fn catch_up(
+        &mut self,
+        user: &mut ConnectedUser,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        if !context.requests.uplinks.of(user.account()).is_open() {
             // The grant on the next channel plans it anew.
             return Ok(());
         }
-        let missed = self.device.filters.take_missing_retained();
+        let missed = self.filters.take_missing_retained();
         // With a higher QoS, the session store gives a queue to any session that is in its log.
-        let qos_max = if self.device.is_kept { 0 } else { 2 };
+        let qos_max = if self.is_kept { 0 } else { 2 };
         for own in missed {
             context.router.charge(price::LOOK_UP);
             let subscription = Subscription {
@@ -59,7 +61,7 @@ impl MqttSession<'_> {
                 ..own.subscription()
             };
             let pending = Pending::now(Answer::CaughtUp, 0, Reason::SUCCESS);
-            self.ask_to_subscribe((To::ALL, subscription), true, pending, context)?;
+            self.ask_to_subscribe(user, (To::ALL, subscription), true, pending, context)?;
         }
         Ok(())
     }
@@ -67,19 +69,21 @@ impl MqttSession<'_> {
     /// Undoes `FilterSet::suspend`, unless the filter has been replaced or removed.
     pub(super) fn wake_filter(
         &mut self,
+        user: &mut ConnectedUser,
         number: u32,
         context: &mut Context<'_>,
     ) -> Result<(), Reason> {
-        let filters = &self.device.filters;
+        let filters = &self.filters;
         context.router.charge(filters.iter().len() / 8);
         match filters.iter().find(|own| own.number == number).cloned() {
-            Some(own) => self.add_filter(own.subscription(), context).map(drop),
+            Some(own) => self.add_filter(user, own.subscription(), context).map(drop),
             None => Ok(()),
         }
     }
 
     fn ask_to_subscribe(
         &mut self,
+        user: &mut ConnectedUser,
         (to, mut subscription): (To<'_>, Subscription<'_>),
         wants_retained: bool,
         pending: Pending,
@@ -91,32 +95,33 @@ impl MqttSession<'_> {
             subscription.options = options.granted(0).0;
         }
         let request = Request::Subscribe {
-            token: self.device.token,
+            token: self.token,
             subscription,
             wants_retained,
         };
-        let stores = self.ask(to, &request, pending, context)?;
+        let stores = self.ask(user, to, &request, pending, context)?;
         if wants_retained {
-            self.expect_scans(stores.count_ones(), context);
+            self.expect_scans(user, stores.count_ones(), context);
         }
-        self.device.is_kept |= options.asks_for_queue();
+        self.is_kept |= options.asks_for_queue();
         Ok(())
     }
 
     /// Whether a member of this group leaves the router only when the session store tells it to.
     fn awaits_invitation(&mut self, group: &[u8], context: &Context<'_>) -> bool {
         let has_leaf_links = context.settings.options.leafnodes.is_some();
-        has_leaf_links && !group.is_empty() && !self.device.is_persistent
+        has_leaf_links && !group.is_empty() && !self.is_persistent
     }
 
     /// Asks for the queue that the other members of a shared subscription have.
     pub(super) fn join_queue(
         &mut self,
+        user: &mut ConnectedUser,
         group: &[u8],
         pattern: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let own = self.device.filters.get(group, pattern);
+        let own = self.filters.get(group, pattern);
         let Some(own) = own.filter(|own| own.queued == Queued::None) else {
             return Ok(());
         };
@@ -126,34 +131,34 @@ impl MqttSession<'_> {
             options: own.options.0 | SubscriptionOptions::QUEUED,
             identifier: own.identifier,
         };
-        let added = self.add_filter(subscription, context);
+        let added = self.add_filter(user, subscription, context);
         added.map_err(|reason| Fault(reason, "a shared subscription cannot be renewed"))?;
         let pending = Pending::now(Answer::Joined, 0, Reason::SUCCESS);
-        self.ask_to_subscribe((To::ALL, subscription), false, pending, context)
+        self.ask_to_subscribe(user, (To::ALL, subscription), false, pending, context)
     }
 
     /// Tells these session stores of the shared subscriptions without a queue, on each new channel.
     pub(super) fn name_shared_filters(
         &mut self,
+        user: &mut ConnectedUser,
         stores: Stores,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = &mut *self.device;
         let is_unqueued = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
-        let unqueued = device.filters.iter().filter(is_unqueued);
+        let unqueued = self.filters.iter().filter(is_unqueued);
         let unqueued: Vec<_> = unqueued.map(|own| packed(&own.subscription())).collect();
         for bytes in unqueued {
             context.router.charge(price::LOOK_UP);
             let own = Subscription::read(&mut &bytes[..]).expect("it was written here");
-            if self.device.is_kept
+            if self.is_kept
                 && SubscriptionOptions(own.options).qos() > 0
                 && !self.awaits_invitation(own.group, context)
             {
                 // The session store would give it a queue without being asked.
-                self.join_queue(own.group, own.pattern, context)?;
+                self.join_queue(user, own.group, own.pattern, context)?;
             } else {
                 let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask_to_subscribe((To::Stores(stores), own), false, pending, context)?;
+                self.ask_to_subscribe(user, (To::Stores(stores), own), false, pending, context)?;
             }
         }
         Ok(())
@@ -163,21 +168,19 @@ impl MqttSession<'_> {
     /// have taken it.
     pub(super) fn take_filter_back(
         &mut self,
+        user: &mut ConnectedUser,
         number: u32,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let device = &mut *self.device;
-        let Some(place) = device.filters.iter().position(|own| own.number == number) else {
+        let Some(place) = self.filters.iter().position(|own| own.number == number) else {
             return Ok(());
         };
-        let (token, own) = (
-            device.token,
-            device.filters.remove(self.user, place, context),
-        );
-        if self.device.spread.is_some() {
+        let (token, own) = (self.token, self.filters.remove(user, place, context));
+        if self.spread.is_some() {
             let Subscription { group, pattern, .. } = own.subscription();
             let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
             self.ask(
+                user,
                 To::ALL,
                 &Request::Unsubscribe {
                     token,
@@ -193,69 +196,47 @@ impl MqttSession<'_> {
 
     /// Subscribes to what a persistent session has. What this user may not have stays with the
     /// session, and brings no messages.
-    pub(super) fn restore_filters(&mut self, mut all: &[u8], context: &mut Context<'_>) {
+    pub(super) fn restore_filters(
+        &mut self,
+        user: &mut ConnectedUser,
+        mut all: &[u8],
+        context: &mut Context<'_>,
+    ) {
         while let Some(subscription) = Subscription::read(&mut all) {
             // The log has the reason.
-            let _ = self.add_filter(subscription, context);
+            let _ = self.add_filter(user, subscription, context);
         }
     }
 
     /// Adds a filter, or gives it new options. Returns its number, and whether it is new.
     fn add_filter(
         &mut self,
+        user: &mut ConnectedUser,
         wanted: Subscription<'_>,
         context: &mut Context<'_>,
     ) -> Result<(u32, bool), Reason> {
-        let is_persistent = self.device.is_persistent;
-        self.device
-            .filters
-            .add(self.user, wanted, is_persistent, context)
+        let is_persistent = self.is_persistent;
+        self.filters.add(user, wanted, is_persistent, context)
     }
 }
 
-/// Handles `SUBSCRIBE` and `UNSUBSCRIBE` of a device that is connected.
-#[derive(Debug)]
-pub(super) struct MqttSubscriber<'a> {
-    device: &'a mut Device,
-    user: &'a mut ConnectedUser,
-    active_at: &'a mut Now,
-}
-
-impl Client {
-    #[inline]
-    pub(super) fn mqtt_subscriber(&mut self) -> MqttSubscriber<'_> {
-        MqttSubscriber {
-            device: self.device.as_deref_mut().expect("it speaks MQTT"),
-            user: &mut self.user,
-            active_at: &mut self.active_at,
-        }
-    }
-}
-
-impl MqttSubscriber<'_> {
-    #[inline]
-    fn mqtt(&mut self) -> MqttSession<'_> {
-        MqttSession {
-            device: self.device,
-            user: self.user,
-        }
-    }
-
+impl Device {
     pub(super) fn subscribe_all(
         &mut self,
+        user: &mut ConnectedUser,
         id: u16,
         properties: Properties<'_>,
         filters: Filters<'_>,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         check_count(filters)?;
-        *self.active_at = context.now;
-        self.hold_for_suback(context);
+        self.hold_for_suback(user, context);
         let identifier = properties.number(properties::SUBSCRIPTION_ID).unwrap_or(0);
         for (filter, options) in filters {
-            self.subscribe_one(filter, options, identifier, context)?;
+            self.subscribe_one(user, filter, options, identifier, context)?;
         }
-        self.mqtt().answer_in_turn(
+        self.answer_in_turn(
+            user,
             Pending::now(Answer::Filters(write::SUBACK), id, Reason::SUCCESS),
             context,
         )
@@ -263,6 +244,7 @@ impl MqttSubscriber<'_> {
 
     fn subscribe_one(
         &mut self,
+        user: &mut ConnectedUser,
         text: &[u8],
         mut wanted: SubscriptionOptions,
         identifier: u32,
@@ -274,8 +256,9 @@ impl MqttSubscriber<'_> {
                 "Invalid topic filter {:.200?}",
                 String::from_utf8_lossy(text)
             );
-            self.user.endpoint.log_seldom(&shown, context);
-            return self.mqtt().answer_in_turn(
+            user.endpoint.log_seldom(&shown, context);
+            return self.answer_in_turn(
+                user,
                 Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
                 context,
             );
@@ -285,7 +268,7 @@ impl MqttSubscriber<'_> {
                 Reason::PROTOCOL_ERROR,
                 "a shared subscription cannot be \"no local\"",
             ));
-        } else if self.device.is_bridge && group.is_empty() {
+        } else if self.is_bridge && group.is_empty() {
             wanted.0 |= SubscriptionOptions::OF_BRIDGE;
         }
         let mut options = wanted.granted(if options_of(context).downgrades_qos2 {
@@ -293,12 +276,12 @@ impl MqttSubscriber<'_> {
         } else {
             2
         });
-        let before = self.device.filters.get(group, &pattern);
+        let before = self.filters.get(group, &pattern);
         let (had_queue, has_missed) = before.map_or((false, false), |own| {
             (own.queued != Queued::None, own.misses_retained)
         });
-        let is_alone = !had_queue && self.mqtt().is_served_alone(context);
-        if !is_alone && self.wants_queue(group, &pattern, options.qos(), context) {
+        let is_alone = !had_queue && self.is_served_alone(user, context);
+        if !is_alone && self.wants_queue(user, group, &pattern, options.qos(), context) {
             options.0 |= SubscriptionOptions::QUEUED;
         }
         let subscription = Subscription {
@@ -307,28 +290,22 @@ impl MqttSubscriber<'_> {
             options: options.0,
             identifier,
         };
-        let (number, is_new) = match self.mqtt().add_filter(subscription, context) {
+        let (number, is_new) = match self.add_filter(user, subscription, context) {
             Ok(added) => added,
             Err(reason) => {
-                return self
-                    .mqtt()
-                    .answer_in_turn(Pending::now(Answer::Code, 0, reason), context);
+                return self.answer_in_turn(user, Pending::now(Answer::Code, 0, reason), context);
             }
         };
         let wants_retained = group.is_empty() && wanted.wants_retained(is_new);
         if is_alone {
             if wants_retained || has_missed {
-                self.device.filters.set_misses_retained(group, &pattern);
+                self.filters.set_misses_retained(group, &pattern);
             }
             let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
-            return self.mqtt().answer_in_turn(granted, context);
+            return self.answer_in_turn(user, granted, context);
         }
-        let is_dormant = is_new
-            && !group.is_empty()
-            && self
-                .device
-                .filters
-                .suspend(self.user, group, &pattern, context);
+        let is_dormant =
+            is_new && !group.is_empty() && self.filters.suspend(user, group, &pattern, context);
         let pending = Pending::now(
             Answer::Subscribed {
                 number,
@@ -338,34 +315,38 @@ impl MqttSubscriber<'_> {
             0,
             Reason(options.qos()),
         );
-        if !wants_retained && !self.device.is_kept && !options.asks_for_queue() && group.is_empty()
-        {
-            return self.mqtt().answer_in_turn(pending, context);
+        if !wants_retained && !self.is_kept && !options.asks_for_queue() && group.is_empty() {
+            return self.answer_in_turn(user, pending, context);
         }
-        self.mqtt()
-            .ask_to_subscribe((To::ALL, subscription), wants_retained, pending, context)
+        self.ask_to_subscribe(
+            user,
+            (To::ALL, subscription),
+            wants_retained,
+            pending,
+            context,
+        )
     }
 
     /// Whether a filter must ask for a queue. With QoS 1 or 2, a persistent session has one anyway.
     fn wants_queue(
         &mut self,
+        user: &mut ConnectedUser,
         group: &[u8],
         pattern: &[u8],
         qos: u8,
         context: &mut Context<'_>,
     ) -> bool {
-        let (account, settings) = (self.user.account(), context.settings);
-        let awaits_invitation = self.mqtt().awaits_invitation(group, context);
-        let device = &mut *self.device;
+        let (account, settings) = (user.account(), context.settings);
+        let awaits_invitation = self.awaits_invitation(group, context);
         if qos == 0 || awaits_invitation {
             // A member stays with the queue, which may have messages for it.
-            let before = device
+            let before = self
                 .filters
                 .get(group, pattern)
                 .filter(|_| !group.is_empty());
-            return device.can_queue && before.is_some_and(|own| own.queued != Queued::None);
-        } else if device.is_kept {
-            return !device.is_persistent;
+            return self.can_queue && before.is_some_and(|own| own.queued != Queued::None);
+        } else if self.is_kept {
+            return !self.is_persistent;
         }
         // The other members may be NATS clients, which know no queue. If they are devices with a
         // queue, the session store says so.
@@ -379,31 +360,29 @@ impl MqttSubscriber<'_> {
                     .is_heard_in_group(scope, pattern, group)
         };
         let name = settings.accounts.name(account);
-        device.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
+        self.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
     }
 
     pub(super) fn unsubscribe_all(
         &mut self,
+        user: &mut ConnectedUser,
         id: u16,
         filters: Filters<'_>,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         check_count(filters)?;
-        *self.active_at = context.now;
         for (text, _) in filters {
             context.router.charge(price::LOOK_UP + text.len());
             let Some(topic::Filter { group, pattern }) = topic::to_filter(text) else {
-                self.mqtt().answer_in_turn(
+                self.answer_in_turn(
+                    user,
                     Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),
                     context,
                 )?;
                 continue;
             };
-            let (place, token) = (
-                self.device.filters.place_of(group, &pattern),
-                self.device.token,
-            );
-            let removed = place.map(|at| self.device.filters.remove(self.user, at, context));
+            let (place, token) = (self.filters.place_of(group, &pattern), self.token);
+            let removed = place.map(|at| self.filters.remove(user, at, context));
             let had_queue = removed.is_some_and(|it| it.queued != Queued::None);
             let pending = Pending::now(
                 Answer::Code,
@@ -415,17 +394,18 @@ impl MqttSubscriber<'_> {
                 group,
                 pattern: &pattern,
             };
-            let is_known = self.device.is_kept || !group.is_empty();
-            if is_known && !self.mqtt().is_served_alone(context) {
-                self.mqtt().ask(To::ALL, &request, pending, context)?;
+            let is_known = self.is_kept || !group.is_empty();
+            if is_known && !self.is_served_alone(user, context) {
+                self.ask(user, To::ALL, &request, pending, context)?;
                 continue;
             } else if had_queue {
                 let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.mqtt().ask(To::ALL, &request, unanswered, context)?;
+                self.ask(user, To::ALL, &request, unanswered, context)?;
             }
-            self.mqtt().answer_in_turn(pending, context)?;
+            self.answer_in_turn(user, pending, context)?;
         }
-        self.mqtt().answer_in_turn(
+        self.answer_in_turn(
+            user,
             Pending::now(Answer::Filters(write::UNSUBACK), id, Reason::SUCCESS),
             context,
         )
@@ -433,8 +413,8 @@ impl MqttSubscriber<'_> {
 
     /// Holds messages back until `release_for_suback`. Of several session stores, one may
     /// send before another has answered.
-    fn hold_for_suback(&mut self, context: &mut Context<'_>) {
-        let (slot, is_spread) = (self.user.endpoint.id.slot, self.device.spread.is_some());
+    fn hold_for_suback(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
+        let (slot, is_spread) = (user.endpoint.id.slot, self.spread.is_some());
         context.router.outboxes.with_window(slot, |window, _, _| {
             window.holds += 1;
             window.kept_holds = window.kept_holds.saturating_add(is_spread.into());
