@@ -38,13 +38,13 @@ def hide_mounts() -> None:
 
 
 class Disk:
-    """A file system at `folder`. Its image lies beside that, and stays for a diagnosis."""
+    """A file system at `folder`. By default its image lies beside that, and stays for a diagnosis."""
 
-    def __init__(self, folder: Path, mib: int, kind: str = "ext4") -> None:
-        self.folder, self.image = folder, folder.with_suffix(".img")
+    def __init__(self, folder: Path, mib: int, kind: str = "ext4", image: Path | None = None) -> None:
+        self.folder, self.image = folder, image or folder.with_suffix(".img")
         folder.mkdir(exist_ok=True)
-        with self.image.open("xb") as image:
-            image.truncate(mib << 20)
+        with self.image.open("r+b" if image else "xb") as file:
+            file.truncate(mib << 20)
         options, mount_options = FILE_SYSTEMS[kind]
         self.mount = ["mount", "-t", kind, "-o", mount_options]
         subprocess.run([f"mkfs.{kind}", "-q", *options, self.image], check=True)
