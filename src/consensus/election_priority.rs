@@ -43,7 +43,7 @@ impl Group {
 
     /// A leader is known, so its election is over.
     pub(super) fn close_election(&mut self) {
-        self.timers.election = Election::default();
+        (self.timers.election, self.ballot) = Default::default();
     }
 
     /// Finds out whether the election in which the member has voted can still be won.
@@ -58,7 +58,9 @@ impl Group {
             true => {
                 let voters = || self.members().voters();
                 let up = voters().filter(|it| known_peers.is_up(it.peer)).count();
-                up >= majority(voters().count()) + raft.prs().tally_votes().1
+                let refusals = raft.prs().tally_votes().1;
+                up >= majority(voters().count()) + refusals
+                    && (refusals == 0 || !self.has_suspect_votes())
             }
             false => raft.vote != own && self.voted_for().is_some_and(|it| known_peers.is_up(it)),
         };

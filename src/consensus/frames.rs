@@ -39,6 +39,11 @@ pub enum Body {
         round: u64,
         term: u64,
     },
+    /// The sender's kernel has the entries of this term's leader up to the index.
+    Written {
+        term: u64,
+        index: u64,
+    },
     /// The answer of the leader of this term.
     ReadAnswer {
         answer: ReadIndex,
@@ -88,6 +93,7 @@ const PIECE: u8 = 21;
 const TAKEN: u8 = 22;
 const READ_QUESTION: u8 = 23;
 const READ_ANSWER: u8 = 24;
+const WRITTEN: u8 = 25;
 
 /// Bytes of the context of a message: the number of a read, or the library's word for a transfer.
 const CONTEXT_BYTES_MAX: usize = 32;
@@ -123,6 +129,7 @@ impl Frame {
             Body::Snapshot(_, SnapshotStep::Taken(_)) => TAKEN,
             Body::ReadQuestion { .. } => READ_QUESTION,
             Body::ReadAnswer { .. } => READ_ANSWER,
+            Body::Written { .. } => WRITTEN,
         };
         out.extend([VERSION, kind]);
         out.numbers(&[self.group, self.peer.0, self.from, self.to]);
@@ -166,6 +173,7 @@ impl Frame {
                 out.numbers(&[snapshot, pieces])
             }
             Body::ReadQuestion { round, term } => out.numbers(&[round, term]),
+            Body::Written { term, index } => out.numbers(&[term, index]),
             Body::ReadAnswer { answer, term } => out.numbers(&[answer.round, answer.index, term]),
         }
         Some(())
@@ -234,6 +242,10 @@ impl Frame {
             READ_QUESTION => {
                 let [round, term] = rest.numbers()?;
                 Body::ReadQuestion { round, term }
+            }
+            WRITTEN => {
+                let [term, index] = rest.numbers()?;
+                Body::Written { term, index }
             }
             READ_ANSWER => {
                 let [round, index, term] = rest.numbers()?;

@@ -13,7 +13,9 @@ use super::forks::Rejected;
 use super::memory_budget::BudgetShare;
 use super::proposal_parts::entries_of;
 use super::read_index::Rounds;
+use super::suspect_members::Ballot;
 use super::timers::Timers;
+use super::written_index::WrittenIndex;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
@@ -42,7 +44,11 @@ pub struct Group {
     members: Members,
     /// `None` for a stream in memory.
     pub raft_log: Option<RaftLog>,
-    unwritten: VecDeque<Unwritten>,
+    pub(super) unwritten: VecDeque<Unwritten>,
+    pub(super) written: WrittenIndex,
+    pub(super) ballot: Ballot,
+    /// A suspect member is whole when it has flushed this entry. 0 while that is not known.
+    pub(super) whole_at: u64,
     /// The servers of those that have sent frames, and when the last one came.
     pub(super) heard: Vec<(u64, Peer, Now)>,
     /// The members of the snapshot that the library has just got.
@@ -71,12 +77,14 @@ pub struct Group {
 }
 
 /// Messages that wait for the Raft log.
-struct Unwritten {
-    number: u64,
+pub(super) struct Unwritten {
+    pub(super) number: u64,
     /// The update of the Raft log that they wait for.
-    position: u64,
+    pub(super) position: u64,
+    /// The index and the term of the last entry then.
+    pub(super) last: (u64, u64),
     since: Now,
-    messages: Vec<Message>,
+    pub(super) messages: Vec<Message>,
 }
 
 /// What follows an index in the committed entries.
@@ -100,7 +108,7 @@ pub struct Progress {
 /// Bytes of the entries in one frame.
 const PART_BYTES: usize = EntryParts::PART_BYTES;
 /// Frames with entries that a member has not acknowledged.
-const IN_FLIGHT_MAX: usize = 32;
+pub(super) const IN_FLIGHT_MAX: usize = 32;
 /// Senders that are remembered beside the members.
 const STRANGERS_MAX: usize = 8;
 pub(super) const ELECTION_TICKS: usize = 15;
@@ -151,6 +159,9 @@ impl Group {
             members,
             raft_log,
             unwritten: VecDeque::new(),
+            written: WrittenIndex::default(),
+            ballot: Ballot::default(),
+            whole_at: 0,
             heard: Vec::new(),
             restored: Members::default(),
             restoring: None,
@@ -331,6 +342,8 @@ impl Group {
     fn send_all(&mut self, messages: Vec<Message>) {
         for mut message in messages {
             self.add_digest(&mut message);
+            self.add_suspicion(&mut message);
+            message.reject |= message.msg_type == MessageType::MsgAppend && self.wants_written();
             let to = message.to;
             match self.timers.is_quiescent && message.msg_type == MessageType::MsgHeartbeat {
                 true => self.send(to, Body::Quiesce(message)),
@@ -369,6 +382,7 @@ impl Group {
             Body::Invite => {}
             Body::ReadQuestion { round, term } => self.take_question(frame.from, term, round),
             Body::ReadAnswer { answer, term } => self.take_answer(frame.from, answer, term),
+            Body::Written { term, index } => self.take_report(frame.from, term, index),
             Body::Snapshot(..) => return Some(frame),
         }
         None
@@ -404,7 +418,13 @@ impl Group {
                     || message.index.max(message.reject_hint) <= last && !is_late
             }
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
+                if self.has_written_all() && !message.reject {
+                    return self.count_vote(message, now);
+                }
                 self.has_written_all()
+            }
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                self.may_vote_on(&message)
             }
             MessageType::MsgTimeoutNow => {
                 self.members.voters().count() > 1 && self.restoring.is_none()
@@ -423,6 +443,9 @@ impl Group {
             message.from,
             message.msg_type == MessageType::MsgRequestPreVote,
         );
+        if message.msg_type == MessageType::MsgAppend && is_current {
+            self.hear_wish_for_reports(message.term, message.reject);
+        }
         if is_taken && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
             // The library refuses responses of strangers.
             let _ = self.node.step(message);
@@ -538,14 +561,14 @@ impl Group {
                 }
             }
             if !self.node.has_ready() {
-                return;
+                return self.report_written();
             }
             self.take_ready(now);
         }
     }
 
     fn take_ready(&mut self, now: Now) {
-        let mut ready = self.node.ready();
+        let (mut ready, is_early) = (self.node.ready(), self.wants_written());
         let cache = self.node.mut_store();
         let is_restored = !ready.snapshot().is_empty();
         if is_restored {
@@ -569,7 +592,7 @@ impl Group {
         let must_sync = ready.must_sync() || has_members;
         match &mut self.raft_log {
             Some(log) if is_restored => log.rewrite(self.identity, cache),
-            Some(log) if must_sync => log.append(from),
+            Some(log) if must_sync => log.append(from, is_early),
             _ => {}
         }
         for state in ready.take_read_states() {
@@ -587,6 +610,7 @@ impl Group {
         self.unwritten.push_back(Unwritten {
             number: ready.number(),
             position: own.or(earlier).unwrap_or_default(),
+            last: self.node.store().last(),
             since: now,
             messages: ready.take_persisted_messages(),
         });

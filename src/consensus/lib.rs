@@ -12,6 +12,8 @@
 //! | `debug_log` | the reasons for elections, for the server's debug log |
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
+//! | `written_index` | the entries that a majority has written, and may not have flushed |
+//! | `suspect_members` | elections among members that may have lost such entries |
 //! | `read_index` | how far a member must have applied before it answers a read |
 //! | `membership_change` | the leader's steps towards other members |
 //! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
@@ -25,7 +27,7 @@
 //! | `link` | carries the frames of many groups on one connection |
 //!
 //! Invariants
-//! - A member that may have lost a vote or an entry never uses its id again.
+//! - A member that may have lost a vote or a flushed entry never uses its id again.
 //! - The library sees no frame that was not checked, and its protobuf parser sees no bytes of
 //!   another server.
 //!
@@ -51,8 +53,10 @@ mod raft_log;
 mod read_index;
 pub mod replica;
 mod replication_progress;
+mod suspect_members;
 mod timeouts;
 mod timers;
+mod written_index;
 
 pub use frames::{Body, Frame, SnapshotStep, VERSION};
 pub use group::{Group, Identity, Next, Progress};

@@ -31,6 +31,8 @@ pub struct RaftLog {
     /// The updates that it has given out, and those of them that are durable.
     given: u64,
     durable: u64,
+    /// The last one that was reported as written before its flush.
+    written: u64,
     unwritten: Unwritten,
     /// The index and the term of the entry before the first one that is needed.
     base: (u64, u64),
@@ -49,7 +51,10 @@ pub struct RaftLog {
 enum Unwritten {
     Nothing,
     /// The vote, and the entries behind this index.
-    After(u64),
+    After {
+        index: u64,
+        is_early: bool,
+    },
     Everything,
     End,
 }
@@ -92,6 +97,7 @@ impl Saved {
         }
         cache.append(entries);
         (cache.hard.term, cache.hard.vote) = (state.term, state.vote);
+        cache.is_suspect = state.is_suspect;
         cache.hard.commit = state.commit.clamp(base.0, cache.last().0);
         let identity = Identity {
             cluster,
@@ -106,6 +112,11 @@ impl Saved {
         let mut log = RaftLog::new(0);
         log.rewrite(self.identity, &self.cache);
         log.member(self.identity, &self.cache)
+    }
+
+    /// Whether it may have lost entries that were acknowledged before their flush.
+    pub fn is_suspect(&self) -> bool {
+        self.cache.is_suspect
     }
 
     /// The index before its first entry.
@@ -138,6 +149,7 @@ impl RaftLog {
             receipt: None,
             given: 0,
             durable: 0,
+            written: 0,
             unwritten: Unwritten::Nothing,
             base: (0, 0),
             head: Bytes::new(),
@@ -171,11 +183,15 @@ impl RaftLog {
         self.unwritten = Unwritten::Everything;
     }
 
-    /// Adds the vote, and the entries behind `after`.
-    pub(super) fn append(&mut self, after: u64) {
+    /// Adds the vote, and the entries behind `index`. `is_early`: it wants to know when the kernel
+    /// has them.
+    pub(super) fn append(&mut self, index: u64, is_early: bool) {
         self.unwritten = match self.unwritten {
-            Unwritten::Nothing => Unwritten::After(after),
-            Unwritten::After(earlier) => Unwritten::After(earlier.min(after)),
+            Unwritten::Nothing => Unwritten::After { index, is_early },
+            Unwritten::After { index: earlier, .. } => Unwritten::After {
+                index: earlier.min(index),
+                is_early,
+            },
             other @ (Unwritten::Everything | Unwritten::End) => other,
         };
     }
@@ -222,6 +238,10 @@ impl RaftLog {
         self.given + u64::from(self.unwritten != Unwritten::Nothing)
     }
 
+    pub(super) fn written(&self) -> u64 {
+        self.written
+    }
+
     pub(super) fn durable(&self) -> u64 {
         self.durable
     }
@@ -257,6 +277,7 @@ impl RaftLog {
                 self.durable = self.durable.max(number);
                 (self.receipt, self.has_fault) = (Some(receipt), false);
             }
+            News::Written { number } => self.written = number,
             News::Fault(_) => self.has_fault = self.durable < self.given,
             News::Store => {}
         }
@@ -286,7 +307,11 @@ impl RaftLog {
         }
         let change = match self.unwritten {
             Unwritten::Nothing => None,
-            Unwritten::After(after) => Some(Change::Append {
+            Unwritten::After {
+                index: after,
+                is_early,
+            } => Some(Change::Append {
+                is_early,
                 state: self.state(identity, cache),
                 after,
                 entries: entries_after(cache, after),
@@ -330,6 +355,7 @@ impl RaftLog {
             term: cache.hard.term,
             vote: cache.hard.vote,
             commit: cache.hard.commit,
+            is_suspect: cache.is_suspect,
             base: self.base,
             head: self.head.clone(),
         }
@@ -343,7 +369,7 @@ impl RaftLog {
     }
 
     pub(super) fn check_invariants(&self, cache: &EntryCache) {
-        assert!(self.durable <= self.given);
+        assert!(self.durable.max(self.written) <= self.given);
         assert!(
             self.is_deleted || cache.base.0 <= self.base.0,
             "memory has all that the WAL may need"

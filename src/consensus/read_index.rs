@@ -8,7 +8,8 @@
 //! [read](Group::read), also the leader's own. One read serves all questions that came before it.
 //!
 //! Invariant: the index of a round covers every entry that was committed before the round began.
-//! No clock has a part in that.
+//! No clock has a part in that. If entries are answered before their commit, the leader waits until
+//! all that it had at the question are committed.
 //!
 //! A leader of an earlier release drops the questions.
 
@@ -30,6 +31,8 @@ pub(super) struct Rounds {
     /// The questions that wait for the read under way, and the number and the term of that read.
     confirming: Vec<ReadIndexRequest>,
     read: (u64, u64),
+    /// They also wait for the commit of this entry.
+    awaited: u64,
     /// The questions that have come since. Each member has one at most.
     queued: Vec<ReadIndexRequest>,
 }
@@ -118,6 +121,7 @@ impl Group {
             std::mem::swap(&mut own.confirming, &mut own.queued);
             let read = self.read(now);
             self.rounds().read = (read, term);
+            self.rounds().awaited = self.last_early_entry();
             self.advance(now);
             // A group of one has confirmed the read at once.
             self.answer_confirmed();
@@ -125,7 +129,9 @@ impl Group {
     }
 
     fn answer_confirmed(&mut self) {
-        if self.confirmed_read() >= self.rounds().read.0 {
+        if self.confirmed_read() >= self.rounds().read.0
+            && self.committed() >= self.rounds().awaited
+        {
             while let Some(question) = self.rounds().confirming.pop() {
                 self.answer(question);
             }
@@ -140,6 +146,7 @@ impl Group {
         let (question, me) = (ReadIndexRequest { member, round }, self.identity().member);
         if term == self.term()
             && self.node.raft.commit_to_current_term()
+            && self.committed() >= self.last_early_entry()
             && self.is_majority(|voter| voter.id == me || voter.id == member)
         {
             return self.answer(question);

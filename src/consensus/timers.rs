@@ -182,6 +182,9 @@ impl Group {
         }
         (self.timers.attempt, self.timers.ever_had_leader) = (None, true);
         self.close_election();
+        if self.is_suspect() {
+            self.catch_up_as_suspect(now);
+        }
         if self.timers.is_quiescent || self.timers.tick_at > now {
             return;
         }
@@ -211,6 +214,7 @@ impl Group {
             .filter(|voter| known_peers.is_up(voter.peer));
         let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
         let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
+        self.ballot.note_majority(has_majority, now);
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
         let (at, count) = *self
             .timers
@@ -233,7 +237,7 @@ impl Group {
             let waited = count.checked_sub(1).map_or(Duration::ZERO, attempt_wait);
             self.await_election(waited, known_peers, now);
         } else if self.is_voter() && has_majority && is_ready && (is_fit || count >= 3) {
-            let _ = self.node.campaign();
+            self.campaign();
         }
         if !awaits_election && (!self.is_voter() || count > 0) {
             let me = self.me;

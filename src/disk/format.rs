@@ -27,11 +27,12 @@ const LAST_NUMBERED: u8 = 10;
 const HEAD_BYTES: usize = 28;
 const FILE_BYTES_MAX: u32 = 4096;
 /// In the order in which they are written. The last one completes the change from a number.
-const FEATURES: [&str; 5] = [
+const FEATURES: [&str; 6] = [
     "replicated",
     "layers",
     "mqtt-sessions",
     "mqtt-stores",
+    "written",
     "wal",
 ];
 
@@ -47,6 +48,8 @@ pub(super) struct Format {
     /// An account may have several MQTT session stores, of which earlier versions would use one.
     /// No numbered format has this.
     pub(super) has_further_stores: bool,
+    /// Its WALs may have early logs and suspect members, which earlier versions would overlook.
+    pub(super) has_early_logs: bool,
     /// It may have a write-ahead log. A store without this feature has one of the formats 1 to 10.
     pub(super) has_wal: bool,
 }
@@ -128,6 +131,7 @@ impl Format {
                 has_layers,
                 has_sessions,
                 has_further_stores,
+                has_early_logs,
                 has_wal,
             ] = FEATURES.map(|feature| has_line(text, feature));
             return Ok(Format {
@@ -135,6 +139,7 @@ impl Format {
                 has_layers,
                 has_sessions,
                 has_further_stores,
+                has_early_logs,
                 has_wal,
             });
         }
@@ -147,6 +152,7 @@ impl Format {
                     has_sessions: bits & 4 != 0,
                     has_further_stores: false,
                     has_wal: false,
+                    has_early_logs: false,
                 })
             }
             None if is_unfinished(text) => Ok(Format::default()),
@@ -184,6 +190,7 @@ impl Format {
             self.has_layers,
             self.has_sessions,
             self.has_further_stores,
+            self.has_early_logs,
             self.has_wal,
         ];
         FEATURES.into_iter().zip(has)

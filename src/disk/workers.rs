@@ -53,8 +53,9 @@ const PATIENT_THREADS: usize = 2;
 
 /// A worker may have a file, its copy and their directory open.
 const DESCRIPTORS_A_THREAD: u64 = 3;
-/// The files of a WAL under load: those in use, spares, and those that it replaces by larger ones.
-const DESCRIPTORS_A_WAL: u64 = 6;
+/// The files of a WAL under load: those in use, spares, those that it replaces by larger ones, and
+/// its early log.
+const DESCRIPTORS_A_WAL: u64 = 7;
 
 /// A handle to the workers. Clones share them. They end when the last handle is dropped and the
 /// queue is empty.

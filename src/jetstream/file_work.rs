@@ -4,7 +4,7 @@
 use crate::ids::{LogId, StreamId};
 use trunkline_base::ids::ConnectionId;
 use trunkline_log::{FileOp, FileResult, Ticket};
-use trunkline_wal::{News, Update};
+use trunkline_wal::{Deferral, News, Update};
 
 /// Something that the owner of a log wants from the WAL of its shard.
 #[derive(Debug)]
@@ -12,8 +12,7 @@ pub enum WalRequest {
     File {
         log: LogId,
         order: FileOp,
-        /// The log is no replica, so a small commit batch is done when the WAL has it.
-        may_defer: bool,
+        deferral: Deferral,
     },
     Update(Update),
     /// The stream has no order out, and wants to move. The answer is [`WalNews::Left`].

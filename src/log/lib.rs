@@ -104,7 +104,9 @@ pub use messages::search::{Count, Verdicts};
 pub use messages::subjects::{SubjectId, SubjectState};
 pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;
-pub use replication::{Applied, MARK_STATE, Replication, Replicator};
+pub use replication::{
+    Applied, EARLY_SEQUENCES_MAX, LOSS_STATE, MARK_STATE, Replication, Replicator,
+};
 pub use report::{Doubt, FileOffset, Report};
 pub use states::CONFIG_STATE;
 

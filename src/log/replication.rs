@@ -2,6 +2,7 @@
 //!
 //! The log of a leader changes at once, and *records* each change. The owner closes the recorded
 //! changes as an *entry*, and says when that is committed. `Log::durable` then means committed.
+//! With `durability: written`, it also covers the entries that are *released* before their commit.
 //! The log of a follower gets committed entries only (`Log::apply`).
 //!
 //! Invariants
@@ -21,6 +22,12 @@ use trunkline_base::codec::{Put, Take};
 
 /// The name of the state with the [`Applied`] of the files. It is not replicated.
 pub const MARK_STATE: &[u8] = b".mark";
+
+/// The name of a state which says that released entries may be lost. The next leader deals with it.
+pub const LOSS_STATE: &[u8] = b".loss";
+
+/// Released entries have at most so many sequences beyond the committed ones.
+pub const EARLY_SEQUENCES_MAX: u64 = 1 << 16;
 
 /// Which entries a log has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,6 +65,10 @@ pub(crate) struct Lead {
     has_erased: bool,
     closed: VecDeque<Boundary>,
     closed_bytes: usize,
+    /// So many of these are released.
+    released: usize,
+    /// The open entry must not be released.
+    needs_commit: bool,
     pub(crate) committed: Boundary,
     /// For a log in memory, by the position of the change.
     pub(crate) undo: VecDeque<(u64, Undo)>,
@@ -73,6 +84,17 @@ pub(crate) struct Boundary {
     /// The number of the read that must be confirmed; 0 for an entry.
     read: u64,
     bytes: usize,
+    needs_commit: bool,
+}
+
+impl Lead {
+    /// The last boundary that is committed or released.
+    #[inline]
+    fn answered(&self) -> &Boundary {
+        self.released
+            .checked_sub(1)
+            .map_or(&self.committed, |last| &self.closed[last])
+    }
 }
 
 /// What a change has taken away.
@@ -131,14 +153,15 @@ impl Replication {
 
     pub(crate) fn durable(&self) -> Position {
         let lead = self.lead.as_ref();
-        Position(lead.map_or(self.position, |lead| lead.committed.position))
+        Position(lead.map_or(self.position, |lead| lead.answered().position))
     }
 
     pub(crate) fn position_of(&self, sequence: Sequence) -> Position {
         let Some(lead) = &self.lead else {
             return self.end();
         };
-        let mut boundaries = std::iter::once(&lead.committed).chain(&lead.closed);
+        let mut boundaries =
+            std::iter::once(lead.answered()).chain(lead.closed.range(lead.released..));
         let first = boundaries.find(|boundary| sequence < boundary.next);
         first.map_or_else(|| self.end(), |boundary| Position(boundary.position))
     }
@@ -183,9 +206,13 @@ impl Replication {
         (last.position < self.position).then_some(lead.open.len())
     }
 
-    /// The entries that are closed and not committed, each with its end and its index.
+    /// The entries that are closed, and neither committed nor released, each with its end and
+    /// its index.
     pub fn uncommitted_entries(&self) -> Vec<(Position, u64)> {
-        let closed = self.lead.iter().flat_map(|lead| &lead.closed);
+        let closed = self
+            .lead
+            .iter()
+            .flat_map(|lead| lead.closed.range(lead.released..));
         let entries = closed.filter(|it| it.read == 0);
         entries
             .map(|it| (Position(it.position), it.applied.index))
@@ -195,6 +222,22 @@ impl Replication {
     /// Entries and reads that are closed, and not committed.
     pub fn closed_count(&self) -> usize {
         self.lead.as_ref().map_or(0, |lead| lead.closed.len())
+    }
+
+    /// Those of them that are not released either.
+    pub fn unanswered_count(&self) -> usize {
+        self.lead
+            .as_ref()
+            .map_or(0, |lead| lead.closed.len() - lead.released)
+    }
+
+    /// Lets the end of a leader's log become durable only with a commit.
+    pub(crate) fn require_commit(&mut self) {
+        if self.has_uncommitted()
+            && let Some(lead) = &mut self.lead
+        {
+            (lead.needs_commit, self.position) = (true, self.position + 1);
+        }
     }
 
     /// Moves the position of a leader, so that it becomes durable only with a confirmed read.
@@ -209,7 +252,10 @@ impl Replication {
         self.position += 1;
         lead.open.push(change, || {
             // Entries of a busy stream are alike.
-            let before = lead.closed.iter().chain([&lead.committed]);
+            let before = lead
+                .closed
+                .range(lead.released.saturating_sub(1)..)
+                .chain([&lead.committed]);
             before.map(|it| it.bytes).max().unwrap_or(0) / 4 * 5
         });
         lead.has_erased |= matches!(change, Change::Erase(_));
@@ -265,6 +311,10 @@ impl Replication {
             lead.closed_bytes,
             lead.closed.iter().map(|it| it.bytes).sum::<usize>()
         );
+        assert!(
+            lead.answered().next - lead.committed.next <= EARLY_SEQUENCES_MAX,
+            "a loss is bounded"
+        );
         assert!(lead.undo.iter().is_sorted_by_key(|(position, _)| position));
         let committed = lead.committed.applied;
         assert!(
@@ -309,12 +359,15 @@ impl Replicator<'_> {
             applied: own.applied,
             read: 0,
             bytes: 0,
+            needs_commit: false,
         };
         own.lead = Some(Box::new(Lead {
             open: EntryParts::default(),
             has_erased: false,
             closed: VecDeque::new(),
             closed_bytes: 0,
+            released: 0,
+            needs_commit: false,
             committed,
             undo: VecDeque::new(),
         }));
@@ -342,6 +395,7 @@ impl Replicator<'_> {
             applied: own.applied,
             read,
             bytes,
+            needs_commit: std::mem::take(&mut lead.needs_commit),
         });
     }
 
@@ -357,12 +411,29 @@ impl Replicator<'_> {
             lead.closed.pop_front();
             lead.closed_bytes -= next.bytes;
             lead.committed = next;
+            lead.released = lead.released.saturating_sub(1);
         }
         let done = lead
             .undo
             .partition_point(|(at, _)| *at <= lead.committed.position);
         lead.undo.drain(..done);
         lead.closed.len() < before
+    }
+
+    /// As [`Replicator::commit`], for entries that a majority has only written.
+    pub fn release(&mut self, index: u64, read: u64) -> bool {
+        let lead = self.own.lead.as_mut().expect("it leads");
+        let may_leave = |it: &&Boundary| {
+            let is_near = it.next - lead.committed.next <= EARLY_SEQUENCES_MAX;
+            it.applied.index <= index && it.read <= read && is_near && !it.needs_commit
+        };
+        let count = lead
+            .closed
+            .range(lead.released..)
+            .take_while(may_leave)
+            .count();
+        lead.released += count;
+        count > 0
     }
 
     /// Begins to lead, with all that the log has as an entry that is not committed. Only what lies

@@ -6,13 +6,16 @@
 //! Invariants
 //! - Bytes of a segment that a replay would write do not change, so a replay is harmless.
 //! - A deferred commit batch is done when the WAL or the segment has it, whichever comes first.
+//!   With `durability: written`, the early log is enough. Until the WAL has such a batch too, the
+//!   stream's files lose nothing and get no later bytes, so a power cut only takes their end.
 //! - Nothing is deferred while an order waits, so none waits for long.
 
+use crate::early_log::EarlyLog;
 use crate::file_ring::RETRY_AFTER;
 use crate::format::Batch;
 use crate::output_queue::{OutputQueue, Purpose};
 use crate::outputs::{Chore, Output};
-use crate::stream_write_buffer::{End, StreamWriteBuffer, write_in};
+use crate::stream_write_buffer::{End, StreamWriteBuffer, bytes_of, write_in};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +25,7 @@ use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket, Work
 /// A stream is settled when so many bytes wait, and defers no more than the next.
 const SETTLE_BYTES: usize = 256 << 10;
 const WAITING_BYTES_MAX: usize = 1 << 20;
-/// So many messages of one stream can be in the WAL only. Each has a record of at least 35 bytes,
-/// which leaves room for the commit batch that crosses the limit.
+/// So many messages of one stream can be in the WAL only. Each has a record of at least 35 bytes.
 pub const DEFERRED_MESSAGES_MAX: u64 = WAITING_BYTES_MAX as u64 / 32;
 const SETTLE_AFTER: Duration = Duration::from_secs(5);
 
@@ -35,6 +37,8 @@ pub(crate) struct WalView {
     pub(crate) next: u64,
     pub(crate) durable: u64,
     pub(crate) oldest: u64,
+    /// The last batch of the early log that the kernel has.
+    pub(crate) written_early: u64,
     /// The batches before this one are being retired.
     pub(crate) retiring: u64,
     pub(crate) erasures_begun: u64,
@@ -50,6 +54,8 @@ pub(crate) struct WalView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Precondition {
     Nothing,
+    /// The WAL has all commit batches that are done.
+    Flushed,
     Settled,
     Forgotten,
     Erased,
@@ -67,6 +73,12 @@ pub(crate) struct DeferredStream<O> {
     open: Option<OpenCommit<O>>,
     /// The count of bytes on their way to the segment, and the first batch with later ones.
     settling: Option<(usize, u64)>,
+    /// That write, while it waits for this batch, or for the next one with all waiting bytes.
+    held_write: Option<(Chore, Option<u64>)>,
+    /// The first batch of the early log with bytes that no batch of the WAL has.
+    pub(crate) first_early_only: Option<u64>,
+    /// The batch of the WAL that has the other bytes of the early log.
+    flushed_by: u64,
     /// Why the last late write has failed.
     error: Option<FileError>,
     /// When it is settled at the latest, or that is tried again.
@@ -95,6 +107,8 @@ struct OpenCommit<O> {
     bytes: usize,
     /// The batch with its last bytes.
     batch: Option<u64>,
+    /// The batch of the early log that has it.
+    early_batch: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +146,9 @@ impl<O: Copy + Ord> DeferredStream<O> {
             next_floor: None,
             open: None,
             settling: None,
+            held_write: None,
+            first_early_only: None,
+            flushed_by: 0,
             error: None,
             settle_at: Now::NEVER,
             recorded: None,
@@ -149,6 +166,18 @@ impl<O: Copy + Ord> DeferredStream<O> {
 
     fn is_settled(&self) -> bool {
         self.tail.waiting() == 0
+    }
+
+    fn is_flushed(&self, view: &WalView) -> bool {
+        self.is_settled() || self.first_early_only.is_none() && self.flushed_by <= view.durable
+    }
+
+    /// Whether nothing waits for the flush of its records.
+    pub(crate) fn can_wait(&self) -> bool {
+        self.first_early_only.is_some()
+            && self.open.is_none_or(|it| it.early_batch.is_some())
+            && self.held_write.is_none()
+            && !self.is_waiting()
     }
 
     pub(crate) fn is_forgotten(&self) -> bool {
@@ -185,8 +214,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
             return false;
         };
         let is_free = !self.is_waiting() && self.open.is_none() && self.forget == Forget::No;
-        let has_room = self.tail.waiting() < WAITING_BYTES_MAX && self.error.is_none();
         let before = self.tail.waiting();
+        let has_room = before + bytes_of(pieces) <= WAITING_BYTES_MAX && self.error.is_none();
         if !(is_free && has_room && self.tail.is_open && self.tail.ends_at(file, offset)) {
             return false;
         }
@@ -199,8 +228,29 @@ impl<O: Copy + Ord> DeferredStream<O> {
             tickets: [write.ticket, sync.ticket],
             bytes: self.tail.waiting() - before,
             batch: None,
+            early_batch: None,
         });
         true
+    }
+
+    /// Offers the commit batch that has just been deferred to the early log.
+    pub(crate) fn write_early(&mut self, early: &mut EarlyLog, view: &WalView) {
+        let open = self.open.as_mut().expect("it has been deferred");
+        open.early_batch =
+            self.tail
+                .write_early(self.directory.number, open.bytes, early, view.now);
+        if let Some(batch) = open.early_batch {
+            self.first_early_only.get_or_insert(batch);
+            self.note_recorded(view.next, view);
+        }
+    }
+
+    /// A replay that needs this batch would write to its last segment.
+    fn note_recorded(&mut self, batch: u64, view: &WalView) {
+        let file = self.tail.file;
+        let (first, last, _) = self.recorded.unwrap_or((file, file, 0));
+        self.recorded = Some((first.min(file), last.max(file), batch));
+        self.clean_after = view.erasures_begun + 1;
     }
 
     /// Takes any other linked orders. The next step gives them out, if they need not wait.
@@ -244,7 +294,15 @@ impl<O: Copy + Ord> DeferredStream<O> {
             {
                 Precondition::Forgotten
             }
-            _ => Precondition::Nothing,
+            // Reads, and the copy of a compaction before it takes its place.
+            Work::Read { .. }
+            | Work::ReadIndex { .. }
+            | Work::Make
+            | Work::Allocate { .. }
+            | Work::Write { .. }
+            | Work::Sync
+            | Work::SyncDirectory => Precondition::Nothing,
+            _ => Precondition::Flushed,
         }
     }
 
@@ -255,7 +313,11 @@ impl<O: Copy + Ord> DeferredStream<O> {
         view: &WalView,
         effects: &mut Effects<'_, O>,
     ) -> Result<bool, FileError> {
-        if need >= Precondition::Settled && !self.is_settled() {
+        let needs_flush = need >= Precondition::Flushed && !self.is_flushed(view);
+        if needs_flush && view.fault.is_none() {
+            return Ok(false);
+        }
+        if needs_flush || need >= Precondition::Settled && !self.is_settled() {
             return match self.error.filter(|_| self.settling.is_none()) {
                 Some(error) => Err(error),
                 None => {
@@ -291,7 +353,20 @@ impl<O: Copy + Ord> DeferredStream<O> {
             offset: self.tail.offset,
             pieces: vec![self.tail.copy()],
         };
-        outputs.chore(Purpose::Append(self.directory.number), chore);
+        let batch = self.first_early_only.is_none().then_some(self.flushed_by);
+        self.held_write = Some((chore, batch));
+        self.release_write(view, outputs);
+    }
+
+    /// A power cut may tear the late write anywhere, and only the WAL can fill the holes. If that
+    /// cannot write, the segment is still the safer place.
+    fn release_write(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
+        let is_due = |(_, batch): &mut (Chore, Option<u64>)| {
+            batch.is_some_and(|it| it <= view.durable) || view.fault.is_some()
+        };
+        if let Some((chore, _)) = self.held_write.take_if(is_due) {
+            outputs.chore(Purpose::Append(self.directory.number), chore);
+        }
     }
 
     /// The bytes on their way have reached the segment, or not.
@@ -312,6 +387,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
     fn join(&mut self, chain: &mut [FileOp], view: &WalView) -> bool {
         let continues = |(file, offset, _)| self.tail.ends_at(file, offset);
         let is_free = self.settling.is_none() && self.open.is_none() && self.error.is_none();
+        let is_free = is_free && self.is_flushed(view);
         if self.is_settled() || !is_free || !write_in(chain).is_some_and(continues) {
             return false;
         }
@@ -385,6 +461,10 @@ impl<O: Copy + Ord> DeferredStream<O> {
             self.forget = Forget::No;
         }
         self.close_commit_batch(view, effects.outputs);
+        if self.tail.logged == self.tail.waiting() {
+            self.first_early_only = None;
+        }
+        self.release_write(view, effects.outputs);
         let is_pressed = self.tail.waiting() >= SETTLE_BYTES
             || self.needs_before(view.retiring)
             || view.is_stopping
@@ -406,8 +486,11 @@ impl<O: Copy + Ord> DeferredStream<O> {
     fn close_commit_batch(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         let Some(open) = self.open else { return };
         let is_durable = open.batch.is_some_and(|batch| batch <= view.durable);
+        let is_written = open
+            .early_batch
+            .is_some_and(|batch| batch <= view.written_early);
         let result = match view.fault.and(self.error) {
-            _ if is_durable || self.is_settled() => Ok(()),
+            _ if is_durable || is_written || self.is_settled() => Ok(()),
             Some(error) if self.settling.is_none() => {
                 self.tail.cut(self.tail.waiting() - open.bytes);
                 self.has_void_records = self.recorded.is_some();
@@ -451,7 +534,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
 
     /// Adds what it has for the WAL, as far as that fits.
     pub(crate) fn write(&mut self, batch: &mut Batch, view: &WalView) {
-        let (stream, file) = (self.directory.number, self.tail.file);
+        let stream = self.directory.number;
         if self.forget == Forget::Due && batch.takes(0) {
             batch.forget(stream);
             self.forget = Forget::In(batch.number);
@@ -459,14 +542,19 @@ impl<O: Copy + Ord> DeferredStream<O> {
         if self.tail.logged == self.tail.waiting() || !self.tail.write(stream, batch) {
             return;
         }
-        let (first, last, _) = self.recorded.unwrap_or((file, file, 0));
-        self.recorded = Some((first.min(file), last.max(file), batch.number));
-        self.clean_after = view.erasures_begun + 1;
+        self.note_recorded(batch.number, view);
         self.raise_floor();
-        if let Some(open) = &mut self.open
-            && self.tail.logged == self.tail.waiting()
-        {
+        if self.tail.logged < self.tail.waiting() {
+            return;
+        }
+        if self.first_early_only.take().is_some() {
+            self.flushed_by = batch.number;
+        }
+        if let Some(open) = &mut self.open {
             open.batch.get_or_insert(batch.number);
+        }
+        if let Some((_, awaited)) = &mut self.held_write {
+            awaited.get_or_insert(batch.number);
         }
     }
 

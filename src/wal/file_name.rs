@@ -7,6 +7,11 @@ pub const DIRECTORY: &str = "%wal";
 
 /// A WAL has at most so many files.
 pub(crate) const SLOTS: u8 = 64;
+/// Two further slots name its early log, and the marks of that.
+const EARLY_LOG_SLOT: u8 = SLOTS;
+const MARKS_SLOT: u8 = SLOTS + 1;
+/// The file of the marks is no longer than this.
+pub(crate) const MARKS_KIB: u32 = 256;
 
 /// A file of a WAL. It is shown as `RUN-ID-SLOT-KIB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,7 +35,37 @@ impl FileName {
             slot: parts.next()?.parse().ok()?,
             kib: parts.next()?.parse().ok()?,
         };
-        (name.slot < SLOTS && name.to_string() == text).then_some(name)
+        (name.slot <= MARKS_SLOT && name.to_string() == text).then_some(name)
+    }
+
+    pub(crate) fn of_early_log(run: u64, wal: u64, kib: u32) -> FileName {
+        FileName {
+            run,
+            wal,
+            slot: EARLY_LOG_SLOT,
+            kib,
+        }
+    }
+
+    pub(crate) fn of_marks(self) -> FileName {
+        FileName {
+            slot: MARKS_SLOT,
+            kib: MARKS_KIB,
+            ..self
+        }
+    }
+
+    /// Whether its writes go to the page cache, at any offset and without a flush.
+    pub fn is_early_log(self) -> bool {
+        self.slot == EARLY_LOG_SLOT
+    }
+
+    pub fn is_marks(self) -> bool {
+        self.slot == MARKS_SLOT
+    }
+
+    pub(crate) fn half_bytes(self) -> usize {
+        self.kib as usize * 512
     }
 
     pub fn bytes(self) -> u64 {

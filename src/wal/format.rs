@@ -10,7 +10,15 @@
 //!
 //! A batch begins at a block, and zeros fill its last one. Nothing in it depends on its place.
 //! Only the body is encrypted, and its first bytes show a wrong key.
+//!
+//! The batches of the early log follow each other without zeros. They have the inverted WAL id and
+//! their own numbers, and their stamp is the number of the WAL's next batch.
+//!
+//! ```text
+//! marks:   crc u32 of all that follows | page cache u64 | streams u64
+//! ```
 
+use crate::file_name::MARKS_KIB;
 use crate::outputs::BLOCK;
 use crate::raft_update::State;
 use crate::settings::Cipher;
@@ -23,8 +31,9 @@ const CHECKED_FROM: usize = 20;
 const KEY_CHECK: [u8; 8] = [0; 8];
 const KEY_BYTES: usize = 9;
 
+pub(crate) const EMPTY_BATCH_BYTES: usize = HEAD_BYTES + KEY_CHECK.len() + 2;
 /// A batch without records fits into one block.
-const KEYS_MAX: usize = (BLOCK - HEAD_BYTES - KEY_CHECK.len() - 2) / KEY_BYTES;
+const KEYS_MAX: usize = (BLOCK - EMPTY_BATCH_BYTES) / KEY_BYTES;
 
 /// No record has more bytes beside its strings and entries.
 pub(crate) const RECORD_BYTES_MAX: usize = 112;
@@ -39,6 +48,39 @@ const STATE: u8 = 2;
 const END: u8 = 3;
 const COMMITS: u8 = 4;
 const FORGET: u8 = 5;
+const SUSPECT_STATE: u8 = 6;
+
+/// The id in the batches of a WAL's early log. It gives them a key of their own.
+pub(crate) fn early_id(wal: u64) -> u64 {
+    !wal
+}
+
+/// The streams that use an early log, and the page cache that has its batches.
+#[derive(Debug, Default)]
+pub(crate) struct Marks {
+    pub(crate) page_cache: u64,
+    pub(crate) streams: Vec<u64>,
+}
+
+impl Marks {
+    pub(crate) const STREAMS_MAX: usize = MARKS_KIB as usize * 128 - 2;
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        let numbers = std::iter::once(&self.page_cache).chain(&self.streams);
+        let body: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
+        [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat()
+    }
+
+    pub(crate) fn read(mut rest: &[u8]) -> Option<Marks> {
+        let crc = u32::from_le_bytes(fixed(&mut rest)?);
+        (crc == crc32c::crc32c(rest)).then_some(())?;
+        let mut numbers = std::iter::from_fn(|| fixed(&mut rest).map(u64::from_le_bytes));
+        Some(Marks {
+            page_cache: numbers.next()?,
+            streams: numbers.collect(),
+        })
+    }
+}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Head {
@@ -152,7 +194,7 @@ impl Batch {
     }
 
     fn begin(&mut self, kind: u8, stream: u64) {
-        let is_member = kind <= END;
+        let is_member = !matches!(kind, COMMITS | FORGET);
         if self.keys.last() != Some(&Key { stream, is_member }) {
             self.keys.push(Key { stream, is_member });
         }
@@ -176,7 +218,14 @@ impl Batch {
     }
 
     pub(crate) fn state(&mut self, stream: u64, stamp: u64, state: &State, last: (u64, u64)) {
-        self.begin(STATE, stream);
+        self.begin(
+            if state.is_suspect {
+                SUSPECT_STATE
+            } else {
+                STATE
+            },
+            stream,
+        );
         let buffer = &mut self.buffer;
         buffer.numbers(&[stamp, state.member, state.term, state.vote, state.commit]);
         buffer.numbers(&[state.base.0, state.base.1, last.0, last.1]);
@@ -206,6 +255,17 @@ impl Batch {
 
     /// Returns the buffer, and where the batch begins in it.
     pub(crate) fn finish(
+        self,
+        wal: u64,
+        head: Head,
+        cipher: Option<&dyn Cipher>,
+    ) -> (Vec<u8>, usize) {
+        let (mut buffer, start) = self.finish_unpadded(wal, head, cipher);
+        buffer.resize(start + (buffer.len() - start).next_multiple_of(BLOCK), 0);
+        (buffer, start)
+    }
+
+    pub(crate) fn finish_unpadded(
         mut self,
         wal: u64,
         head: Head,
@@ -230,8 +290,6 @@ impl Batch {
         }
         let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
         bytes[16..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
-        let padded = bytes.len().next_multiple_of(BLOCK);
-        self.buffer.resize(self.start + padded, 0);
         (self.buffer, self.start)
     }
 }
@@ -267,8 +325,12 @@ impl Found {
         })
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        HEAD_BYTES + self.body.len()
+    }
+
     pub(crate) fn blocks(&self) -> usize {
-        (HEAD_BYTES + self.body.len()).div_ceil(BLOCK)
+        self.bytes().div_ceil(BLOCK)
     }
 
     /// Returns whether the key is the right one.
@@ -317,7 +379,7 @@ impl<'a> Record<'a> {
                     entries: entries.collect::<Option<_>>()?,
                 }
             }
-            STATE => {
+            STATE | SUSPECT_STATE => {
                 let [stamp, member, term, vote, commit] = rest.numbers()?;
                 let (base, last) = (rest.numbers::<2>()?.into(), rest.numbers::<2>()?.into());
                 let head = Bytes::copy_from_slice(rest.string()?);
@@ -328,6 +390,7 @@ impl<'a> Record<'a> {
                     commit,
                     base,
                     head,
+                    is_suspect: kind == SUSPECT_STATE,
                 };
                 Record::State { stamp, state, last }
             }

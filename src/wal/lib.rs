@@ -13,6 +13,7 @@
 //! | `member_table`, `member_log` | the Raft members, and one of them |
 //! | `write_behind`, `deferred_stream` | the write-behind, and one of its streams |
 //! | `stream_write_buffer` | the bytes of a stream that only the WAL has |
+//! | `early_log` | a copy in the page cache of what is acknowledged before its flush |
 //! | `file_ring` | the files: their turns, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
 //! | `format`, `file_name` | the bytes of a batch, and the names of files |
@@ -23,9 +24,12 @@
 //! - A batch never overwrites a block of a batch that is needed.
 //! - After a crash, a member is as one of its updates has left it, and not older than the last one
 //!   that was reported durable. After damage it is that, or it is named as lost.
+//! - What was reported as written outlives the process. If it may have gone with the kernel, its
+//!   stream is named as suspect.
 #![forbid(unsafe_code)]
 
 mod deferred_stream;
+mod early_log;
 mod file_name;
 mod file_ring;
 mod format;
@@ -50,3 +54,4 @@ pub use raft_update::{Change, Entry, Member, Receipt, State, Update};
 pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
 pub use settings::{Cipher, Figures, Settings};
 pub use wal::Wal;
+pub use write_behind::Deferral;

@@ -4,10 +4,12 @@
 //! state, which makes them count. So updates that wait together become one, and one that is spread
 //! over several batches is whole or absent.
 
+use crate::early_log::EarlyLog;
 use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::raft_update::{Entry, Member, State};
 use bytes::Bytes;
 use std::collections::VecDeque;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(crate) struct MemberLog {
@@ -70,6 +72,28 @@ impl MemberLog {
         }));
     }
 
+    /// Copies the entries of an update to the early log, if a replay would add them to the member
+    /// as it is now. Returns the number of their batch there.
+    pub(crate) fn write_early(
+        &self,
+        stream: u64,
+        (after, entries): (u64, &[Entry]),
+        early: &mut EarlyLog,
+        now: Now,
+    ) -> Option<u64> {
+        let last = self.before(self.entries.len());
+        (after == last.0 && entries.last()?.term == self.state.term).then_some(())?;
+        let bytes = entries.iter().map(|it| ENTRY_BYTES_MAX + it.data.len());
+        let batch = early.batch_for(stream, bytes.sum(), now)?;
+        let entries = entries.iter().map(|it| (it.term, &it.data[..]));
+        batch.entries((stream, self.state.member), last, entries);
+        Some(batch.number)
+    }
+
+    pub(crate) fn has_term_and_vote_of(&self, state: &State) -> bool {
+        (self.state.term, self.state.vote) == (state.term, state.vote)
+    }
+
     pub(crate) fn append(&mut self, state: State, after: u64, entries: Vec<Entry>) {
         let (base, last) = (self.state.base.0, self.before(self.entries.len()).0);
         assert!(!self.is_ended && state.member == self.state.member);
@@ -82,6 +106,7 @@ impl MemberLog {
         self.extend(entries);
         let own = &mut self.state;
         (own.term, own.vote, own.commit) = (state.term, state.vote, state.commit);
+        own.is_suspect = state.is_suspect;
         self.move_base(state.base.0, state.head);
     }
 

@@ -6,7 +6,8 @@
 //! Invariant: an `End` record is written again as long as another WAL or an earlier run may have a
 //! state that it must override.
 
-use crate::format::Batch;
+use crate::early_log::EarlyLog;
+use crate::format::{Batch, Key};
 use crate::member_log::MemberLog;
 use crate::output_queue::OutputQueue;
 use crate::outputs::{News, Note, Output};
@@ -57,6 +58,12 @@ struct MemberSlot<O> {
     is_stale: bool,
     has_had_entries: bool,
     knows_fault: bool,
+    /// Its last update, while that is on its way to the early log.
+    early_update: Option<u64>,
+    /// The first batch of the early log with an update that no batch of the WAL has.
+    first_early_only: Option<u64>,
+    /// The stamp of its last update that the early log lacks, until that is durable.
+    awaited_stamp: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -80,6 +87,9 @@ impl<O: Copy> MemberSlot<O> {
             is_stale: false,
             has_had_entries: false,
             knows_fault: false,
+            early_update: None,
+            first_early_only: None,
+            awaited_stamp: None,
         }
     }
 
@@ -146,12 +156,44 @@ impl<O: Copy> MemberTable<O> {
         !(self.queue.is_empty() && self.urgent.is_empty())
     }
 
+    fn queued(&self) -> impl Iterator<Item = &MemberSlot<O>> {
+        self.urgent
+            .iter()
+            .chain(&self.queue)
+            .filter_map(|stream| self.all.get(stream))
+    }
+
+    /// Whether the early log has all that waits for a batch.
+    pub(crate) fn can_wait(&self) -> bool {
+        self.urgent.is_empty()
+            && self
+                .queued()
+                .all(|it| it.first_early_only.is_some() && it.awaited_stamp.is_none())
+    }
+
+    pub(crate) fn first_early_only(&self) -> Option<u64> {
+        self.queued().filter_map(|it| it.first_early_only).min()
+    }
+
+    /// The kernel has a batch of the early log with these keys.
+    pub(crate) fn written_early(&mut self, keys: &[Key], outputs: &mut OutputQueue<O>) {
+        for key in keys.iter().filter(|key| key.is_member) {
+            if let Some(slot) = self.all.get_mut(&key.stream)
+                && let Some(number) = slot.early_update.take()
+                && slot.awaited_stamp.is_none()
+            {
+                slot.tell(key.stream, News::Written { number }, outputs);
+            }
+        }
+    }
+
     /// `next` is the number of the next batch.
     pub(crate) fn update(
         &mut self,
         owner: O,
         update: Update,
         (next, fault): (u64, Option<FileError>),
+        early: Option<&mut EarlyLog>,
         now: Now,
         outputs: &mut OutputQueue<O>,
     ) {
@@ -171,7 +213,7 @@ impl<O: Copy> MemberTable<O> {
             },
         };
         self.live_bytes -= slot.log.live_bytes();
-        let (mut receipt, mut erase_after) = (None, None);
+        let (mut receipt, mut erase_after, mut early_batch) = (None, None, None);
         match update.change {
             Change::Whole { member, earlier } => {
                 // The entries that it replaces may be those of an erased message.
@@ -183,7 +225,15 @@ impl<O: Copy> MemberTable<O> {
                 state,
                 after,
                 entries,
-            } => slot.log.append(state, after, entries),
+                is_early,
+            } => {
+                if let Some(early) =
+                    early.filter(|_| is_early && slot.log.has_term_and_vote_of(&state))
+                {
+                    early_batch = slot.log.write_early(stream, (after, &entries), early, now);
+                }
+                slot.log.append(state, after, entries);
+            }
             Change::Stored { base, head, erases } => {
                 slot.log.move_base(base.0, head);
                 slot.is_stale = true;
@@ -213,6 +263,11 @@ impl<O: Copy> MemberTable<O> {
         let earlier = receipt.map_or(0, |receipt| receipt.stamp);
         self.clock = (self.clock.max(earlier) + 1).max(now.nanos());
         (slot.log.stamp, slot.number) = (self.clock, Some(update.number));
+        slot.early_update = early_batch.map(|_| update.number);
+        slot.first_early_only = slot.first_early_only.or(early_batch);
+        if early_batch.is_none() {
+            slot.awaited_stamp = Some(self.clock);
+        }
         if let Some(receipt) = receipt.filter(|receipt| receipt.shard != self.shard) {
             let note = Note {
                 from: self.shard,
@@ -299,7 +354,7 @@ impl<O: Copy> MemberTable<O> {
                 queue.push_back(stream);
                 continue;
             }
-            (slot.is_queued, slot.is_stale) = (false, false);
+            (slot.is_queued, slot.is_stale, slot.first_early_only) = (false, false, None);
             self.sent.push(StateInFlight {
                 stream,
                 stamp: slot.log.stamp,
@@ -314,6 +369,9 @@ impl<O: Copy> MemberTable<O> {
         let mut all = std::mem::take(&mut self.sent);
         for sent in all.drain(..) {
             let slot = self.all.get_mut(&sent.stream).expect("it stays until now");
+            slot.awaited_stamp.take_if(|stamp| *stamp <= sent.stamp);
+            slot.early_update
+                .take_if(|number| Some(*number) == sent.number);
             if let Some(number) = sent.number {
                 let (shard, stamp) = (self.shard, sent.stamp);
                 let receipt = Receipt { shard, stamp };

@@ -1,5 +1,6 @@
 //! The outputs that wait for the shard, and the chores that are out.
 
+use crate::early_log::EarlyChore;
 use crate::file_name::FileName;
 use crate::outputs::{Chore, ChoreId, Output};
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ pub(crate) enum Purpose {
     Zero(FileName),
     Remove(FileName),
     RemoveEarlier,
+    Early(EarlyChore),
     /// The late write of this stream.
     Append(u64),
 }

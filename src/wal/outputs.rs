@@ -19,6 +19,7 @@ pub enum Output<O> {
     /// Give the owner this result of an order that the workers never see. Success has no bytes.
     FileDone(O, Ticket, Result<(), FileError>),
     /// Write a batch durably, and give it back to [`crate::Wal::written`]. One is out at a time.
+    /// Beside it, one for the [early log](FileName::is_early_log) may be out.
     Write(Write),
     /// Have a worker do this, and report to [`crate::Wal::chore_done`]. Chores that are out
     /// together may be done in any order.
@@ -36,6 +37,8 @@ pub enum Output<O> {
 pub enum News {
     /// The updates up to this number are durable. A fault is over.
     Durable { number: u64, receipt: Receipt },
+    /// The updates up to this number outlive the process. [`News::Durable`] follows.
+    Written { number: u64 },
     /// Updates wait because the WAL cannot write. It tries again by itself.
     Fault(FileError),
     /// The WAL wants to free a file. Write the committed entries to the stream's segments, and
@@ -72,6 +75,8 @@ pub enum Chore {
     /// gets its name when it is whole. After a failure, leave no file. It may take the reserve of a
     /// full disk only if it `is_needed`: purges and acks depend on that reserve.
     Make { file: FileName, is_needed: bool },
+    /// Make or replace a file with this content, in one step.
+    Put { file: FileName, bytes: Vec<u8> },
     /// Overwrite the first bytes of the file with zeros. They are whole blocks.
     Zero { file: FileName, bytes: u64 },
     /// Remove the file, if it is there. No write to it is out, and none follows.
@@ -97,6 +102,7 @@ pub fn eligible(identity: u32) -> Bytes {
 
 impl Write {
     /// Whole blocks at an aligned address, which stays the same when the `Write` is moved.
+    /// A batch of the early log has any length.
     pub fn bytes(&self) -> &[u8] {
         &self.buffer[self.start..]
     }

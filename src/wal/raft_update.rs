@@ -22,6 +22,9 @@ pub struct State {
     pub base: (u64, u64),
     /// The owner's own bytes: the cluster, the group, and the members at the base.
     pub head: Bytes,
+    /// It may have lost entries that it had reported as written. A start sets this, and the owner
+    /// clears it.
+    pub is_suspect: bool,
 }
 
 /// A member with all its entries, which begin behind the base.
@@ -64,6 +67,8 @@ pub enum Change {
         state: State,
         after: u64,
         entries: Vec<Entry>,
+        /// The owner can use [`crate::News::Written`].
+        is_early: bool,
     },
     /// The stream's files have the entries up to the new `base`, which is not beyond the last
     /// index. It causes no write and no news, and a crash may undo it. A WAL that does not have
@@ -76,6 +81,17 @@ pub enum Change {
     },
     /// Ends the member, in whichever WAL it is. Its entries soon leave no trace.
     End { earlier: Option<Receipt> },
+}
+
+impl Member {
+    /// The index and the term of its last entry.
+    pub(crate) fn last(&self) -> (u64, u64) {
+        let (index, term) = self.state.base;
+        (
+            index + self.entries.len() as u64,
+            self.entries.last().map_or(term, |it| it.term),
+        )
+    }
 }
 
 impl Receipt {

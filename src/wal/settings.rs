@@ -29,6 +29,10 @@ pub struct Settings {
     /// never do, which is for `sync_interval`.
     pub busy_commit_batches: Option<u32>,
     pub cipher: Option<Arc<dyn Cipher>>,
+    /// The length of the early log, in whole blocks.
+    pub early_log_kib: u32,
+    /// Another number whenever the kernel may have dropped what was not flushed. 0: unknown.
+    pub page_cache: u64,
 }
 
 /// Counts since the start, and present sizes.
@@ -60,6 +64,8 @@ impl Settings {
             file_bytes_min: 256 << 10,
             busy_commit_batches: Some(100),
             cipher: None,
+            early_log_kib: 2048,
+            page_cache: 0,
         }
     }
 

@@ -1,15 +1,14 @@
 //! The end of a stream's last segment, with the bytes that only the WAL has. *Hot path.*
 
+use crate::early_log::EarlyLog;
 use crate::format::{Batch, RECORD_BYTES_MAX};
 use crate::replay::ANCHOR_BYTES;
 use bytes::Bytes;
+use trunkline_base::clock::Now;
 use trunkline_base::codec::Put;
 use trunkline_log::{FileNumber, FileOp, StreamDirectory, Work};
 
 const BEFORE: usize = ANCHOR_BYTES as usize;
-
-/// To write a larger commit batch twice costs more than a flush of its own.
-const SMALL_BYTES_MAX: usize = 32 << 10;
 
 /// Where a commit batch ends, and the bytes before that place.
 #[derive(Clone, Copy, Debug)]
@@ -51,8 +50,8 @@ pub(crate) fn write_in(chain: &[FileOp]) -> Option<(FileNumber, u32, &[Bytes])> 
     }
 }
 
-pub(crate) fn is_small(pieces: &[Bytes]) -> bool {
-    pieces.iter().map(Bytes::len).sum::<usize>() <= SMALL_BYTES_MAX
+pub(crate) fn bytes_of(pieces: &[Bytes]) -> usize {
+    pieces.iter().map(Bytes::len).sum()
 }
 
 impl End {
@@ -63,7 +62,7 @@ impl End {
         for byte in before.iter_mut().rev() {
             *byte = *backwards.next()?;
         }
-        let offset = offset + narrow(pieces.iter().map(Bytes::len).sum());
+        let offset = offset + narrow(bytes_of(pieces));
         Some(End {
             file,
             offset,
@@ -123,17 +122,36 @@ impl StreamWriteBuffer {
 
     /// Adds as many as fit of the bytes that no batch has, and returns whether those were any.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch) -> bool {
-        let (before, rest) = self.data[self.logged..].split_at(BEFORE);
-        if !batch.takes(self.label.len() + rest.len().min(1024)) {
+        let rest = self.waiting() - self.logged;
+        if !batch.takes(self.label.len() + rest.min(1024)) {
             return false;
         }
-        let bytes = rest
-            .len()
-            .min(batch.room() - RECORD_BYTES_MAX - self.label.len());
-        let offset = self.offset + narrow(self.logged);
-        let numbers = [offset, self.identity, crc32c::crc32c(before)];
-        batch.commits(stream, &self.label, numbers, &rest[..bytes]);
+        let bytes = rest.min(batch.room() - RECORD_BYTES_MAX - self.label.len());
+        self.add_record(stream, self.logged, bytes, batch);
         self.logged += bytes;
         true
+    }
+
+    /// Copies its last bytes to the early log. Returns the number of their batch there.
+    pub(crate) fn write_early(
+        &self,
+        stream: u64,
+        bytes: usize,
+        early: &mut EarlyLog,
+        now: Now,
+    ) -> Option<u64> {
+        let batch = early.batch_for(stream, self.label.len() + bytes, now)?;
+        self.add_record(stream, self.waiting() - bytes, bytes, batch);
+        Some(batch.number)
+    }
+
+    fn add_record(&self, stream: u64, from: usize, bytes: usize, batch: &mut Batch) {
+        let (before, rest) = self.data[from..].split_at(BEFORE);
+        let numbers = [
+            self.offset + narrow(from),
+            self.identity,
+            crc32c::crc32c(before),
+        ];
+        batch.commits(stream, &self.label, numbers, &rest[..bytes]);
     }
 }

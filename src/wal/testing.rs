@@ -27,6 +27,8 @@ pub struct Disk {
     pub failures: u64,
     /// No file is made that would bring all files beyond so many bytes.
     pub bytes_max: Option<u64>,
+    /// How often the page cache was lost.
+    pub power_cuts: u64,
     jobs: VecDeque<(ShardId, Job)>,
 }
 
@@ -122,12 +124,32 @@ impl Disk {
         }
     }
 
+    /// The early logs lose any of their sectors.
+    pub fn drop_page_cache(&mut self, rng: &mut Rng) {
+        self.power_cuts += 1;
+        // A start has flushed those of earlier runs.
+        let is_cached = |name: &FileName| name.is_early_log() && name.run == self.marker;
+        let eighths = [0, 1, 8][rng.below(3) as usize];
+        for (_, file) in self.files.iter_mut().filter(|it| is_cached(it.0)) {
+            file.chunks_mut(SECTOR)
+                .filter(|_| rng.below(8) < eighths)
+                .for_each(|it| it.fill(0));
+        }
+    }
+
+    pub fn page_cache(&self) -> u64 {
+        self.power_cuts + 1
+    }
+
     fn apply(&mut self, job: &Job, mut happens: impl FnMut() -> bool) -> Result<(), FileError> {
         match job {
             Job::Write(write) => {
                 let (bytes, offset) = (write.bytes(), write.offset);
                 let numbers = [bytes.as_ptr().addr(), bytes.len(), narrow(offset)];
-                assert!(numbers.iter().all(|number| number.is_multiple_of(BLOCK)));
+                assert!(
+                    write.file.is_early_log()
+                        || numbers.iter().all(|number| number.is_multiple_of(BLOCK))
+                );
                 self.overwrite(write.file, offset, bytes, happens)?;
             }
             Job::Chore(_, Chore::Zero { file, bytes }) => {
@@ -143,6 +165,9 @@ impl Disk {
                 assert!(!self.files.contains_key(name), "{name} is there already");
                 let file = happens().then(|| (*name, vec![0; narrow(name.bytes())]));
                 self.files.extend(file);
+            }
+            Job::Chore(_, Chore::Put { file, bytes }) => {
+                self.files.extend(happens().then(|| (*file, bytes.clone())));
             }
             Job::Chore(_, Chore::Remove(gone)) => {
                 self.files.retain(|name, _| name != gone || !happens());
@@ -175,6 +200,7 @@ impl Disk {
     /// Reads all files, and changes nothing.
     pub fn replay(&self, cipher: Option<Arc<dyn Cipher>>) -> Result<Replay, WrongKey> {
         let mut reader = Reader::new(self.marker, cipher);
+        reader.set_page_cache(self.page_cache());
         for (name, bytes) in &self.files {
             reader.add_file(*name, bytes)?;
         }

@@ -6,11 +6,12 @@
 //! Gain: `streams-500` has a quarter of its rate without it.
 
 use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
+use crate::early_log::EarlyLog;
 use crate::format::{Batch, Key};
 use crate::member_table::ERASE_STREAM_AFTER;
 use crate::output_queue::OutputQueue;
 use crate::outputs::Output;
-use crate::stream_write_buffer::{is_small, write_in};
+use crate::stream_write_buffer::{bytes_of, write_in};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,28 @@ use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 const BUSY_WITHIN: Duration = Duration::from_secs(10);
 /// No commit batch is deferred while so many bytes of all streams wait.
 const BYTES_MAX: u64 = 16 << 20;
+
+/// When a small commit batch counts as done, before its segment has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deferral {
+    /// Never: the log is a replica, or no stream.
+    None,
+    /// When the WAL has it.
+    Flushed,
+    /// When the early log has it.
+    Written,
+}
+
+impl Deferral {
+    /// To write a larger commit batch again costs more than its own flush.
+    fn takes(self, bytes: usize) -> bool {
+        match self {
+            Deferral::None => false,
+            Deferral::Flushed => bytes <= 32 << 10,
+            Deferral::Written => bytes <= 256 << 10,
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct WriteBehind<O> {
@@ -87,6 +110,21 @@ impl<O: Copy + Ord> WriteBehind<O> {
         !self.queue.is_empty()
     }
 
+    fn queued(&self) -> impl Iterator<Item = &DeferredStream<O>> {
+        self.queue
+            .iter()
+            .filter_map(|stream| self.streams.get(stream))
+    }
+
+    /// Whether the early log has all that waits for a batch.
+    pub(crate) fn can_wait(&self) -> bool {
+        self.queued().all(DeferredStream::can_wait)
+    }
+
+    pub(crate) fn first_early_only(&self) -> Option<u64> {
+        self.queued().filter_map(|it| it.first_early_only).min()
+    }
+
     /// Whether no segment and no order needs the WAL.
     pub(crate) fn is_idle(&self) -> bool {
         self.bytes == 0 && self.waiting.is_empty() && self.queue.is_empty()
@@ -96,14 +134,14 @@ impl<O: Copy + Ord> WriteBehind<O> {
         self.timers.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 
-    fn count_small(&mut self, now: Now) {
+    fn count_small(&mut self, deferral: Deferral, now: Now) {
         if now.since(self.small_batches.started_at) >= BUSY_WITHIN {
             self.small_batches = RateWindow::starting_at(now);
         }
         self.small_batches.count += 1;
         if self
             .busy_count
-            .is_some_and(|busy| self.small_batches.count >= busy)
+            .is_some_and(|busy| self.small_batches.count >= busy || deferral == Deferral::Written)
         {
             (self.small_batches, self.busy_until) =
                 (RateWindow::starting_at(now), now.after(BUSY_WITHIN));
@@ -114,7 +152,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
     pub(crate) fn submit(
         &mut self,
         (owner, order): (O, FileOp),
-        may_defer: bool,
+        deferral: Deferral,
+        early: Option<&mut EarlyLog>,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
@@ -124,9 +163,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
             return false;
         }
         let mut chain = std::mem::take(&mut self.chain);
-        let is_small = may_defer && write_in(&chain).is_some_and(|(.., it)| is_small(it));
+        let is_small = write_in(&chain).is_some_and(|(.., it)| deferral.takes(bytes_of(it)));
         if is_small {
-            self.count_small(view.now);
+            self.count_small(deferral, view.now);
         }
         let is_wanted = is_small && self.is_busy(view.now) && !view.is_stopping;
         if is_wanted {
@@ -138,6 +177,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let is_known = self.change(stream, view, outputs, |own| {
             own.leaving = own.leaving.filter(|_| !chain[0].is_append);
             is_deferred = may_defer && own.defer(owner, &chain, view);
+            if let Some(early) = early.filter(|_| is_deferred && deferral == Deferral::Written) {
+                own.write_early(early, view);
+            }
             match is_deferred {
                 true => chain.clear(),
                 false => own.hold(owner, std::mem::take(&mut chain)),
@@ -258,7 +300,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
     }
 
-    /// A batch with these keys is durable.
+    /// A batch with these keys is durable, or the kernel has one of the early log.
     pub(crate) fn written(&mut self, keys: &[Key], view: &WalView, outputs: &mut OutputQueue<O>) {
         for key in keys.iter().filter(|key| !key.is_member) {
             self.change(key.stream, view, outputs, |_| {});

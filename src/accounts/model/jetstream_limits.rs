@@ -1,5 +1,6 @@
 //! The limits of an account in JetStream, and the tiers of a token. *Control path.* Pure.
 
+use super::Durability;
 use serde::Serialize;
 
 /// What an account may store in JetStream, as `$JS.API.INFO` shows it. -1 means no limit.
@@ -23,6 +24,9 @@ pub struct JetstreamLimits {
     /// server says. Each server takes this from its own configuration.
     #[serde(skip)]
     pub consistent_reads: Option<bool>,
+    /// The same for what an acknowledgement promises.
+    #[serde(skip)]
+    pub durability: Option<Durability>,
 }
 
 /// The limits of the tiers R1 to R5, where a token has them.
@@ -57,6 +61,7 @@ impl JetstreamLimits {
             is_tier: false,
             tiers: Tiers([None; TIERS]),
             consistent_reads: None,
+            durability: None,
         }
     }
 

@@ -9,6 +9,7 @@
 
 mod access;
 mod account;
+mod durability;
 mod grants;
 mod jetstream_limits;
 mod oidc;
@@ -24,6 +25,7 @@ pub use account::{
     Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, Mapping,
     MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,
 };
+pub use durability::Durability;
 pub use grants::{AssetGrant, AssetKind, GRANT_TAG, Grants, Right};
 pub use jetstream_limits::{JetstreamLimits, Tiers};
 pub use oidc::{OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, is_safe_for_keys};

@@ -114,7 +114,7 @@ impl Draft {
         name_cluster(&options, &mut cluster, cluster_port)?;
         options.cluster_name_without_port = cluster.name.clone().filter(|_| cluster_port.is_none());
         options.cluster = finish_cluster(cluster, cluster_port)?;
-        sync_always_in_cluster(&mut options);
+        settle_sync_interval(&mut options);
         give_jetstream_to_global_account(&mut options);
         if streaming.is_on {
             let finished = streaming.finish(&mut options).map_err(of_streaming)?;
@@ -175,9 +175,12 @@ fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>
     })
 }
 
-/// A replica that forgets a write could let its group lose an acknowledged message.
-fn sync_always_in_cluster(options: &mut Options) {
-    if let (Some(jetstream), Some(_)) = (&mut options.jetstream, &options.cluster) {
+/// A replica that forgets a write could let its group lose an acknowledged message. On a single
+/// server, `durability` takes the place of the interval.
+fn settle_sync_interval(options: &mut Options) {
+    if let Some(jetstream) = &mut options.jetstream
+        && (options.cluster.is_some() || jetstream.durability.is_some())
+    {
         let asked = std::mem::replace(&mut jetstream.sync_interval, SyncInterval::Always);
         jetstream.ignores_sync_interval = asked != SyncInterval::Always;
     }

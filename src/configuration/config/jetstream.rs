@@ -5,7 +5,7 @@
 
 use super::StoreKeys;
 use super::duration::GoDuration;
-use crate::model::{Account, Destination, ImportKind, Mapping};
+use crate::model::{Account, Destination, Durability, ImportKind, Mapping};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,6 +56,8 @@ pub struct Jetstream {
     pub strict: bool,
     /// Whether direct gets are consistent, unless their stream or its account says otherwise.
     pub consistent_reads: bool,
+    /// What an acknowledgement promises, unless its stream or its account says otherwise.
+    pub durability: Option<Durability>,
     /// Limits of each stream and consumer. Zero means none.
     pub max_ack_pending: i64,
     pub max_request_batch: i64,
@@ -175,6 +177,9 @@ impl Jetstream {
             lines.push(format!("  Domain:          {}", self.domain));
         }
         lines.push(match self.sync_interval {
+            _ if self.durability == Some(Durability::Written) => {
+                "  Synced:          just after each acknowledgement".to_owned()
+            }
             SyncInterval::Always => "  Synced:          before each acknowledgement".to_owned(),
             SyncInterval::Every(span) => format!("  Synced:          every {}", GoDuration(span)),
         });
@@ -322,6 +327,7 @@ impl Default for Jetstream {
             max_ha_assets: 0,
             strict: true,
             consistent_reads: false,
+            durability: None,
             max_ack_pending: 0,
             max_request_batch: 0,
             duplicate_window: Duration::ZERO,

@@ -311,10 +311,14 @@ impl Options {
             );
         }
         if jetstream.is_some_and(|jetstream| jetstream.ignores_sync_interval) {
-            warnings.push(
-                "sync_interval has no effect in a cluster: each write is synced before its acknowledgement"
-                    .to_owned(),
-            );
+            let text = match jetstream.and_then(|it| it.durability) {
+                Some(_) => "sync_interval has no effect beside durability",
+                None => {
+                    "sync_interval has no effect in a cluster: each write is synced before its \
+                     acknowledgement, unless you set \"durability: written\""
+                }
+            };
+            warnings.push(text.to_owned());
         }
         if self.trust().is_some() && self.system_account == AccountId::SYSTEM {
             warnings.push("Trusted Operators should utilize a System Account".to_owned());

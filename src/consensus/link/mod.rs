@@ -141,7 +141,7 @@ impl Channel {
             // An append behind the last heartbeat would wake the follower for good.
             Body::Raft(_) | Body::Quiesce(_) => Some(&mut self.entries).filter(|it| it.has(to)),
             Body::Join | Body::Invite | Body::Snapshot(..) => None,
-            Body::ReadQuestion { .. } | Body::ReadAnswer { .. } => None,
+            Body::ReadQuestion { .. } | Body::ReadAnswer { .. } | Body::Written { .. } => None,
         };
         if let Some(queue) = queue {
             let is_queued = queue.push(to, frame);

@@ -63,7 +63,7 @@ pub struct Replica {
 /// An entry is closed at this size, whatever waits. It is committed only whole, so on a narrow link
 /// its answers wait for all of it. Most entries of this size still fit into one part.
 pub const ENTRY_BYTES: usize = EntryParts::PART_BYTES / 4 * 3;
-/// While so many are not committed, the open entry grows.
+/// While the answers of so many wait, the open entry grows.
 const UNCOMMITTED_MAX: usize = 2;
 const CLOSE_AFTER: Duration = Duration::from_millis(50);
 /// Changes of one entry that are applied at once. Direct gets may see a longer entry half done.
@@ -206,7 +206,7 @@ impl Replica {
                 self.close_at = self.close_at.min(now.after(CLOSE_AFTER));
                 let is_wanted = is_awaited || self.close_at <= now || self.holds_snapshots();
                 let is_due = is_wanted
-                    && log.replication().map_or(0, |own| own.closed_count()) < UNCOMMITTED_MAX
+                    && log.replication().map_or(0, |own| own.unanswered_count()) < UNCOMMITTED_MAX
                     || bytes >= ENTRY_BYTES;
                 if is_due && !is_amid_change {
                     self.close_entry(log, now);
@@ -224,6 +224,7 @@ impl Replica {
         let open = log.replication().and_then(|own| own.open_bytes());
         let steps = price::LOOK_UP + 3 * open.unwrap_or(0) / price::COPIED;
         log.meter.count(steps);
+        self.group.ask_for_reports(log.is_early());
         log.replicator()
             .close_entry(|changes| match changes.is_empty() {
                 true => self.group.read(now),
@@ -232,7 +233,7 @@ impl Replica {
         self.close_at = Now::NEVER;
     }
 
-    /// Tells a log that leads what is committed. Returns whether that is news.
+    /// Tells a log that leads what is committed or written. Returns whether that is news.
     pub fn commit(&mut self, log: &mut Log, now: Now) -> bool {
         self.group.advance(now);
         let is_news = log
@@ -249,7 +250,11 @@ impl Replica {
             (_, true) => now,
             (_, false) => self.stalled_since.min(now),
         };
-        is_news
+        let is_early = log.is_early()
+            && log
+                .replicator()
+                .release(self.group.written_index(), self.group.confirmed_read());
+        is_news || is_early
     }
 
     /// The log has ceased to lead, or is opened again.

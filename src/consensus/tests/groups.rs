@@ -64,6 +64,7 @@ impl Node {
         match change {
             Change::Whole { member, .. } => (self.written, self.holder) = (member, self.shard),
             Change::Append {
+                is_early: _,
                 state: new,
                 after,
                 entries: added,

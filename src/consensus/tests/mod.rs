@@ -164,6 +164,7 @@ fn a_frame_is_read_as_it_was_written() {
         Body::Snapshot(1, piece(true)),
         Body::Snapshot(1, SnapshotStep::Taken(200)),
         Body::ReadQuestion { round: 9, term: 4 },
+        Body::Written { term: 4, index: 9 },
         Body::ReadAnswer {
             answer: ReadIndex { round: 9, index: 3 },
             term: 4,

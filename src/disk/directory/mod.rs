@@ -51,6 +51,7 @@ pub struct StoreDirectory {
     has_layers: AtomicBool,
     has_sessions: AtomicBool,
     has_further_stores: AtomicBool,
+    has_early_logs: AtomicBool,
     #[allow(
         clippy::disallowed_types,
         reason = "only threads that may wait raise the format"
@@ -211,6 +212,7 @@ impl StoreDirectory {
     pub(super) fn end_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;
         *self.has_further_stores.get_mut() = false;
+        *self.has_early_logs.get_mut() = false;
         self.format().write(&self.format_file.0)?;
         Ok(self.format().number())
     }
@@ -222,6 +224,7 @@ impl StoreDirectory {
             has_layers: self.has_layers(),
             has_sessions: self.has_sessions.load(Ordering::SeqCst),
             has_further_stores: self.has_further_stores(),
+            has_early_logs: self.has_early_logs.load(Ordering::SeqCst),
         }
     }
 
@@ -265,6 +268,11 @@ impl StoreDirectory {
         })
     }
 
+    /// Raises the format before the first acknowledgement with `durability: written`.
+    pub(super) fn begin_early_logs(&self) -> io::Result<()> {
+        self.raise(&self.has_early_logs, |format| format.has_early_logs = true)
+    }
+
     fn raise(&self, is_raised: &AtomicBool, change: fn(&mut Format)) -> io::Result<()> {
         if !is_raised.load(Ordering::SeqCst) {
             let _alone = self.raising.lock();
@@ -295,6 +303,7 @@ impl StoreDirectory {
             has_layers: AtomicBool::new(format.has_layers),
             has_sessions: AtomicBool::new(format.has_sessions),
             has_further_stores: AtomicBool::new(format.has_further_stores),
+            has_early_logs: AtomicBool::new(format.has_early_logs),
             raising: ().into(),
             key: None,
             format_file,

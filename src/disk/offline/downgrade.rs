@@ -98,6 +98,13 @@ fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
 fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let root = store.path();
     let mut replay = Replay::read(store)?;
+    if replay.wal.members.values().any(|it| it.state.is_suspect) {
+        return Err(format!(
+            "{} cannot be downgraded yet: a power cut may have taken what a replica had not \
+             flushed. Start the server, let its replicas catch up, and stop it again",
+            root.display()
+        ));
+    }
     replay.perform(store, logger)?;
     let mut is_whole = replay.faults().next().is_none();
     if store.is_replicated() {

@@ -1,5 +1,5 @@
-//! The streams whose last messages may have gone with a damaged or missing WAL. *At the start, and
-//! in the store's commands.*
+//! The streams whose last messages may have gone with a damaged or missing WAL, or with a power cut
+//! before their flush. *At the start, and in the store's commands.*
 //!
 //! Nothing says how many messages such a stream has acknowledged, but there is a bound. The stream
 //! gets an end mark that lies so far behind its last message. Its log then reports the sequences in
@@ -45,16 +45,23 @@ impl Loss {
 
 impl Replay {
     pub(super) fn find_losses(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
-        if self.wal.damage.is_empty() {
+        if self.wal.damage.is_empty() && self.wal.suspect.is_empty() {
             return Ok(());
         }
         let listed = store.list().map_err(|error| (self.store.clone(), error))?;
         for mut found in listed.streams {
             let (number, path) = (found.directory.number, store.of(&found.directory));
-            let is_hit = self.wal.damage.iter().any(|it| it.may_cut(number));
+            let cause = if self.wal.damage.iter().any(|it| it.may_cut(number)) {
+                " with the write-ahead log"
+            } else if self.wal.suspect.contains(&number) && !self.wal.members.contains_key(&number)
+            {
+                ", which were written and not flushed when the server lost power or its volume"
+            } else {
+                continue;
+            };
             self.lengthen(store, &path, &mut found.files);
             let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
-            if !is_hit || store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
+            if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
                 continue;
             }
             let opened = self.look_into(store, &path, &found)?;
@@ -66,8 +73,8 @@ impl Replay {
                 let (name, account) = (&found.directory.stream, &found.directory.account);
                 let next = opened.log.next_sequence();
                 self.loss_reports.push(format!(
-                    "stream {name:?} of account {account:?} may have lost messages from {next} on \
-                     with the write-ahead log. Its next sequence is {}",
+                    "stream {name:?} of account {account:?} may have lost messages from {next} \
+                     on{cause}. Its next sequence is {}",
                     next + DEFERRED_MESSAGES_MAX
                 ));
                 self.losses.push(Loss {

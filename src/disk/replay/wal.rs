@@ -5,6 +5,7 @@ use super::extents::Extent;
 use super::{Failure, Replay, has_stream, relative};
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
+use crate::wal::page_cache_of;
 use crate::work::identity;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -14,8 +15,14 @@ impl Replay {
     /// Adds what the WALs say.
     pub(super) fn read_wal(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
         let mut reader = Reader::new(self.directory.run(), store.wal_cipher());
+        if self.directory.is_original() {
+            reader.set_page_cache(page_cache_of(store.path()));
+        }
         for name in &self.directory.files {
             let failed = |error| (self.directory.path.join(name.to_string()), error);
+            if name.is_early_log() && !self.directory.flush(*name) {
+                continue;
+            }
             let bytes = self.directory.read(*name).map_err(failed)?;
             let added = reader.add_file(*name, &bytes);
             added.map_err(|_| failed(io::Error::other("it is encrypted with another key")))?;

@@ -1,6 +1,7 @@
 //! The work that a WAL gives to the workers. *On threads that may wait.*
 
 use super::directory::{WalDirectory, path_of};
+use super::file::replace;
 use super::{WalFile, witness};
 use crate::job::Disk;
 use crate::layers::LogFile;
@@ -10,6 +11,7 @@ use crate::work::meaning;
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use trunkline_base::ids::ShardId;
@@ -50,7 +52,13 @@ impl ChoreJob {
                 let path = path_of(root, *file);
                 let mut make = || {
                     create_directory(disk)?;
-                    made = Some((*file, WalFile::make(&path, file.bytes())?));
+                    let open = match file.is_early_log() {
+                        true => store
+                            .begin_early_logs()
+                            .and_then(|()| WalFile::make_cached(&path, file.bytes())),
+                        false => WalFile::make(&path, file.bytes()),
+                    };
+                    made = Some((*file, open?));
                     Ok(())
                 };
                 if *is_needed {
@@ -62,13 +70,21 @@ impl ChoreJob {
                     Err(ErrorKind::StorageFull.into())
                 }
             }
+            Chore::Put { file, bytes } => {
+                let path = path_of(root, *file);
+                let put = replace(&path, |file| file.write_all_at(bytes, 0));
+                put.map(drop).inspect_err(|error| disk.report(&path, error))
+            }
             Chore::Zero { file, bytes } => {
                 let open = self.file.expect("a WAL zeroes only the files that it has");
                 disk.attempt(&path_of(root, *file), || open.zero(*bytes))
             }
             Chore::Remove(name) => {
                 let path = path_of(root, *name);
-                drop(self.file);
+                if let Some(open) = self.file.filter(|_| name.is_early_log()) {
+                    // The kernel may have written back a message that is erased now.
+                    let _ = open.zero(name.bytes());
+                }
                 disk.attempt(&path, || {
                     if self.is_last {
                         witness::remove(root, &[(name.run, name.wal)])?;

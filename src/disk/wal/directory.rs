@@ -152,6 +152,19 @@ impl WalDirectory {
         Ok(content)
     }
 
+    /// Returns whether all that can be read from a file is durable.
+    pub(crate) fn flush(&self, name: FileName) -> bool {
+        let file = File::open(self.path.join(name.to_string()));
+        // A file that cannot be opened is reported by its read.
+        let error = file.ok().and_then(|file| file.sync_data().err());
+        error.is_none_or(|it| {
+            matches!(
+                it.kind(),
+                ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput
+            )
+        })
+    }
+
     /// Frees the space of files that have nothing that is needed.
     pub(crate) fn vacate(&self, spare: &[FileName]) -> io::Result<()> {
         let path = |name: FileName| self.path.join(name.to_string());

@@ -75,6 +75,28 @@ impl WalFile {
         })
     }
 
+    /// Makes an early log, whose pages stay in the cache. After a failure there is none.
+    pub(super) fn make_cached(path: &Path, bytes: u64) -> io::Result<WalFile> {
+        // A longer write would make large pages, each small change of which costs more.
+        let fill = |file: &File| {
+            (0..bytes)
+                .step_by(BLOCK)
+                .try_for_each(|at| file.write_all_at(&[0; BLOCK], at))
+        };
+        let file = replace(path, fill).inspect_err(|_| drop(remove_file(path)))?;
+        Ok(WalFile {
+            file,
+            is_direct: false,
+            path: path.to_owned(),
+            inode: None,
+        })
+    }
+
+    /// Gives bytes to the kernel, and does not flush them.
+    pub(super) fn write_cached(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_all_at(bytes, offset)
+    }
+
     /// Its descriptor, if a single write to it is durable.
     pub fn direct(&self) -> Option<BorrowedFd<'_>> {
         self.is_direct.then(|| self.file.as_fd())
@@ -106,6 +128,24 @@ impl WalFile {
             false => self.file.sync_data(),
         }
     }
+}
+
+/// Makes or replaces a file in one durable step.
+pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io::Result<File> {
+    let unfinished = path.with_extension(UNFINISHED);
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let file = options.open(&unfinished)?;
+    // On btrfs, a later write then needs no new blocks.
+    let directory = File::open(path.parent().expect("the file is in the store"))?;
+    if u32::try_from(rustix::fs::fstatfs(&directory)?.f_type) == Ok(BTRFS) {
+        let _ = ioctl_setflags(&file, IFlags::NOCOW);
+    }
+    let filled = fill(&file).and_then(|()| file.sync_all());
+    filled
+        .and_then(|()| fs::rename(&unfinished, path))
+        .inspect_err(|_| drop(remove_file(&unfinished)))?;
+    directory.sync_all().map(|()| file)
 }
 
 /// It asks for no times, because the next write would then have to change the inode.

@@ -5,17 +5,20 @@
 //! | `directory` | lists, reads and removes the files, and keeps the marker of the run |
 //! | `file` | makes a file, and writes to it durably |
 //! | `witness` | the file by which a start knows that a WAL is missing |
+//! | `page_cache` | whether the kernel still has what was not flushed |
 //! | `chores` | does the work that a WAL gives to the workers |
 //! | `writer` | has the open files of one shard's WAL, and the thread that may write its batches |
 
 pub(crate) mod chores;
 pub(crate) mod directory;
 mod file;
+mod page_cache;
 pub(crate) mod witness;
 pub(crate) mod writer;
 
 pub use chores::ChoreDone;
 pub use file::WalFile;
+pub use page_cache::page_cache_of;
 pub use writer::WalWriter;
 
 #[cfg(test)]

@@ -73,7 +73,8 @@ impl Stage {
             let (mut orders, mut outputs) = (Vec::new(), Vec::new());
             self.log.take_orders(&mut orders);
             for order in orders {
-                self.wal.submit((), order, true, NOW);
+                self.wal
+                    .submit((), order, trunkline_wal::Deferral::Flushed, NOW);
             }
             self.wal.take_outputs(NOW, &mut outputs);
             if outputs.is_empty() && out == 0 {
@@ -181,6 +182,7 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
             member: 3,
             term: 2,
             vote: 3,
+            is_suspect: false,
             commit: 4,
             base: (4, 1),
             // The cluster 1 and the group 2, whose only member is on the server 1 and votes.

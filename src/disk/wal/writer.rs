@@ -1,4 +1,5 @@
-//! The disk as the WAL of one shard sees it. *Hot path, on the shard. Nothing here waits.*
+//! The disk as the WAL of one shard sees it. *Hot path, on the shard.* Nothing here waits for the
+//! disk, unless the kernel makes a write to its page cache do so.
 //!
 //! In a cluster, a shard writes on its ring if it can. Otherwise a thread does, which a shard gets
 //! when it first needs one. That thread also repeats a write that has failed on the ring, so it
@@ -13,13 +14,20 @@ use crate::job::Disk;
 use crate::work::meaning;
 use crate::workers::{Done, Shared, Task};
 use std::collections::BTreeMap;
+use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
 use trunkline_log::{FileError, StreamDirectory};
+use trunkline_os::clock::Clock;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::{Chore, ChoreId, FileName, Write};
+
+/// A write to the page cache takes microseconds, but a busy machine may interrupt it for long.
+const EARLY_WRITE_MAX: Duration = Duration::from_millis(250);
 
 /// The way to the thread of a shard.
 pub(crate) type Handover = WorkQueue<WriterThread>;
@@ -100,6 +108,28 @@ impl WalWriter {
             .filter(|_| is_replicated && self.has_written)
     }
 
+    /// Writes a batch of the early log at once. One that was slow counts as failed, so that the WAL
+    /// spares the shard the next ones for a while.
+    pub fn write_early(&self, write: &Write, clock: Clock) -> Result<(), FileError> {
+        let begun = clock.now();
+        let error = match self
+            .file_of(write)
+            .write_cached(write.bytes(), write.offset)
+        {
+            Ok(()) if clock.now().since(begun) < EARLY_WRITE_MAX => return Ok(()),
+            Ok(()) => io::Error::other("it has held up a shard"),
+            Err(error) => error,
+        };
+        let disk = &self.shared.disk;
+        let path = path_of(disk.store.path(), write.file);
+        let text = format!(
+            "Store: acknowledgements wait for the flush for a while, after a write to {}: {error}",
+            path.display()
+        );
+        disk.logger.log(Record::new(Level::Warn, text));
+        Err(meaning(&error))
+    }
+
     /// Has the thread write a batch. The result is a [`Done::Written`].
     pub fn write_on_thread(&mut self, write: Write) {
         let job = WriteJob {
@@ -124,7 +154,10 @@ impl WalWriter {
         let file = match &chore {
             Chore::Zero { file, .. } => self.files.get(file).cloned(),
             Chore::Remove(file) => self.files.remove(file),
-            Chore::Make { .. } | Chore::RemoveEarlier { .. } | Chore::Append { .. } => None,
+            Chore::Make { .. }
+            | Chore::Put { .. }
+            | Chore::RemoveEarlier { .. }
+            | Chore::Append { .. } => None,
         };
         // Batches may wait for it, so a disk that does not finish it stands still.
         self.shared.disk.space.begin_commit_batch();
@@ -133,7 +166,7 @@ impl WalWriter {
             id,
             chore,
             file,
-            is_last: self.files.is_empty(),
+            is_last: self.files.keys().all(|it| it.is_early_log()),
         }));
     }
 

@@ -11,7 +11,7 @@ pub use cluster::ClusterEvent;
 use super::consumer::Event;
 use super::json::{self, Time, is_default};
 use crate::api::StreamState;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Where requests to the API are reported.
@@ -42,6 +42,11 @@ pub enum Advisory<'a> {
     Transfer {
         stream: &'a str,
         event: &'a Transfer,
+    },
+    /// A power cut may have taken acknowledged messages. nats-server has no such advisory.
+    MessagesLost {
+        stream: &'a str,
+        loss: &'a Loss,
     },
     /// A request to the API and its answer.
     Request {
@@ -106,6 +111,16 @@ impl Transfer {
             ),
         }
     }
+}
+
+/// A power cut may have taken acknowledged messages between these two sequences.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Loss {
+    pub last_seq: u64,
+    pub last_ts: Time,
+    pub next_seq: u64,
+    pub found_at: Time,
 }
 
 /// Why an atomic batch is given up.
@@ -179,6 +194,7 @@ enum Details<'a> {
         reason: Abandonment,
     },
     Transfer(&'a Transfer),
+    Loss(&'a Loss),
     Pause {
         paused: bool,
         pause_until: Time,
@@ -229,6 +245,9 @@ impl Advisory<'_> {
             Advisory::Transfer { stream, event } => {
                 format!("$JS.EVENT.ADVISORY.STREAM.{}.{stream}", event.names().0)
             }
+            Advisory::MessagesLost { stream, .. } => {
+                format!("$JS.EVENT.ADVISORY.STREAM.MESSAGES_LOST.{stream}")
+            }
             Advisory::Request { .. } => AUDIT_SUBJECT.to_owned(),
         }
     }
@@ -255,6 +274,10 @@ impl Advisory<'_> {
             ..Payload::default()
         };
         match *self {
+            Advisory::MessagesLost { stream, loss } => {
+                payload.kind = "io.trunkline.jetstream.advisory.v1.messages_lost";
+                (payload.stream, payload.details) = (Some(stream), Details::Loss(loss));
+            }
             Advisory::Stream { name, action } => {
                 payload.kind = "io.nats.jetstream.advisory.v1.stream_action";
                 payload.stream = Some(name);

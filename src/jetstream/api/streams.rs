@@ -292,6 +292,12 @@ pub struct Lost {
 const LOST_SHOWN: usize = 1024;
 
 impl Lost {
+    pub fn of_sequences(sequences: std::ops::Range<u64>) -> Lost {
+        Lost {
+            msgs: sequences.take(LOST_SHOWN).collect(),
+            bytes: 0,
+        }
+    }
     pub fn new(report: &Report) -> Lost {
         let sequences = report.lost.iter().cloned().flatten();
         Lost {

@@ -7,7 +7,7 @@
 
 use crate::stream::save_as_single;
 use trunkline_consensus::{Next, Saved};
-use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE};
+use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, MARK_STATE};
 
 /// What a replica has become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,12 +31,16 @@ pub fn detach(
     if let Some(mark) = Applied::among(log.states()) {
         let fits = |saved: &Saved| saved.identity.group == mark.group && saved.base() <= mark.index;
         log.replicate(mark, Some(mark));
+        let is_suspect = saved.as_ref().is_some_and(Saved::is_suspect);
         let has_all = match saved.filter(fits) {
             Some(saved) => apply_entries(log, &saved, &mut work)?,
             None => false,
         };
         if !has_all {
             result = Detached::WithoutEntries;
+        }
+        if is_suspect {
+            log.put_state(LOSS_STATE, b"");
         }
         log.store_applied();
         work(log)?;

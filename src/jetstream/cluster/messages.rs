@@ -149,6 +149,8 @@ pub(crate) struct ReplicaStatus {
     pub(crate) last_members: Option<Members>,
     /// Its files have no damage, and it votes under that id.
     pub(crate) is_whole: bool,
+    /// It may have lost entries that were acknowledged before their flush.
+    pub(crate) is_suspect: bool,
     /// Its stream is open.
     pub(crate) can_found: bool,
 }

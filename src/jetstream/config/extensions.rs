@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 pub type Metadata = BTreeMap<String, String>;
 
 pub const CONSISTENT_READS_KEY: &str = "trunkline.consistent_reads";
+pub const DURABILITY_KEY: &str = "trunkline.durability";
 pub const KEEP_LAST_KEY: &str = "trunkline.keep_last";
 pub const RENEW_TTL_KEY: &str = "trunkline.renew_ttl";
 pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
@@ -23,6 +24,9 @@ pub(super) const DROPPED_KEY: &str = "_nats.trunkline.dropped";
 /// This metadata key is added to answers, and never stored.
 pub(super) const WARNING_KEY: &str = "_nats.trunkline.warning";
 
+/// The same for the durability that is in force.
+pub(crate) const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
+
 /// The settings of one kind of asset.
 #[derive(Clone, Copy, Debug)]
 pub struct Extensions {
@@ -32,7 +36,12 @@ pub struct Extensions {
 
 pub const OF_STREAMS: Extensions = Extensions {
     kind: "stream",
-    keys: &[CONSISTENT_READS_KEY, KEEP_LAST_KEY, RENEW_TTL_KEY],
+    keys: &[
+        CONSISTENT_READS_KEY,
+        DURABILITY_KEY,
+        KEEP_LAST_KEY,
+        RENEW_TTL_KEY,
+    ],
 };
 pub const OF_CONSUMERS: Extensions = Extensions {
     kind: "consumer",

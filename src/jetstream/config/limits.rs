@@ -7,6 +7,7 @@ use crate::errors::{
 };
 use crate::json::Nanos;
 use trunkline_configuration::config::jetstream::BatchLimits;
+use trunkline_configuration::model::Durability;
 
 pub use trunkline_configuration::model::JetstreamLimits as AccountLimits;
 
@@ -23,6 +24,10 @@ pub struct ServerLimits {
     pub batch: BatchLimits,
     /// Whether direct gets are consistent, if neither the stream nor its account says.
     pub consistent_reads: bool,
+    /// The same for what an acknowledgement promises.
+    pub durability: Durability,
+    /// Files are flushed at an interval, whatever the durability.
+    pub has_sync_interval: bool,
 }
 
 impl ServerLimits {

@@ -1,7 +1,7 @@
 //! The metadata that the server itself keeps with a configuration: `_nats.*`.
 
 use super::consistent_reads::IN_FORCE_KEY;
-use super::extensions::{DROPPED_KEY, WARNING_KEY};
+use super::extensions::{DROPPED_KEY, DURABILITY_IN_FORCE_KEY, WARNING_KEY};
 use super::{PersistMode, StreamConfig};
 use std::collections::BTreeMap;
 
@@ -46,6 +46,7 @@ pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
         ORDER_BY,
         DEFERRED,
         IN_FORCE_KEY,
+        DURABILITY_IN_FORCE_KEY,
         DROPPED_KEY,
         WARNING_KEY,
     ] {

@@ -10,6 +10,8 @@ const SERVER: ServerLimits = ServerLimits {
     max_request_batch: 0,
     default_max_consumers: 0,
     consistent_reads: false,
+    durability: trunkline_configuration::model::Durability::Flushed,
+    has_sync_interval: false,
     batch: trunkline_configuration::config::jetstream::BatchLimits {
         max_inflight_per_stream: 0,
         max_inflight_total: 0,

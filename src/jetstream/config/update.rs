@@ -1,9 +1,10 @@
 //! What may change later, and when two configurations are the same.
 
-use super::extensions::{OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
+use super::extensions::{DURABILITY_KEY, OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
 use super::{Discard, Retention, StreamConfig, metadata};
 use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
+use trunkline_configuration::model::Durability;
 
 /// Whether a change from the first to the second configuration is forbidden, and what the client is
 /// told.
@@ -81,8 +82,15 @@ pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<
     for &key in OF_STREAMS.keys {
         let value = new.metadata.get(key);
         let is_new = value.is_some() && value != old.and_then(|it| it.metadata.get(key));
-        if is_new && switch(&new.metadata, key).is_none() {
-            let text = format_args!("{key} must be \"true\" or \"false\"");
+        let (is_valid, valid) = match key {
+            DURABILITY_KEY => (
+                value.and_then(|it| Durability::named(it)).is_some(),
+                r#""flushed" or "written""#,
+            ),
+            _ => (switch(&new.metadata, key).is_some(), r#""true" or "false""#),
+        };
+        if is_new && !is_valid {
+            let text = format_args!("{key} must be {valid}");
             return Err(STREAM_INVALID_CONFIG.with(text));
         } else if is_new && key == RENEW_TTL_KEY && is_on(&new.metadata, key) && !new.allow_msg_ttl
         {

@@ -25,6 +25,16 @@ impl StreamView<'_> {
     pub(super) fn tell_of_consumers(&mut self, clients: &mut dyn Interest) {
         self.tell_of_batches(clients);
         self.tell_of_transfers(clients);
+        if let Some(loss) = &self
+            .slot
+            .as_open_mut()
+            .and_then(|it| it.stream.take_new_loss())
+        {
+            let stream = &self.slot.name;
+            self.context
+                .responder
+                .tell(&Advisory::MessagesLost { stream, loss }, clients);
+        }
         while let Some(open) = self.slot.as_open_mut()
             && let Some((name, event)) = open.stream.next_event()
         {

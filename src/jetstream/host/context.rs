@@ -4,6 +4,7 @@
 //! of an account across its servers, and its hosts have no front to report to.
 
 use super::FIRST_OF_HOST;
+use super::commit_delay::CommitDelay;
 use super::deletions::Deletions;
 use super::interests::{Interests, Role};
 use super::messages::ToFront;
@@ -39,6 +40,7 @@ pub(super) struct HostContext {
     pub(super) usage: Usage,
     pub(super) refusals: Refusals,
     pub(super) scheduler: Scheduler,
+    pub(super) commit_delay: CommitDelay,
     pub(super) start: Start,
     pub(super) deletions: Deletions,
     /// The streams that came up with damage about which a user must decide.
@@ -77,6 +79,7 @@ impl HostContext {
             rng,
             refusals: Refusals::default(),
             scheduler: Scheduler::default(),
+            commit_delay: CommitDelay::default(),
             start: Start::default(),
             deletions: Deletions::default(),
             damaged: BTreeSet::new(),

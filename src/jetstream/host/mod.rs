@@ -30,6 +30,7 @@
 //! | `loading` | opens the files of streams, at the start or when a client asks |
 //! | `failed`, `open_failure` | streams whose files cannot be opened |
 //! | `open_stream` | when an open stream works, and when its log is written |
+//! | `commit_delay` | lets clients that wait for each acknowledgement share one flush |
 //! | `late_flush` | when the segments of a replica are written |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
 //! | `stream_move` | streams that move to another shard |
@@ -84,6 +85,7 @@ mod audit;
 mod backlog;
 mod cache;
 mod clients;
+mod commit_delay;
 mod context;
 mod deleting;
 mod deletions;
@@ -511,11 +513,11 @@ impl JetStreamAccount {
     #[inline]
     pub fn take_wal_requests(&mut self, mut give: impl FnMut(WalRequest)) {
         while let Some((log, order)) = self.poll_file_op() {
-            let may_defer = self.host.may_defer(log);
+            let deferral = self.host.deferral(log);
             give(WalRequest::File {
                 log,
                 order,
-                may_defer,
+                deferral,
             });
         }
         self.host

@@ -157,8 +157,13 @@ impl OpenStream {
     }
 
     /// Takes out the orders that are due. Returns when the stream must run again for the rest.
-    /// `now` is [`Now::NEVER`] when the server stops.
-    pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) -> Option<Now> {
+    /// `now` is [`Now::NEVER`] when the server stops. `is_delayed`: its commit waits for other clients.
+    pub(super) fn take_orders(
+        &mut self,
+        now: Now,
+        is_delayed: bool,
+        orders: &mut Vec<FileOp>,
+    ) -> Option<Now> {
         if now == Now::NEVER {
             self.stream.finish_changes();
             self.stream.note_positions();
@@ -181,7 +186,7 @@ impl OpenStream {
             || frees_full_disk;
         let is_amid_change = stream.is_amid_change();
         let log = self.stream.log_mut();
-        log.hold_back_commit_batches(is_amid_change);
+        log.hold_back_commit_batches(is_amid_change || is_delayed && !log.is_replicated());
         let end = log.changed();
         if is_due && log.written() < end {
             log.flush();

@@ -44,6 +44,7 @@ impl StreamHost {
         let time = view.context.responder.time;
         let further = (open.stream.intake()).publish_plain(first, rest, bytes_max, &room, time);
         view.slot.steps += (further * price::IN_RUN) as u64;
+        view.note_waiting(first.reply, 1 + further);
         view.touch();
         if let Some(replicas) = &mut self.replicas {
             replicas[key].end_full_entry(&mut view);

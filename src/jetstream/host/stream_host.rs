@@ -25,6 +25,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_log::{FileOp, FileResult, Ticket};
+use trunkline_wal::Deferral;
 
 #[derive(Debug)]
 pub(super) struct StreamHost {
@@ -188,7 +189,10 @@ impl StreamHost {
                 view.request(message, None, clients);
             }
             Role::GetsOfOrigin => view.request(message, None, clients),
-            Role::Acks | Role::NewerAcks => view.ack(message, role == Role::NewerAcks, clients),
+            Role::Acks | Role::NewerAcks => {
+                view.ack(message, role == Role::NewerAcks, clients);
+                view.note_waiting(message.reply, 1);
+            }
             Role::FlowControl => view.flow_control_answered(message, false),
             Role::NewerFlowControl => view.flow_control_answered(message, true),
             Role::Frames | Role::Requests | Role::Badges | Role::Front | Role::Orphans => {
@@ -253,6 +257,11 @@ impl StreamHost {
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
         let now = self.context.responder.time.now;
         self.context.scheduler.wake_due(now);
+        self.context.commit_delay.begin_round(now, |id| {
+            let key = self.streams.key_of(id)?;
+            self.context.scheduler.busy.add(key);
+            Some(self.streams[key].as_open()?.stream.log().end())
+        });
         self.load_for_start();
         self.moves.run(&mut self.streams, &mut self.context, now);
         if let Some(replicas) = &mut self.replicas {
@@ -268,6 +277,13 @@ impl StreamHost {
                 break;
             }
         }
+        self.context.commit_delay.end_round(now, |id, end| {
+            let open = self
+                .streams
+                .key_of(id)
+                .and_then(|key| self.streams[key].as_open());
+            open.is_none_or(|it| it.stream.log().durable() >= end)
+        });
         self.context.deletions.free_some();
         self.context.usage.settle();
         self.context.usage.cache.run(&mut self.streams, now);
@@ -317,7 +333,9 @@ impl StreamHost {
     pub(super) fn next_time(&self) -> Now {
         match self.context.scheduler.next_time() {
             Now::ZERO => Now::ZERO,
-            wake => wake.min(self.next_own_time()),
+            wake => wake
+                .min(self.next_own_time())
+                .min(self.context.commit_delay.next_time()),
         }
     }
 
@@ -359,7 +377,8 @@ impl StreamHost {
             match &mut slot.state {
                 State::Open(_) if slot.is_leaving && !self.context.scheduler.is_stopping => {}
                 State::Open(open) | State::Recovering(open) => {
-                    let later = open.take_orders(now, &mut orders);
+                    let is_delayed = now < Now::NEVER && self.context.commit_delay.holds(slot.id);
+                    let later = open.take_orders(now, is_delayed, &mut orders);
                     slot.orders_out += orders.len();
                     self.context.usage.cache.update(key, open);
                     if let Some(later) = later {
@@ -382,9 +401,19 @@ impl StreamHost {
 
     /// Whether the small commit batches of a log may go through the write-ahead log.
     #[inline]
-    pub(super) fn may_defer(&self, log: LogId) -> bool {
-        let open = || self.streams[self.streams.key_of(log.stream())?].as_open();
-        self.replicas.is_none() || open().is_some_and(|it| !it.stream.log().is_replicated())
+    pub(super) fn deferral(&self, log: LogId) -> Deferral {
+        let open = self
+            .streams
+            .key_of(log.stream())
+            .and_then(|key| self.streams[key].as_open());
+        match open
+            .map(|it| it.stream.log())
+            .filter(|it| !it.is_replicated())
+        {
+            Some(log) if log.files().is_batch_early() => Deferral::Written,
+            Some(_) => Deferral::Flushed,
+            None => Deferral::None,
+        }
     }
 
     pub(super) fn hear_wal(&mut self, stream: StreamId, news: WalNews) {

@@ -9,6 +9,7 @@ use super::context::HostContext;
 use super::slot::{State, StreamSlot};
 use crate::consumer::Interest;
 use trunkline_base::budget::price;
+use trunkline_log::Storage;
 
 #[derive(Debug)]
 pub(super) struct StreamView<'a> {
@@ -23,6 +24,21 @@ impl StreamView<'_> {
     pub(super) fn touch(&mut self) {
         self.context.scheduler.busy.add(self.key);
         self.count();
+    }
+
+    /// The stream has taken so many publishes or acks, whose clients wait if there is a `reply`.
+    #[inline]
+    pub(super) fn note_waiting(&mut self, reply: &[u8], count: usize) {
+        let open = self.slot.as_open().filter(|_| !reply.is_empty());
+        if let Some(log) = open.map(|it| it.stream.log())
+            && log.storage() == Storage::File
+            && !log.is_early()
+        {
+            let now = self.context.responder.time.now;
+            self.context
+                .commit_delay
+                .note_messages(self.slot.id, count, now);
+        }
     }
 
     /// Takes note of the work that a stream has done.

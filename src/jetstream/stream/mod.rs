@@ -73,7 +73,7 @@ use crate::answers::Answers;
 use crate::api::{Cluster, Server};
 use crate::capacity::Shortages;
 use crate::config::extensions::OF_STREAMS;
-use crate::config::{AccountLimits, StreamConfig};
+use crate::config::{AccountLimits, PersistMode, StreamConfig};
 use crate::consumer::{Consumer, Moment, Output, ReplySubject};
 use crate::json::Time;
 use admission::Admission;
@@ -151,6 +151,8 @@ impl Stream {
         let mut stream = Stream::with_log(server, config, created, log, seed);
         let warning = OF_STREAMS.warning(&stream.core.config.metadata);
         stream.core.warnings.extend(warning);
+        stream.core.is_async = stream.core.config.persist_mode == PersistMode::Async;
+        stream.core.review_settings();
         stream.save(saved::STREAM);
         stream.feeds().follow_origins();
         stream
@@ -222,6 +224,8 @@ impl Stream {
         assert!(self.service.is_none(), "a stream has one service at most");
         let name = &self.core.config.name;
         self.service = services.of_stream(name).map(|factory| factory.create(name));
+        self.core.has_service = self.service.is_some();
+        self.core.review_settings();
     }
 
     #[inline]

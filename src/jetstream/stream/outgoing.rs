@@ -2,6 +2,7 @@
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
+use crate::advisory::Loss;
 use crate::consumer::Event;
 use std::sync::Arc;
 use trunkline_log::Filter;
@@ -65,6 +66,13 @@ impl Stream {
         self.core.atomic.shrink();
         self.jobs.shrink();
         self.admission.shrink();
+    }
+
+    /// The loss that it has just found.
+    #[inline]
+    pub fn take_new_loss(&mut self) -> Option<Loss> {
+        let is_new = std::mem::take(&mut self.core.has_new_loss);
+        self.core.damage.loss.as_deref().copied().filter(|_| is_new)
     }
 
     /// The next event of a consumer, with its name.

@@ -91,6 +91,7 @@ impl Stream {
                 .inspect_err(|_| self.core.revision = before)?;
         }
         self.definitions().fit_replicas_of_consumers();
+        self.core.log.require_flush();
         Ok(())
     }
 
@@ -151,6 +152,7 @@ impl Stream {
         assert_eq!(self.core.role, Role::Following, "it leads once at a time");
         (self.core.time, self.core.role) = (time, Role::Leading);
         self.core.log.replicator().lead();
+        self.core.skip_lost_sequences();
         self.admission.copied_ids = None;
         let states = self.core.log.states().clone();
         self.definitions()

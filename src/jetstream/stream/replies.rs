@@ -30,6 +30,13 @@ const COPIED_BYTES_MAX: usize = 4 << 20;
 /// Each answer of the API begins with its type.
 pub(super) const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
 
+/// Whether a payload is an answer of the API, and no copy of a message.
+#[inline]
+pub(super) fn confirms_request(payload: &[u8]) -> bool {
+    let kind = payload.strip_prefix(API_START);
+    kind.is_some_and(|kind| !kind.starts_with(b"v1.stream_msg_get_"))
+}
+
 /// An answer of the API waits for so many calls of [`Replies::review`].
 pub(crate) const REVIEWS_MAX: u8 = 3;
 

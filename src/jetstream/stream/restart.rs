@@ -30,6 +30,8 @@ impl Stream {
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.core.time = time;
         (stream.core.damage, stream.core.revision) = (own.damage, own.revision);
+        stream.core.is_async = own.is_async;
+        stream.core.review_settings();
         if own.is_restoring {
             stream.transfers().give_up_restore();
             return Some(stream);
@@ -44,6 +46,7 @@ impl Stream {
         }
         let is_leading = stream.core.role == Role::Leading;
         if is_leading {
+            stream.core.skip_lost_sequences();
             stream.definitions().restore_consumers(states, &doubts);
             stream.feeds().restore_feeds(states.get(POSITIONS));
         }

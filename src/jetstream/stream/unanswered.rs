@@ -10,7 +10,7 @@
 
 use super::Stream;
 use super::admission::publish_refusal;
-use super::replies::{API_START, error_in_place_of, outcome_unknown};
+use super::replies::{API_START, confirms_request, error_in_place_of, outcome_unknown};
 use super::request::NO_RESPONDERS;
 use crate::answers::{Answer, Answers, Held, Topic};
 use crate::consumer::ReplySubject;
@@ -62,8 +62,7 @@ impl Errors {
         match held.topic() {
             Topic::Service | Topic::Republished => {}
             Topic::Reply if payload.starts_with(API_START) => {
-                let is_get = payload[API_START.len()..].starts_with(b"v1.stream_msg_get_");
-                let error = match held.is_report() || is_get {
+                let error = match held.is_report() || !confirms_request(payload) {
                     true => CLUSTER_NOT_AVAILABLE,
                     false => outcome_unknown(),
                 };

@@ -21,6 +21,11 @@ impl FileStatus<'_> {
         Some(Arc::clone(&self.files?.orders.directory))
     }
 
+    /// Whether the last commit batch is done when the kernel has it.
+    pub fn is_batch_early(self) -> bool {
+        self.files.is_some_and(|files| files.writer.is_batch_early)
+    }
+
     pub fn has_batch_out(self) -> bool {
         self.files
             .is_some_and(|files| files.orders.batch().is_some())

@@ -31,6 +31,11 @@ pub(crate) struct CommitWriter {
     is_flush_wanted: bool,
     /// The owner is in the middle of a change that must be in one batch.
     is_held_back: bool,
+    /// Batches may count as durable when the kernel has them.
+    pub(crate) is_early: bool,
+    /// That holds for the last batch, and does not for the next one.
+    pub(crate) is_batch_early: bool,
+    needs_flush: bool,
     /// The changes that batches have taken.
     submitted: u64,
     /// The changes that are durable, and what the log was like after them.
@@ -59,6 +64,9 @@ pub(crate) struct CommitBatch {
 /// [`ALLOCATED_UNIT`]. No limit counts that space, so it is little.
 const ALLOCATED_PART: u32 = 16;
 const ALLOCATED_UNIT: u32 = 16 << 10;
+/// A batch that reserves space waits for a flush. So if the others do not, a file doubles, up to
+/// this step.
+const EARLY_ALLOCATED_MAX: u32 = 1 << 20;
 
 impl CommitBatch {
     pub(crate) fn bytes(&self) -> u64 {
@@ -106,6 +114,12 @@ impl CommitWriter {
         self.is_flush_wanted = true;
     }
 
+    /// Lets the next batch wait for its flush. Returns whether one is needed without any change.
+    pub(crate) fn require_flush(&mut self, changes: u64) -> bool {
+        self.needs_flush = true;
+        self.is_batch_early && self.submitted == changes
+    }
+
     pub(crate) fn hold_back(&mut self, is_held_back: bool) {
         self.is_held_back = is_held_back;
     }
@@ -140,6 +154,7 @@ impl CommitWriter {
     /// record.
     pub(crate) fn begin(&mut self, changes: u64, first: Sequence) -> Vec<RangeInclusive<Sequence>> {
         self.submitted = changes;
+        self.is_batch_early = !std::mem::take(&mut self.needs_flush) && self.is_early;
         self.removed.take(first)
     }
 
@@ -196,7 +211,13 @@ impl CommitWriter {
             works.extend([(number, Work::Make), (number, Work::SyncDirectory)]);
         }
         if end > file.allocated {
-            file.allocated = (end + end / ALLOCATED_PART).next_multiple_of(ALLOCATED_UNIT);
+            let least = if self.is_early {
+                end.min(EARLY_ALLOCATED_MAX)
+            } else {
+                0
+            };
+            file.allocated =
+                (end + least.max(end / ALLOCATED_PART)).next_multiple_of(ALLOCATED_UNIT);
             let bytes = file.allocated;
             works.push((number, Work::Allocate { bytes }));
         }
@@ -235,7 +256,7 @@ impl CommitWriter {
         self.failures += 1;
         // The first failure may be that of one file.
         self.fault = (self.failures > 1).then_some(error);
-        self.is_flush_wanted = true;
+        (self.is_flush_wanted, self.needs_flush) = (true, true);
         self.submitted = self.durable;
     }
 

@@ -28,7 +28,31 @@ impl Log {
         Position(self.changes)
     }
 
-    /// A crash takes back nothing that happened before this position.
+    /// Sets whether changes count as durable when the kernel has them: `durability: written`.
+    pub fn set_early(&mut self, is_early: bool) {
+        if let Some(files) = &mut self.files {
+            files.writer.is_early = is_early;
+        }
+    }
+
+    #[inline]
+    pub fn is_early(&self) -> bool {
+        self.files.as_ref().is_some_and(|it| it.writer.is_early)
+    }
+
+    /// Lets [`Log::end`] become durable only when all changes so far are flushed. It may move that.
+    pub fn require_flush(&mut self) {
+        match (&mut self.replication, &mut self.files) {
+            (Some(own), Some(files)) if files.writer.is_early => own.require_commit(),
+            (None, Some(files)) => {
+                self.changes += u64::from(files.writer.require_flush(self.changes))
+            }
+            _ => {}
+        }
+    }
+
+    /// A crash takes back nothing that happened before this position. A power cut may, if the log
+    /// [is early](Log::is_early).
     #[inline]
     pub fn durable(&self) -> Position {
         self.replication

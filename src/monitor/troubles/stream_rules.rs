@@ -69,8 +69,15 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
 }
 
 fn lost(info: &StreamInfo) -> Option<Trouble> {
-    let first = info.state.lost.as_ref()?.msgs.first()?;
-    let text = format!("reports lost messages, the first at {first}: its files were damaged");
+    let lost = info.state.lost.as_ref()?;
+    let cause = match lost.bytes {
+        0 => "files were missing, or a power cut came before their flush",
+        _ => "its files were damaged",
+    };
+    let text = format!(
+        "reports lost messages, the first at {}: {cause}",
+        lost.msgs.first()?
+    );
     Some(Trouble::critical("messages_lost", text))
 }
 

@@ -41,9 +41,13 @@ impl Pump {
         self.show_wal();
     }
 
-    /// Writes a batch on the ring, or has a thread do it.
+    /// Writes a batch on the ring, or has a thread do it. One of the early log needs neither.
     pub(super) fn begin_write(&mut self, write: Write) {
         let wal = &mut existing(&mut self.store).wal;
+        if write.file.is_early_log() {
+            let result = wal.write_early(&write, self.io.clock);
+            return self.io.shard.wal_written(write, result);
+        }
         wal.begin(&write, self.io.now);
         let ring = self.io.driver.ring();
         match ring.zip(wal.for_ring(&write)) {

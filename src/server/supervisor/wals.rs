@@ -5,6 +5,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_configuration::config::Jetstream;
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_disk::directory::StoreDirectory;
+use trunkline_disk::wal::page_cache_of;
 use trunkline_wal::{Inheritance, Replay, Settings};
 
 /// The arguments for the WAL of each shard. The first one inherits all members.
@@ -17,6 +18,7 @@ pub(super) fn of_shards(
 ) -> Result<Vec<(Settings, Inheritance)>, String> {
     let room = options.file_store().min(store.volume_bytes());
     let mut inheritance = store.is_replicated().then(|| replay.inheritance());
+    let page_cache = page_cache_of(store.path());
     let of_shard = |shard| {
         let usual = Settings::new(ShardId(shard), replay.run, process::secrets()?.next_u64());
         let flushes_at_once = options.sync_interval == SyncInterval::Always;
@@ -25,6 +27,7 @@ pub(super) fn of_shards(
             wals: count,
             busy_commit_batches: usual.busy_commit_batches.filter(|_| flushes_at_once),
             cipher: store.wal_cipher(),
+            page_cache,
             ..usual
         };
         Ok((settings, inheritance.take().unwrap_or_default()))

@@ -26,6 +26,7 @@ use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::Origin;
+use trunkline_wal::Deferral;
 
 #[derive(Debug)]
 pub struct ClusterCoordinator {
@@ -185,7 +186,7 @@ impl ClusterCoordinator {
                     let request = WalRequest::File {
                         log,
                         order,
-                        may_defer: false,
+                        deferral: Deferral::None,
                     };
                     context.requests.wal.push((self.endpoint.id, request));
                 }

@@ -57,7 +57,7 @@ struct Entries<'a> {
 impl<'a> Histories<'a> {
     /// A Raft log of an earlier format is a WAL of run 0.
     pub(super) fn add_old(&mut self, stream: u64, member: Option<&'a Member>) {
-        let Some(Member { state, entries }) = member else {
+        let Some(member @ Member { state, entries }) = member else {
             let hit = MissingBatches {
                 wal: 0,
                 before: u64::MAX,
@@ -65,8 +65,7 @@ impl<'a> Histories<'a> {
             };
             return self.all.entry(stream).or_default().hits.push(hit);
         };
-        let term = entries.last().map_or(state.base.1, |entry| entry.term);
-        let last = (state.base.0 + entries.len() as u64, term);
+        let last = member.last();
         let entries = Record::Entries {
             member: state.member,
             after: state.base,

@@ -3,6 +3,7 @@
 //! The newest valid batch of a WAL says which earlier ones are needed. A batch behind it is a write
 //! that was not finished. A missing one before it is damage, and the next batch names its streams.
 
+mod early_log;
 mod members;
 mod stream_extents;
 
@@ -11,6 +12,7 @@ use crate::format::{Found, Key, Record};
 use crate::outputs::BLOCK;
 use crate::raft_update::Member;
 use crate::settings::Cipher;
+use early_log::EarlyFiles;
 use members::{Histories, MissingBatches};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +27,7 @@ pub const ANCHOR_BYTES: u32 = 40;
 pub struct Reader {
     marker: u64,
     cipher: Option<Arc<dyn Cipher>>,
+    page_cache: u64,
     /// By run and id.
     wals: BTreeMap<(u64, u64), Read>,
     old: Vec<(u64, Option<Member>)>,
@@ -37,6 +40,7 @@ struct Read {
     batches: BTreeMap<u64, Found>,
     /// It is known to have had a durable batch.
     is_expected: bool,
+    early: EarlyFiles,
 }
 
 #[derive(Debug)]
@@ -62,6 +66,9 @@ pub struct Replay {
     pub members: BTreeMap<u64, Member>,
     /// Streams whose members may have lost a vote or an entry. They are not among `members`.
     pub lost: BTreeSet<u64>,
+    /// Streams that may have lost commit batches with the page cache. Members have that in their
+    /// states.
+    pub suspect: BTreeSet<u64>,
     /// Bytes that segments may lack. Those of one segment are in the order of their offsets.
     pub extents: Vec<Extent>,
     pub damage: Vec<Damage>,
@@ -120,14 +127,29 @@ impl Reader {
         Reader {
             marker,
             cipher,
+            page_cache: 0,
             wals: BTreeMap::new(),
             old: Vec::new(),
         }
     }
 
+    /// Names the [page cache](crate::Settings::page_cache) through which the files are read. Without
+    /// that, all streams with a mark are suspect. The caller must flush the early logs in any case,
+    /// because their entries count as durable from now on.
+    pub fn set_page_cache(&mut self, page_cache: u64) {
+        self.page_cache = page_cache;
+    }
+
     /// Takes the content of a file. Give zeros for blocks that cannot be read.
     pub fn add_file(&mut self, name: FileName, bytes: &[u8]) -> Result<(), WrongKey> {
         let read = self.wals.entry((name.run, name.wal)).or_default();
+        if name.is_early_log() {
+            return read.early.add_log(name, bytes, self.cipher.as_deref());
+        }
+        if name.is_marks() {
+            read.early.add_marks(bytes);
+            return Ok(());
+        }
         let (mut at, mut newest) = (0, 0);
         let is_whole = bytes.len() as u64 >= name.bytes();
         let bytes = if name.kib == 0 { &[] } else { bytes };
@@ -199,11 +221,20 @@ impl Reader {
             // The start that has stored the marker has dealt with those of earlier runs.
             if run >= self.marker {
                 replay.damage.extend(damage);
+                replay.suspect.extend(read.early.suspects(self.page_cache));
                 segments.finish(&mut replay.extents);
             }
         }
         replay.spare.retain(|name| name.kib > 0);
         histories.finish(&mut replay);
+        for (_, read) in runs().filter(|(run, _)| *run >= first_run) {
+            read.early.extend(&mut replay.members);
+            for stream in read.early.suspects(self.page_cache) {
+                if let Some(member) = replay.members.get_mut(stream) {
+                    member.state.is_suspect = true;
+                }
+            }
+        }
         replay
     }
 }
@@ -244,7 +275,7 @@ impl Read {
             }
             return damage;
         };
-        let mut expected = newest.oldest;
+        let (mut expected, mut forgotten_in) = (newest.oldest, BTreeMap::new());
         for (&number, found) in self.batches.range(newest.oldest..) {
             let Some(content) = found.content() else {
                 continue;
@@ -260,13 +291,26 @@ impl Read {
                         for earlier in &mut damage {
                             earlier.continued.insert(stream);
                         }
+                        if matches!(record, Record::Forget) {
+                            forgotten_in.insert(stream, number);
+                        }
                         segments.add(stream, record);
                     }
                     _ => histories.add(stream, (run, wal, number), record),
                 }
             }
         }
-        if expected <= newest.number || !self.has_all_ends(newest.number, newest.spares) {
+        // A record of the early log counts as if it stood at the front of the batch after it.
+        for (next, stream, record) in self.early.records() {
+            let counts = next >= newest.oldest && forgotten_in.get(&stream) < Some(&next);
+            if counts && matches!(record, Record::Commits { .. }) {
+                segments.add(stream, record);
+            }
+        }
+        if expected <= newest.number
+            || self.early.has_damaged_marks
+            || !self.has_all_ends(newest.number, newest.spares)
+        {
             damage.extend(hit(histories, u64::MAX, u64::MAX, None));
         }
         damage

@@ -19,6 +19,10 @@ pub(super) struct Voter {
     pub(super) is_asked: bool,
     pub(super) has_fault: bool,
     pub(super) must_be_whole: bool,
+    /// Its appends are for the early log.
+    pub(super) is_early: bool,
+    /// The last update that outlives the process.
+    pub(super) written: u64,
 }
 
 /// A stream without replicas, with one segment.
@@ -28,6 +32,9 @@ pub(super) struct Stream {
     /// The durable content of the segment, and what it has to begin with.
     pub(super) segment: Vec<u8>,
     pub(super) acknowledged: Vec<u8>,
+    /// So many of these bytes outlive a power cut, and whether the present commit batch will.
+    pub(super) flushed: usize,
+    pub(super) is_early: bool,
     pub(super) doing: Option<Doing>,
     /// A commit batch has failed, so the log cuts the segment before the next one.
     pub(super) has_leftovers: bool,
@@ -101,7 +108,9 @@ impl Voter {
         let kept = member.entries.len().saturating_sub(replaced);
         member.entries.truncate(kept);
         member.state.term += u64::from(replaced > 0);
-        member.state.vote = number;
+        if !self.is_early {
+            member.state.vote = number;
+        }
         let term = member.state.term;
         let entries: Vec<Entry> = data.into_iter().map(|data| Entry { term, data }).collect();
         member.entries.extend(entries.iter().cloned());
@@ -114,6 +123,7 @@ impl Voter {
                 state: member.state.clone(),
                 after: member.state.base.0 + kept as u64,
                 entries,
+                is_early: self.is_early,
             },
         };
         self.must_be_whole = false;
@@ -181,6 +191,9 @@ impl Stream {
             (Doing::Truncate, true) => self.has_leftovers = false,
             (Doing::Remove, true) => (self.acknowledged, self.has_leftovers) = (Vec::new(), false),
             _ => {}
+        }
+        if is_ok && !self.is_early {
+            self.flushed = self.acknowledged.len();
         }
     }
 }

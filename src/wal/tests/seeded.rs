@@ -30,6 +30,7 @@ fn step(world: &mut World) {
         .streams
         .get(&plain)
         .map_or(0, |it| it.acknowledged.len());
+    world.wants_flush = world.writes_early && world.below(10) == 0;
     match world.below(200) {
         0..36 => {
             let data = (0..count).map(|_| world.noise(bytes)).collect();
@@ -71,9 +72,31 @@ fn a_crash_at_any_step_loses_nothing() {
 }
 
 #[test]
+fn only_a_power_cut_takes_what_was_written_early_and_its_streams_are_named() {
+    let (mut news, mut losses) = (0, 0);
+    for seed in seeds(8) {
+        let mut world = world(seed);
+        world.writes_early = true;
+        for _ in 0..700 {
+            step(&mut world);
+            world.now = world.now.after(Duration::from_micros(100));
+            world.work();
+            world.turn();
+            world.check_a_crash();
+        }
+        world.come_to_rest();
+        let mut names = world.disk.files.keys();
+        assert!(!names.any(|it| it.is_early_log() || it.is_marks()));
+        (news, losses) = (news + world.written_news, losses + world.losses.get());
+    }
+    assert!(news > 0 && losses > 0, "{news} {losses}");
+}
+
+#[test]
 fn starts_follow_each_other_with_failures_and_any_count_of_shards() {
     for seed in seeds(24) {
         let mut world = world(seed);
+        world.writes_early = seed % 5 < 2;
         for _ in 0..8 {
             let (steps, from) = ([5, 30, 200, 600][world.below(4)], world.below(200) as u64);
             world.failing = world.done + from..world.done + from + world.below(30) as u64;

@@ -3,8 +3,8 @@
 use super::owners::{Doing, Stream, Voter, noise, tickets, write_at};
 use crate::testing::{Disk, Done, Job, WeakCipher};
 use crate::{
-    Chore, Cipher, Inheritance, News, Note, Output, Receipt, Replay, Settings, Update, Wal,
-    eligible,
+    Chore, Cipher, Deferral, Inheritance, Member, News, Note, Output, Receipt, Replay, Settings,
+    Update, Wal, eligible,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -39,6 +39,13 @@ pub(super) struct World {
     pub(super) done: u64,
     pub(super) failing: std::ops::Range<u64>,
     pub(super) are_segments_failing: bool,
+    /// Most owners take the early log for enough.
+    pub(super) writes_early: bool,
+    /// The next one does not.
+    pub(super) wants_flush: bool,
+    /// How often one has been told so, and how often a power cut has taken something of that.
+    pub(super) written_news: u64,
+    pub(super) losses: std::cell::Cell<u64>,
     tickets: Vec<Ticket>,
 }
 
@@ -48,6 +55,7 @@ impl World {
             bytes_max: 320 << 10,
             file_bytes_min: 32 << 10,
             busy_commit_batches: Some(1),
+            early_log_kib: 16,
             ..Settings::new(ShardId(0), 0, 0)
         };
         change(&mut settings);
@@ -63,6 +71,10 @@ impl World {
             done: 0,
             failing: 0..0,
             are_segments_failing: false,
+            writes_early: false,
+            wants_flush: false,
+            written_news: 0,
+            losses: 0.into(),
             tickets: tickets(),
         };
         world.restart(shards);
@@ -81,7 +93,7 @@ impl World {
         noise(&mut self.rng, bytes)
     }
 
-    /// The disk after a power cut at this moment.
+    /// The disk after a power cut or a kill at this moment.
     pub(super) fn crashed(&mut self) -> Disk {
         let mut disk = Disk::default();
         (disk.files, disk.marker) = (self.disk.files.clone(), self.disk.marker);
@@ -90,6 +102,10 @@ impl World {
             if let Task::Job(job) = task {
                 disk.tear(job, &mut self.rng);
             }
+        }
+        disk.power_cuts = self.disk.power_cuts;
+        if self.writes_early && self.below(2) == 0 {
+            disk.drop_page_cache(&mut self.rng);
         }
         disk
     }
@@ -102,7 +118,19 @@ impl World {
     pub(super) fn check_members(&self, replay: &Replay) {
         for (stream, voter) in self.voters.iter().filter(|it| !replay.lost.contains(it.0)) {
             let found = replay.members.get(stream);
-            let is_possible = voter.possible.iter().any(|(_, it)| it.as_ref() == found);
+            let is_it = |member: &Option<Member>| match (member, found) {
+                // The early log has entries, and no later base.
+                (Some(it), Some(found)) if self.writes_early => {
+                    let id_of = |it: &Member| (it.state.member, it.state.term, it.last());
+                    id_of(it) == id_of(found) && found.entries.ends_with(&it.entries)
+                }
+                _ => member.as_ref() == found,
+            };
+            let is_suspect =
+                replay.suspect.contains(stream) && found.is_some_and(|it| it.state.is_suspect);
+            let newest = voter.possible.iter().rfind(|(_, it)| is_it(it));
+            let is_possible =
+                newest.is_some_and(|(number, _)| is_suspect || *number >= voter.written);
             let state = found.map(|member| (&member.state, member.entries.len()));
             assert!(is_possible, "{stream}: {state:?} after {}", voter.durable);
         }
@@ -129,10 +157,13 @@ impl World {
                     false => assert!(stream.has_leftovers),
                 }
             }
-            assert!(
-                is_removed || segment.starts_with(&stream.acknowledged),
-                "{number}"
-            );
+            if !is_removed && !segment.starts_with(&stream.acknowledged) {
+                assert!(replay.suspect.contains(number), "{number}");
+                assert!(
+                    stream.acknowledged.starts_with(&segment) && segment.len() >= stream.flushed
+                );
+                self.losses.set(self.losses.get() + 1);
+            }
             segments.insert(*number, segment);
         }
         segments
@@ -140,7 +171,9 @@ impl World {
 
     pub(super) fn check_a_crash(&mut self) {
         let disk = self.crashed();
-        self.check(&self.replay(&disk));
+        let replay = self.replay(&disk);
+        assert!(replay.suspect.is_empty() || disk.power_cuts > self.disk.power_cuts);
+        self.check(&replay);
     }
 
     pub(super) fn restart(&mut self, shards: usize) {
@@ -174,6 +207,7 @@ impl World {
                 shard: ShardId(shard.try_into().unwrap()),
                 run: replay.run,
                 id: self.rng.next_u64(),
+                page_cache: self.disk.page_cache(),
                 ..self.settings.clone()
             };
             match shard {
@@ -189,6 +223,7 @@ impl World {
             possible: vec![(0, None)],
             ..Voter::default()
         });
+        voter.is_early = self.writes_early && !self.wants_flush;
         if let Some(update) = act(voter) {
             self.wals[voter.shard].update(stream, update, self.now);
         }
@@ -222,11 +257,18 @@ impl World {
         };
         let wal = &mut self.wals[stream.shard];
         stream.doing = Some(doing.clone());
+        stream.is_early =
+            self.writes_early && matches!(doing, Doing::Commit(_)) && !self.wants_flush;
+        let deferral = if stream.is_early {
+            Deferral::Written
+        } else {
+            Deferral::Flushed
+        };
         if doing == Doing::Leave && wal.leave(number, number, self.now) {
             return self.has_left(number);
         }
         for order in stream.orders(number, &self.tickets) {
-            wal.submit(number, order, true, self.now);
+            wal.submit(number, order, deferral, self.now);
         }
     }
 
@@ -275,6 +317,10 @@ impl World {
                 let voter = self.voters.get_mut(&stream)?;
                 match news {
                     News::Durable { number, receipt } => voter.is_durable(number, receipt),
+                    News::Written { number } => {
+                        voter.written = number;
+                        self.written_news += 1;
+                    }
                     News::Fault(_) => voter.has_fault = true,
                     News::Store => voter.is_asked = true,
                 }

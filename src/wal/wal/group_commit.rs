@@ -14,6 +14,8 @@ const BATCH_BYTES_MAX: u64 = 2 << 20;
 /// Owners have this long to store their entries, before the WAL writes them again.
 const PATIENCE: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// Batches for which no owner waits are at least so far apart. Each costs processor time.
+const FLUSH_EVERY: Duration = Duration::from_millis(1);
 
 impl<O: Copy + Ord> Wal<O> {
     pub(super) fn timer(&self) -> Now {
@@ -27,6 +29,8 @@ impl<O: Copy + Ord> Wal<O> {
             removal,
             self.erase_at(),
             self.idle_at,
+            self.flush_at,
+            self.early.next_time(),
             self.retirement.urgent_at,
             self.ring.next_time(),
             self.write_behind.next_time(),
@@ -40,7 +44,7 @@ impl<O: Copy + Ord> Wal<O> {
         let deleted = members.erase_deleted_at.min(write_behind.erase_deleted_at);
         let deleted = deleted.max(self.ring.erasure_pause_end);
         match members.erase_at.min(write_behind.erase_at).min(deleted) {
-            _ if self.ring.is_erasing() => Now::NEVER,
+            _ if self.is_erasing() => Now::NEVER,
             at if at != Now::NEVER && self.is_stopping => Now::ZERO,
             at => at,
         }
@@ -66,6 +70,13 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Does all that is possible now.
     pub(super) fn advance(&mut self) {
+        self.early.write(
+            self.next_number(),
+            &self.settings,
+            self.now,
+            &mut self.outputs,
+        );
+        self.flush_at = Now::NEVER;
         self.write_behind.tick(&self.view(), &mut self.outputs);
         if matches!(self.earlier, EarlierRuns::RemoveAt(at) if at <= self.now) {
             let (run, outputs) = (self.settings.run, &mut self.outputs);
@@ -85,6 +96,10 @@ impl<O: Copy + Ord> Wal<O> {
             if self.in_flight.is_some() {
                 break;
             }
+            if self.now < self.begun_at.after(FLUSH_EVERY) && self.can_wait() {
+                self.flush_at = self.begun_at.after(FLUSH_EVERY);
+                break;
+            }
             let before = (self.is_blocked, self.ring.unfit, self.has_records());
             self.write_batch();
             let is_same = before == (self.is_blocked, self.ring.unfit, self.has_records());
@@ -97,15 +112,46 @@ impl<O: Copy + Ord> Wal<O> {
         self.note_fault();
     }
 
+    /// Whether the early log has all records that wait for a batch.
+    fn can_wait(&self) -> bool {
+        self.early.has_unflushed()
+            && !self.early.is_closing()
+            && self.members.can_wait()
+            && self.write_behind.can_wait()
+    }
+
+    /// The last batch of the early log whose records wait for no batch of the WAL.
+    fn last_early_in_batches(&self) -> u64 {
+        let mut last = self.early.last();
+        if self.early.has_unflushed() {
+            let firsts = [
+                self.members.first_early_only(),
+                self.write_behind.first_early_only(),
+            ];
+            last = firsts
+                .into_iter()
+                .flatten()
+                .fold(last, |last, first| last.min(first - 1));
+        }
+        last
+    }
+
     fn maintain_files(&mut self) {
+        if self.in_flight.is_none() && !self.has_records() {
+            self.early.note_flushed(self.early.last());
+        }
         loop {
             if self.erase_at() <= self.now {
                 (self.members.erase_at, self.write_behind.erase_at) = (Now::NEVER, Now::NEVER);
                 self.members.erase_deleted_at = Now::NEVER;
                 self.write_behind.erase_deleted_at = Now::NEVER;
                 self.ring.begin_erasure(self.now);
+                self.early.close();
+                self.erases_early_log = true;
             }
-            let (demand, was_erasing) = (self.demand(), self.ring.is_erasing());
+            let (demand, was_erasing) = (self.demand(), self.is_erasing());
+            self.early.maintain(self.now, &mut self.outputs);
+            self.erases_early_log &= self.early.is_closing();
             let has_use = demand.wants_files || self.ring.first() > 0;
             let has_end = demand.is_closing && self.ring.room().is_some();
             if self.in_flight.is_none() && has_use && !has_end {
@@ -113,7 +159,7 @@ impl<O: Copy + Ord> Wal<O> {
             }
             self.ring.maintain(demand, self.now, &mut self.outputs);
             self.retire(demand);
-            if !was_erasing || self.ring.is_erasing() {
+            if !was_erasing || self.is_erasing() {
                 return;
             }
             self.erasure_fault = None;
@@ -250,8 +296,10 @@ impl<O: Copy + Ord> Wal<O> {
             start,
         }));
         self.idle_at = Now::NEVER;
+        self.begun_at = self.now;
         self.in_flight = Some(BatchInFlight {
             head,
+            flushes_early: self.last_early_in_batches(),
             error: None,
             retry: None,
         });
@@ -279,7 +327,9 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     pub(super) fn batch_is_durable(&mut self, write: Write) {
-        self.durable = self.in_flight.take().expect("a batch is out").head;
+        let batch = self.in_flight.take().expect("a batch is out");
+        self.durable = batch.head;
+        self.early.note_flushed(batch.flushes_early);
         self.figures.batches += 1;
         self.figures.written_bytes += write.bytes().len() as u64;
         (self.buffer, self.fault) = (write.buffer, None);

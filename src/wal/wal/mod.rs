@@ -3,6 +3,7 @@
 mod group_commit;
 
 use crate::deferred_stream::WalView;
+use crate::early_log::{EarlyChore, EarlyLog};
 use crate::file_ring::{FileRing, RETRY_AFTER};
 use crate::format::{Head, Key};
 use crate::member_table::MemberTable;
@@ -11,7 +12,7 @@ use crate::outputs::{ChoreId, Note, Output, Write};
 use crate::raft_update::Update;
 use crate::replay::Inheritance;
 use crate::settings::{Figures, Settings};
-use crate::write_behind::WriteBehind;
+use crate::write_behind::{Deferral, WriteBehind};
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 
@@ -25,6 +26,12 @@ pub struct Wal<O> {
     ring: FileRing,
     members: MemberTable<O>,
     write_behind: WriteBehind<O>,
+    early: EarlyLog,
+    /// An erasure waits until the early log is closed.
+    erases_early_log: bool,
+    /// When the last batch has begun, and when the next one does if no owner waits for it.
+    begun_at: Now,
+    flush_at: Now,
     outputs: OutputQueue<O>,
     /// The head of the newest durable batch.
     durable: Head,
@@ -51,6 +58,8 @@ pub struct Wal<O> {
 #[derive(Debug)]
 struct BatchInFlight {
     head: Head,
+    /// With it, the batches of the early log up to this one are flushed.
+    flushes_early: u64,
     /// The last failure of its write.
     error: Option<FileError>,
     /// The write, while it waits for the time of its next attempt.
@@ -95,6 +104,10 @@ impl<O: Copy + Ord> Wal<O> {
             ring: FileRing::new(&settings),
             members: MemberTable::new(settings.shard, members, has_members),
             write_behind: WriteBehind::new(settings.busy_commit_batches),
+            early: EarlyLog::new(&settings),
+            erases_early_log: false,
+            begun_at: Now::ZERO,
+            flush_at: Now::NEVER,
             outputs: OutputQueue::new(),
             durable: Head::default(),
             in_flight: None,
@@ -124,19 +137,31 @@ impl<O: Copy + Ord> Wal<O> {
         self.wake(now);
         self.ring.own_rotations = 0;
         let state = (self.next_number(), self.fault);
+        let early = self.may_write_early().then_some(&mut self.early);
         self.members
-            .update(owner, update, state, self.now, &mut self.outputs);
+            .update(owner, update, state, early, self.now, &mut self.outputs);
     }
 
-    /// Takes a file order of any log. Linked orders follow each other. `may_defer`: the stream has
-    /// no replicas, so a small commit batch may be done when the WAL has it.
-    pub fn submit(&mut self, owner: O, order: FileOp, may_defer: bool, now: Now) {
+    /// Takes a file order of any log. Linked orders follow each other.
+    pub fn submit(&mut self, owner: O, order: FileOp, deferral: Deferral, now: Now) {
         self.set_time(now);
         self.ring.own_rotations = 0;
-        let (view, outputs) = (self.view(), &mut self.outputs);
-        self.has_news |= self
-            .write_behind
-            .submit((owner, order), may_defer, &view, outputs);
+        let (view, early) = (
+            self.view(),
+            self.may_write_early().then_some(&mut self.early),
+        );
+        self.has_news |=
+            self.write_behind
+                .submit((owner, order), deferral, early, &view, &mut self.outputs);
+    }
+
+    /// Whether a flush would follow. A replay also needs a batch of the WAL to begin with.
+    fn may_write_early(&self) -> bool {
+        self.durable.number > 0 && self.fault.is_none() && !self.is_stopping
+    }
+
+    fn is_erasing(&self) -> bool {
+        self.ring.is_erasing() || self.erases_early_log
     }
 
     /// Takes note of the result of an [`Output::File`], before the owner gets it.
@@ -151,6 +176,12 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn written(&mut self, write: Write, result: Result<(), FileError>, now: Now) {
         self.wake(now);
         match result {
+            _ if write.file.is_early_log() => {
+                let keys = self.early.write_has_ended(write, result.is_ok(), self.now);
+                self.members.written_early(&keys, &mut self.outputs);
+                self.write_behind
+                    .written(&keys, &self.view(), &mut self.outputs);
+            }
             Ok(()) => self.batch_is_durable(write),
             Err(error) => self.batch_has_failed(write, error),
         }
@@ -163,6 +194,7 @@ impl<O: Copy + Ord> Wal<O> {
             Purpose::Make(name) => self.ring.made(name, result, self.now),
             Purpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),
             Purpose::Remove(name) => self.ring.removed(name, result.is_ok(), self.now),
+            Purpose::Early(chore) => self.early.chore_done(chore, result.is_ok(), self.now),
             Purpose::RemoveEarlier if result.is_ok() => {
                 self.earlier = EarlierRuns::Gone;
                 self.ring.has_new_room();
@@ -178,9 +210,10 @@ impl<O: Copy + Ord> Wal<O> {
         }
         let is_for_erasure = match purpose {
             Purpose::Make(_) => !self.ring.can_rotate(),
+            Purpose::Early(chore) => matches!(chore, EarlyChore::RemoveMarks | EarlyChore::Remove),
             _ => matches!(purpose, Purpose::Remove(_)),
         };
-        if result.is_err() && is_for_erasure && self.ring.is_erasing() {
+        if result.is_err() && is_for_erasure && self.is_erasing() {
             self.erasure_fault = result.err();
             self.write_behind
                 .step_waiting(&self.view(), &mut self.outputs);
@@ -208,6 +241,7 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn stop(&mut self, now: Now) {
         self.wake(now);
         if !std::mem::replace(&mut self.is_stopping, true) {
+            self.early.close();
             self.members.write_stale();
             self.write_behind
                 .change_active(&self.view(), &mut self.outputs, |_, own| {
@@ -220,7 +254,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// for no other shard.
     pub fn is_stopped(&self) -> bool {
         let is_writing = self.in_flight.as_ref().is_some_and(|it| it.retry.is_none());
-        let has_work = self.has_news || !self.outputs.due.is_empty();
+        let has_work = self.has_news || self.early.is_writing() || !self.outputs.due.is_empty();
         self.is_stopping && !has_work && !is_writing && self.outputs.chores.is_empty()
     }
 
@@ -294,9 +328,10 @@ impl<O: Copy + Ord> Wal<O> {
             next: self.next_number(),
             durable: self.durable.number,
             oldest: self.durable.oldest,
+            written_early: self.early.written,
             retiring: self.retirement.before,
             erasures_begun: self.ring.erasures_begun,
-            erasures_done: self.ring.erasures_done,
+            erasures_done: self.ring.erasures_begun - u64::from(self.is_erasing()),
             fault: self.fault,
             erasure_fault: self.erasure_fault,
             can_defer: self.ring.can_rotate() && self.fault.is_none() && !self.is_blocked,
@@ -311,6 +346,7 @@ impl<O: Copy + Ord> Wal<O> {
         self.members
             .check_invariants(self.durable.oldest, self.in_flight.is_some());
         self.write_behind.check_invariants(&self.view());
+        self.early.check_invariants();
         if let Some(BatchInFlight { head, .. }) = &self.in_flight {
             assert_eq!(head.number, self.durable.number + 1, "batches leave no gap");
             assert!(

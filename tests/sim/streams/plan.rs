@@ -9,6 +9,8 @@ use trunkline::base::rng::Rng;
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) is_file: bool,
+    /// The server has `durability: written`. It keeps all rules, so it never loses its page cache.
+    pub(super) is_written: bool,
     pub(super) retention: Retention,
     pub(super) max_messages: Option<u64>,
     pub(super) max_bytes: Option<u64>,
@@ -105,6 +107,7 @@ impl Plan {
         };
         let plan = Plan {
             is_file,
+            is_written: false,
             max_messages: some(20, 1, 60),
             max_bytes: some(15, 300, 20_000),
             max_per_subject: some(20, 1, 12),

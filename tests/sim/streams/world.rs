@@ -18,6 +18,7 @@ use crate::chance::{Rngs, chance, pick, range};
 use crate::settings::options_with_streams;
 use std::time::Duration;
 use trunkline::base::keyed;
+use trunkline::model::Durability;
 
 #[derive(Debug)]
 pub(super) struct World {
@@ -66,7 +67,8 @@ const DRAINS_MAX: u32 = 200;
 
 impl World {
     pub(super) fn new(seed: u64, mutant: Mutant) -> World {
-        World::with(seed, mutant, |plan| plan)
+        let is_written = mutant == Mutant::None && seed % 4 == 3;
+        World::with(seed, mutant, |plan| Plan { is_written, ..plan })
     }
 
     /// A world with a stream in files, whose plan `focus` has changed.
@@ -85,7 +87,10 @@ impl World {
         let mut rngs = Rngs::new(seed);
         let plan = change(Plan::new(&mut rngs.faults, mutant));
         let clients = (0..plan.clients).map(|_| Client::default()).collect();
-        let options = options_with_streams(plan.cache_bytes_max);
+        let mut options = options_with_streams(plan.cache_bytes_max);
+        if let Some(jetstream) = options.jetstream.as_mut().filter(|_| plan.is_written) {
+            jetstream.durability = Some(Durability::Written);
+        }
         let server = Server::new(rngs.faults.next_u64(), mutant, &options);
         World {
             mutant,
@@ -248,6 +253,10 @@ impl World {
 
     /// The server ends and begins again, and all clients come back.
     pub(super) fn restart(&mut self, how: End) -> Checked {
+        let how = match how {
+            End::PowerCut if self.plan().is_written => End::Killed,
+            how => how,
+        };
         self.server.end(how, self.ledger.now, &mut self.rngs);
         if how == End::Stopped
             && self.is_resting

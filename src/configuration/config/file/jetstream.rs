@@ -6,7 +6,7 @@ use super::{Field, Reader, StoreCipher};
 use crate::config::jetstream::{BatchLimits, DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
 use crate::config::language::{Map, Value};
 use crate::config::shown;
-use crate::model::JetstreamLimits;
+use crate::model::{Durability, JetstreamLimits};
 use std::time::Duration;
 
 const EMPTY_KEY: &str = "the encryption key of jetstream is empty, so it does NOT encrypt the \
@@ -91,6 +91,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "prev_encryption_key" => settings.keys.previous = secret(&part),
             "cipher" => settings.keys.cipher = cipher(reader, &part),
             "strict" => settings.strict = part.switch(),
+            "durability" => settings.durability = durability(reader, &part),
             "consistent_reads" => settings.consistent_reads = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
             // Messages and requests wait in the outbox of the account's JetStream.
@@ -175,6 +176,7 @@ fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> JetstreamLimits {
             "max_bytes_required" => limits.max_bytes_required = part.switch(),
             "memory_max_stream_bytes" => limits.memory_max_stream_bytes = integer(&part),
             "disk_max_stream_bytes" => limits.storage_max_stream_bytes = integer(&part),
+            "durability" => limits.durability = durability(reader, &part),
             "consistent_reads" => limits.consistent_reads = Some(part.switch()),
             _ => part.misshapen(),
         }
@@ -232,6 +234,18 @@ fn domain<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
         reader.fault(field.position(), reason);
     }
     text.to_owned()
+}
+
+fn durability<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durability> {
+    let durability = Durability::named(&field.text().to_lowercase());
+    if durability.is_none() {
+        let reason = format!(
+            "Unknown durability: {}: use flushed or written",
+            shown(field.text())
+        );
+        reader.fault(field.position(), reason);
+    }
+    durability
 }
 
 fn sync_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> SyncInterval {

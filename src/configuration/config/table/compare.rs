@@ -141,6 +141,10 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             lines.push(format!("Reloaded: JetStream {name} = {}", GoDuration(new)));
         }
     }
+    if old.durability != new.durability {
+        let name = new.durability.unwrap_or_default().name();
+        lines.push(format!("Reloaded: JetStream durability = {name}"));
+    }
     if old.consistent_reads != new.consistent_reads {
         let is_on = new.consistent_reads;
         lines.push(format!("Reloaded: JetStream consistent_reads = {is_on}"));

@@ -29,6 +29,11 @@ pub(super) enum Step {
     Found(Peer, u64),
 }
 
+/// Whether a log shows that a founder lacks nothing. A suspect founder reports a loss anyway.
+fn vouches_for(replica: &ReplicaStatus, founder: &ReplicaStatus) -> bool {
+    !replica.is_suspect || founder.is_suspect
+}
+
 /// `heard` has the replicas that know no leader.
 pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, ReplicaStatus>) -> Verdict {
     let rank = |it: &ReplicaStatus| {
@@ -48,7 +53,7 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, ReplicaStatus>) 
         true => stream.voters.len(),
         false => newest.members.voters().count(),
     };
-    let (needed, known) = (majority(voters), of_group().filter(is_voter).count());
+    let needed = majority(voters);
     let can_elect = of_group().filter(is_voter).filter(|it| it.is_whole).count() >= needed;
     let is_awaited = |peer: &Peer| {
         let is_given_up = stream.is_forced && !stream.wanted.contains(peer);
@@ -70,6 +75,10 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, ReplicaStatus>) 
         return Verdict::Wait;
     };
     // Each committed entry is on a majority. If fewer than that are unknown, the newest log has it.
+    let known = of_group()
+        .filter(is_voter)
+        .filter(|it| vouches_for(it, best))
+        .count();
     let has_all = as_new(best) && best.is_whole && voters - known < needed;
     // One replica has no more to lose than a server alone.
     let is_wiped = stream.active == [*founder];
@@ -99,7 +108,7 @@ pub(super) fn without_absent(
     let is_recent = last(newest).is_some_and(|(_, index)| index >= stream.committed);
     let whole = |members: &Members| {
         let ids = of_group()
-            .filter(|(_, it)| it.is_whole)
+            .filter(|(_, it)| it.is_whole && vouches_for(it, newest))
             .filter_map(|(_, it)| it.log);
         ids.filter(|(id, _)| members.is_voter(*id)).count()
     };

@@ -211,6 +211,7 @@ impl StreamReplica {
         clients: &mut dyn Interest,
     ) -> Rest {
         let now = view.context.responder.time.now;
+        let is_delayed = view.context.commit_delay.holds(view.slot.id);
         let is_drained = self.lead.handover.is_some() && self.drained_at(view.context) <= now;
         let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
@@ -223,14 +224,16 @@ impl StreamReplica {
         let is_leaving = stream.role() == Role::Leaving;
         let is_awaited = is_leaving
             || view.context.scheduler.is_closing
-            || stream.awaits_log()
+            || stream.awaits_log() && !is_delayed
             || !self.surveys.is_empty()
             || stream.log().durable() < self.lead.revised.1;
         let is_amid_change = stream.is_amid_change();
         let is_news = replica.lead(stream.log_mut(), is_awaited, is_amid_change, now);
         if let Some((next, until)) = self.lead.handover {
             let log = stream.log();
-            let is_done = log.durable() == log.end() && !is_news && !stream.has_answers();
+            let is_committed = log.replication().is_none_or(|it| !it.has_uncommitted());
+            let is_done =
+                log.durable() == log.end() && is_committed && !is_news && !stream.has_answers();
             if is_done && is_drained || until <= now {
                 view.tell_of_consumers(clients);
                 self.resign(view);

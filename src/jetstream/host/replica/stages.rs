@@ -26,7 +26,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Member, Members, Saved};
-use trunkline_log::{Applied, Report};
+use trunkline_log::{Applied, LOSS_STATE, Report};
 
 /// How long a member waits for an election before it tells the catalog what it has, and how often
 /// it repeats that.
@@ -123,6 +123,13 @@ impl StreamReplica {
         match saved.filter(is_own) {
             Some(saved) => {
                 self.founded = saved.identity.group;
+                if saved.is_suspect() {
+                    let (account, name) = (&self.assignment.account, self.assignment.name());
+                    view.context.refusals.notices.push(format!(
+      "JetStream stream {name:?} of account {account:?} may lack what this server had \
+                         not flushed. An election that needs its vote waits up to a minute for all replicas"
+  ));
+                }
                 let group = Group::restored(
                     saved,
                     me,
@@ -241,6 +248,9 @@ impl StreamReplica {
                 },
                 None,
             );
+            if matches!(&self.stage, Stage::Stale(status, _) if status.is_suspect) {
+                log.put_state(LOSS_STATE, b"");
+            }
             log.store_applied();
         } else if !stream.found_group(group, time) {
             return Rest::Reading;
@@ -432,6 +442,7 @@ fn standing_of(group: &Group) -> ReplicaStatus {
         group: identity.group,
         log: Some((identity.member, (term, index))),
         members: group.members().clone(),
+        is_suspect: group.is_suspect(),
         last_members: group.at(index).map(|(_, members)| members),
         ..ReplicaStatus::default()
     }

@@ -13,6 +13,7 @@
 //! | `consuming` | calls into consumers |
 //! | `saving` | writes configurations and progress to the log |
 //! | `disk` | whether the disk takes more |
+//! | `durability` | whether answers wait for the flush, and what follows if they did not |
 //!
 //! Invariants
 //! - Timers and consumers hear of each message that comes or goes in the same call. So a leader
@@ -26,6 +27,7 @@ mod atomic;
 mod ceiling;
 mod consuming;
 mod disk;
+mod durability;
 mod limits;
 mod observed;
 mod purge;
@@ -33,7 +35,7 @@ mod removals;
 mod saving;
 
 use super::consumers::Consumers;
-use super::replies::{Replies, outcome_unknown};
+use super::replies::{Replies, confirms_request, outcome_unknown};
 use super::saved::Damage;
 use super::timers::{Lifetime, Timers};
 use crate::api::{self, Cluster, Server};
@@ -75,6 +77,11 @@ pub(super) struct Core {
     pub(super) config: StreamConfig,
     /// What the configuration, the account and the server say together about direct gets.
     pub(super) has_consistent_reads: bool,
+    /// `persist_mode: async` selects `written`. It does not for a stream of a release that ignored it.
+    pub(super) is_async: bool,
+    pub(super) has_service: bool,
+    /// No advisory has told of the loss in `damage` yet.
+    pub(super) has_new_loss: bool,
     /// Whether `max_age` spares the last message of each subject.
     pub(super) keeps_last: bool,
     /// Messages before this one are older than `max_age`. 0 unless it has spared one.
@@ -131,6 +138,9 @@ impl Core {
             allowance: u64::MAX,
             config,
             has_consistent_reads: false,
+            is_async: false,
+            has_service: false,
+            has_new_loss: false,
             keeps_last: false,
             spared_before: 0,
             renews_ttl: false,
@@ -163,6 +173,7 @@ impl Core {
     pub(super) fn review_settings(&mut self) {
         let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
         self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
+        self.review_durability();
         self.keeps_last = is_on(&self.config.metadata, KEEP_LAST_KEY);
         self.renews_ttl = is_on(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
     }
@@ -220,6 +231,9 @@ impl Core {
 
     /// See [`Replies::answer`].
     pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        if confirms_request(payload) {
+            self.log.require_flush();
+        }
         self.replies.answer(&self.log, to, headers, payload);
     }
 

@@ -31,6 +31,7 @@ impl Core {
                 damage: self.damage.clone(),
                 revision: self.revision,
                 is_restoring: self.is_restoring,
+                is_async: self.is_async,
             }));
         }
 
@@ -54,6 +55,7 @@ impl Core {
             damage: Damage::default(),
             revision: 0,
             is_restoring: false,
+            is_async: false,
         }))
     }
 

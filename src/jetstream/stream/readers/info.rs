@@ -222,6 +222,7 @@ fn add_own_metadata(info: &mut StreamInfo, stream: &Core) {
     let are_all_able = (stream.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
     let is_in_force = stream.has_consistent_reads && are_all_able;
     show_consistent_reads(&mut info.config.metadata, is_in_force);
+    stream.show_durability(&mut info.config.metadata);
 }
 
 /// The stream as lists show it.
@@ -238,7 +239,11 @@ pub(in crate::stream) fn stream_info(
         config: stream.config.clone(),
         created: stream.created,
         state: StreamState {
-            lost: stream.log.damage().map(Lost::new),
+            lost: stream
+                .damage
+                .lost_sequences(now)
+                .map(Lost::of_sequences)
+                .or_else(|| stream.log.damage().map(Lost::new)),
             ..StreamState::new(&stream.state(), stream.consumer_count())
         },
         domain: stream.server.domain.clone(),

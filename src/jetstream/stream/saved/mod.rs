@@ -8,7 +8,7 @@
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
-//! No name of a consumer has a dot. The log of a replica has a state of its own, `.mark`.
+//! No name of a consumer has a dot. The log of a replica has its own states, `.mark` and `.loss`.
 
 mod damage;
 
@@ -38,6 +38,9 @@ pub(super) struct Created<T> {
     /// Only of a stream whose restore is not finished.
     #[serde(skip_serializing_if = "json::is_default")]
     pub(super) is_restoring: bool,
+    /// Only of a stream that was created with `persist_mode: async`, by a release that honours it.
+    #[serde(skip_serializing_if = "json::is_default")]
+    pub(super) is_async: bool,
 }
 
 /// The name of the stream's configuration.

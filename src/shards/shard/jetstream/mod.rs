@@ -23,6 +23,7 @@ use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::secrets::Secrets;
+use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::config::ServerLimits;
@@ -34,6 +35,7 @@ use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, StreamDirectory};
+use trunkline_wal::Deferral;
 use trunkline_wal::Note;
 use wal::ShardWal;
 
@@ -181,7 +183,7 @@ impl Shard {
         let works = orders.into_iter().map(|order| WalRequest::File {
             log: LogId::Stream(stream),
             order,
-            may_defer: false,
+            deferral: Deferral::None,
         });
         let requests = &mut self.sessions.requests.wal;
         requests.extend(works.map(|request| (NO_SESSION, request)));
@@ -504,6 +506,8 @@ fn server_of(settings: &Settings) -> Option<Server> {
             default_max_consumers: options.default_max_consumers,
             batch: options.batch,
             consistent_reads: options.consistent_reads,
+            durability: options.durability.unwrap_or_default(),
+            has_sync_interval: options.sync_interval != SyncInterval::Always,
         },
         max_payload: settings.payload_max,
         max_pending: settings.options.max_pending,

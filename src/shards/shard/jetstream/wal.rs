@@ -206,8 +206,8 @@ impl Sessions {
                 WalRequest::File {
                     log,
                     order,
-                    may_defer,
-                } => (own.wal).submit(Owner::new(session, log), order, may_defer, now),
+                    deferral,
+                } => (own.wal).submit(Owner::new(session, log), order, deferral, now),
                 WalRequest::Update(update) => own.wal.update(owner(update.stream), update, now),
                 WalRequest::Leave(StreamId(stream)) => {
                     if own.wal.leave(owner(stream), stream, now) {
@@ -238,6 +238,10 @@ impl Sessions {
                     ticket,
                     result: result.map(|()| Bytes::new()),
                 }),
+                Output::Write(write) if write.file.is_early_log() => {
+                    self.wal().orders_out += 1;
+                    self.effects.push(Effect::WalWrite(write));
+                }
                 Output::Write(write) => {
                     let own = self.wal();
                     own.orders_out += 1;

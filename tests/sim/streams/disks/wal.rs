@@ -2,7 +2,7 @@
 //! cluster.
 //!
 //! Work is durable when it is reported. Work that fails, or that is out when the server ends, may
-//! be done in part.
+//! be done in part. An early log takes its writes at once, and a power cut may undo any of them.
 
 use crate::chance::{chance, pick};
 use crate::host::{Host, WalWork};
@@ -30,6 +30,12 @@ pub(crate) struct WalDisk {
     waiting: Vec<(usize, WalWork)>,
     /// The bytes that come back at a power cut, because the disk has lied about their writes.
     overwritten: Vec<(FileName, usize, Vec<u8>)>,
+    /// The same for the early logs, as far as the kernel has not written them back.
+    cached: Vec<(FileName, usize, Vec<u8>)>,
+    pub(crate) page_cache: u64,
+    /// For mutants.
+    pub(crate) hides_power_cuts: bool,
+    pub(crate) drops_early_writes: bool,
     rng: Rng,
 }
 
@@ -69,6 +75,10 @@ impl WalDisk {
             stored: WalFiles::default(),
             waiting: Vec::new(),
             overwritten: Vec::new(),
+            cached: Vec::new(),
+            page_cache: 1,
+            hides_power_cuts: false,
+            drops_early_writes: false,
             rng: Rng::from_seed(!seed),
         }
     }
@@ -83,7 +93,21 @@ impl WalDisk {
 
     /// Takes what the shards want.
     pub(crate) fn submit(&mut self, host: &mut Host) {
-        self.waiting.append(&mut host.wal_work);
+        for (shard, work) in std::mem::take(&mut host.wal_work) {
+            match &work {
+                WalWork::Write(write) if write.file.is_early_log() => {
+                    let at = usize::try_from(write.offset).expect("small");
+                    let file = self.stored.files.get_mut(&write.file).expect("it is made");
+                    let place = &mut file[at..][..write.bytes().len()];
+                    self.cached.push((write.file, at, place.to_vec()));
+                    if !self.drops_early_writes {
+                        place.copy_from_slice(write.bytes());
+                    }
+                    host.wal_done(shard, work, Ok(()));
+                }
+                _ => self.waiting.push((shard, work)),
+            }
+        }
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -149,6 +173,9 @@ impl WalDisk {
                 files.insert(*file, zeros(file.bytes()));
             }
             WalWork::Chore(_, Chore::Make { .. }) => {}
+            WalWork::Chore(_, Chore::Put { file, bytes }) => {
+                files.extend(chance(rng, percent).then(|| (*file, bytes.clone())));
+            }
             WalWork::Chore(_, Chore::Remove(file)) => {
                 files.retain(|name, _| name != file || !chance(rng, percent));
             }
@@ -179,6 +206,15 @@ impl WalDisk {
             let is_whole = chance(&mut self.rng, 30);
             self.execute(&work, is_whole, segments);
         }
+        self.page_cache += u64::from(!has_power && !self.hides_power_cuts);
+        for (file, at, before) in std::mem::take(&mut self.cached).into_iter().rev() {
+            if let Some(file) = self.stored.files.get_mut(&file)
+                && !has_power
+                && chance(&mut self.rng, 70)
+            {
+                file[at..][..before.len()].copy_from_slice(&before);
+            }
+        }
         let overwritten = std::mem::take(&mut self.overwritten);
         for (file, at, before) in overwritten.into_iter().rev().filter(|_| !has_power) {
             self.stored.is_spoiled = true;
@@ -191,6 +227,7 @@ impl WalDisk {
     /// Reads all files.
     pub(crate) fn read(&self) -> Replay {
         let mut reader = Reader::new(self.stored.marker, None);
+        reader.set_page_cache(self.page_cache);
         for (name, bytes) in &self.stored.files {
             reader.add_file(*name, bytes).expect("there is no key");
         }
@@ -227,6 +264,8 @@ impl WalDisk {
                 bytes_max,
                 file_bytes_min,
                 busy_commit_batches,
+                early_log_kib: u32::try_from(file_bytes_min >> 10).expect("small"),
+                page_cache: self.page_cache,
                 ..Settings::new(shard.id(), replay.run, self.rng.next_u64())
             };
             let inheritance = match index {

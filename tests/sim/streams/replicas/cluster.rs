@@ -15,6 +15,7 @@ pub(super) struct Cluster {
     pub(super) now: Now,
     pub(super) rngs: Rngs,
     moves: Moves,
+    pub(super) are_streams_moved: bool,
     victim: Option<usize>,
     /// The bytes by which a server may exceed its budget.
     slack: u64,
@@ -34,6 +35,7 @@ impl Cluster {
             now: Now::ZERO,
             moves: Moves::new(rngs.schedule.next_u64()),
             rngs,
+            are_streams_moved: true,
             victim: plan.victim,
             // Dead letters are a second crowd, which can come at the same moment.
             slack: (256 << 10)
@@ -49,7 +51,9 @@ impl Cluster {
             if !server.is_up() && server.down_until <= now {
                 server.begin(now, rngs);
             }
-            self.moves.step(server, now);
+            if self.are_streams_moved {
+                self.moves.step(server, now);
+            }
             server.carry(now);
             is_busy |= server.step(now, rngs);
             server.check_budget(self.slack)?;

@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Without frames for so long, the groups rest.
 const QUIET_FOR: Duration = Duration::from_millis(1_200);
 
-fn keeps_its_rules(story: fn(&mut Run) -> Checked) {
+pub(super) fn keeps_its_rules(story: fn(&mut Run) -> Checked) {
     let fails = |seed: &u64| {
         let outcome = story(&mut Run::new(*seed, Mutant::None));
         outcome
@@ -28,7 +28,7 @@ fn keeps_its_rules(story: fn(&mut Run) -> Checked) {
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
 }
 
-fn is_noticed(story: fn(&mut Run) -> Checked, mutant: Mutant, rule: Rule) {
+pub(super) fn is_noticed(story: fn(&mut Run) -> Checked, mutant: Mutant, rule: Rule) {
     let mut broken = (0..SEEDS).filter_map(|seed| story(&mut Run::new(seed, mutant)).err());
     assert!(
         broken.any(|it| it.rule == rule),
@@ -67,8 +67,8 @@ fn a_stepdown_costs_no_publish() {
 }
 
 #[derive(Debug)]
-struct Run {
-    cluster: Cluster,
+pub(super) struct Run {
+    pub(super) cluster: Cluster,
     /// Makes each payload another one.
     published: u32,
     /// Those of earlier requests, each with its server and the start of that.
@@ -122,6 +122,11 @@ impl Run {
             self.publish_some(1)?;
         }
         self.settle()?;
+        self.compare_replicas()
+    }
+
+    /// Stops the servers.
+    pub(super) fn compare_replicas(&mut self) -> Checked {
         let Cluster {
             servers, now, rngs, ..
         } = &mut self.cluster;
@@ -203,7 +208,7 @@ impl Run {
         self.pass(Duration::from_millis(500))
     }
 
-    fn create(&mut self, mut config: Value) -> Checked {
+    pub(super) fn create(&mut self, mut config: Value) -> Checked {
         (config["name"], config["subjects"]) = (json!("S"), json!(["s.*"]));
         config["num_replicas"] = json!(3);
         self.insist("$JS.API.STREAM.CREATE.S", &config.to_string(), |_| true)?;
@@ -245,7 +250,7 @@ impl Run {
     }
 
     /// Waits until no frames are sent, and all replicas are current.
-    fn settle(&mut self) -> Checked {
+    pub(super) fn settle(&mut self) -> Checked {
         self.info(|info| {
             let others = info["cluster"]["replicas"].as_array();
             others.is_some_and(|all| all.iter().filter(|it| it["current"] == true).count() == 2)
@@ -261,7 +266,7 @@ impl Run {
     }
 
     /// A server with unread bytes is never quiet, and the time would pass in tiny steps.
-    fn step(&mut self) -> Checked {
+    pub(super) fn step(&mut self) -> Checked {
         for (place, boot, socket) in &self.sockets {
             let server = &mut self.cluster.servers[*place];
             if server.is_up() && server.boot == *boot {
@@ -271,7 +276,7 @@ impl Run {
         self.cluster.step()
     }
 
-    fn pass(&mut self, time: Duration) -> Checked {
+    pub(super) fn pass(&mut self, time: Duration) -> Checked {
         let end = self.cluster.now.after(time);
         while self.cluster.now < end {
             self.step()?;
@@ -279,13 +284,13 @@ impl Run {
         Ok(())
     }
 
-    fn info(&mut self, is_right: impl Fn(&Value) -> bool) -> Checked<Value> {
+    pub(super) fn info(&mut self, is_right: impl Fn(&Value) -> bool) -> Checked<Value> {
         let has_leader = |info: &Value| info["cluster"]["leader"].is_string() && is_right(info);
         self.insist("$JS.API.STREAM.INFO.S", "", has_leader)
     }
 
     /// Asks random servers until an answer is no error, and is right.
-    fn insist(
+    pub(super) fn insist(
         &mut self,
         subject: &str,
         body: &str,
@@ -304,7 +309,7 @@ impl Run {
         Err(Rule::Progress.broken(format!("{subject}: {}", last.unwrap_or_default())))
     }
 
-    fn ask(&mut self, subject: &str, body: &str) -> Checked<Option<Value>> {
+    pub(super) fn ask(&mut self, subject: &str, body: &str) -> Checked<Option<Value>> {
         let Cluster {
             servers, now, rngs, ..
         } = &mut self.cluster;

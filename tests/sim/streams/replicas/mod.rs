@@ -19,6 +19,7 @@
 //! | `faults`, `slowness` | the storm |
 //! | `world` | the run, and what is compared at its end |
 //! | `machines` | runs with stores from older copies, and with wrong clocks |
+//! | `power_cuts` | runs that lose what was written and not flushed |
 //! | `key_order` | runs with the workers of a consumer that keeps each key in order |
 
 mod answers;
@@ -31,6 +32,7 @@ mod links;
 mod machines;
 mod moves;
 mod plan;
+mod power_cuts;
 mod replica_links;
 mod server;
 mod slowness;
@@ -77,6 +79,7 @@ fn replicas_keep_their_promises() {
     if crate::seeds(SEEDS) == (0..SEEDS) {
         let kinds = [
             "acks",
+            "written entries",
             "swaps",
             "reads",
             "consistent gets",

@@ -21,6 +21,8 @@ pub(super) struct Plan {
     pub(super) has_dead_letters: bool,
     /// The direct gets of `S` and `K` must return all that was known when they began.
     pub(super) has_consistent_reads: bool,
+    /// All streams have `durability: written`. To keep all rules, only a minority may lose power.
+    pub(super) is_written: bool,
     pub(super) payload_max: u32,
     pub(super) rounds: u32,
     /// The mean time between two faults.
@@ -84,6 +86,10 @@ pub(super) enum Mutant {
     UncheckedHistory,
     /// The servers do not tell each other their clocks.
     OwnClock,
+    /// A start takes a power cut for a kill.
+    SamePageCache,
+    /// No write of an early log reaches the kernel.
+    AckInMemory,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +104,8 @@ pub(super) enum Rule {
     OneHistory,
     /// What is acknowledged stays, and reaches the consumer.
     NothingLost,
+    /// A stream reports a loss and skips sequences just when a majority cannot vouch for it.
+    LossIsReported,
     /// A message that is given up or terminated has exactly one dead letter before it leaves.
     DeadLetters,
     /// A confirmed ack or removal holds.
@@ -166,12 +174,25 @@ impl Plan {
             erases: !is_plain && chance(rng, 40),
             has_dead_letters: mutant == Mutant::LostLetters,
             has_consistent_reads: matches!(mutant, Mutant::OrdinaryGets | Mutant::OwnReadIndex),
+            is_written: false,
             payload_max: if is_large { 30_000 } else { 300 },
             rounds: range(rng, 1, 3),
             fault_millis: *pick(rng, &[100, 300, 800]),
             weather: Weather::Breakdowns,
             mutant,
         }
+    }
+
+    /// The only server that may lose power, if there is such a limit.
+    pub(super) fn only_power_cut(&self) -> Option<usize> {
+        self.is_written.then(|| self.victim.unwrap_or(0))
+    }
+
+    pub(super) fn may_lose_power(&self, place: usize) -> bool {
+        // A single replica is its own majority.
+        let has_three = self.victim.is_some() || !self.reshapes;
+        self.only_power_cut()
+            .is_none_or(|only| only == place && has_three)
     }
 
     /// The metadata of `S` and `K`.
@@ -231,6 +252,10 @@ impl Seen {
         for (kind, count) in &other.0 {
             *self.0.entry(kind).or_default() += count;
         }
+    }
+
+    pub(super) fn of(&self, kind: &str) -> u64 {
+        self.0.get(kind).copied().unwrap_or(0)
     }
 
     pub(super) fn has(&self, kind: &str) -> bool {

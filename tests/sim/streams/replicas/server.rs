@@ -30,6 +30,8 @@ pub(super) struct Server {
     pub(super) boot: u32,
     /// Its sockets have gone without a word.
     pub(super) is_dark: bool,
+    /// Otherwise a power cut only kills it.
+    may_lose_power: bool,
     /// When each of its faults ends.
     pub(super) down_until: Now,
     pub(super) paused_until: Now,
@@ -86,11 +88,19 @@ impl Server {
         let routes: Vec<_> = (0..plan.servers)
             .map(|other| format!("\"nats://n{other}:6222\""))
             .collect();
+        let durability = if plan.is_written {
+            "written"
+        } else {
+            "flushed"
+        };
+        let mut store = Store::new(seed);
+        store.wal.hides_power_cuts = plan.mutant == Mutant::SamePageCache;
+        store.wal.drops_early_writes = plan.mutant == Mutant::AckInMemory;
         // Routes are laid to any shard, as with `spread`.
         let file = OneFile(format!(
             "server_name: {name}\nping_interval: \"1h\"\nplacement: spread\n\
              jetstream {{ store_dir: \"/sim\", max_memory_store: 1G, max_file_store: {room}\n\
-             {timeout}\n}}\n\
+             durability: {durability}\n{timeout}\n}}\n\
              cluster {{ name: sim, port: 6222, routes: [{}] }}\n",
             routes.join(", ")
         ));
@@ -103,9 +113,10 @@ impl Server {
             capacity: Arc::default(),
             budget: (plan.weather == Weather::LongPauses).then_some((SCARCE_BYTES, told)),
             host: Host::default(),
-            store: Store::new(seed),
+            store,
             boot: 0,
             is_dark: false,
+            may_lose_power: plan.may_lose_power(place),
             down_until: Now::ZERO,
             paused_until: Now::ZERO,
             stalled_until: Now::ZERO,
@@ -189,7 +200,7 @@ impl Server {
             self.stop(now, rngs);
         }
         (self.host, self.is_dark, self.paused_until) = (Host::default(), how == End::PowerCut, now);
-        self.store.end(how != End::PowerCut);
+        self.store.end(how != End::PowerCut || !self.may_lose_power);
     }
 
     /// A shard ends after the first turn that leaves it without work on files.

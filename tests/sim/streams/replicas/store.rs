@@ -230,6 +230,7 @@ impl Store {
     pub(super) fn put_back(&mut self, backup: &Backup) {
         self.folders.clear();
         self.wal.stored = WalFiles::default();
+        self.wal.page_cache += 1;
         for directory in backup {
             match directory {
                 Directory::Wal(files) => self.wal.stored = files.clone(),

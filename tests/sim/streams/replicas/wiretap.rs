@@ -173,6 +173,10 @@ impl Wiretap {
         let message = match &frame.body {
             _ if self.has_fork => return Ok(()),
             Body::Raft(message) | Body::Quiesce(message) => message,
+            Body::Written { .. } => {
+                self.seen.count("written entries");
+                return Ok(());
+            }
             Body::Snapshot(_, SnapshotStep::Piece { number: 1, .. }) => {
                 self.seen.count("copies");
                 return Ok(());

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::keyed;
+use trunkline::log::EARLY_SEQUENCES_MAX;
 
 #[derive(Debug)]
 pub(super) struct World {
@@ -35,6 +36,7 @@ impl World {
         plan.has_dead_letters |= mutant == Mutant::None && seed % 3 == 2;
         // Half of the seeds of each weather.
         plan.has_consistent_reads |= mutant == Mutant::None && (seed + seed / 10) % 2 == 1;
+        plan.is_written = mutant == Mutant::None && seed % 7 < 3;
         let plan = plan.with_weather(seed);
         World {
             cluster: Cluster::new(&plan, rngs),
@@ -245,10 +247,11 @@ impl World {
         if self.plan.weather == Weather::UnequalRoom {
             self.make_room()?;
         }
-        // A wiped replica is no part of a majority, so with a victim no other server may stay down.
+        // A wiped or suspect replica is no part of a majority, so no other server may stay down.
         let left_out = self
             .plan
             .victim
+            .or_else(|| self.plan.only_power_cut())
             .unwrap_or_else(|| self.cluster.rngs.faults.below(3) as usize);
         if self.plan.weather == Weather::Breakdowns && chance(&mut self.cluster.rngs.faults, 40) {
             let Cluster {
@@ -389,6 +392,10 @@ impl World {
             .as_array()
             .cloned()
             .unwrap_or_default();
+        let has_skipped = info["state"]["last_seq"].as_u64() > Some(EARLY_SEQUENCES_MAX);
+        Rule::LossIsReported.check(!has_skipped || self.plan.victim.is_some(), || {
+            "a loss without a cause".to_owned()
+        })?;
         // A replica in memory shows what it has when it leads.
         for name in others
             .iter()

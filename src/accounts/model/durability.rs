@@ -1,0 +1,24 @@
+//! What an acknowledgement of a file stream promises. *Control path.* Pure.
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Durability {
+    /// A majority of the replicas has the message on stable storage.
+    #[default]
+    Flushed,
+    /// The kernels of a majority have it, and the flush follows.
+    Written,
+}
+
+impl Durability {
+    pub fn named(name: &str) -> Option<Durability> {
+        let mut all = [Durability::Flushed, Durability::Written].into_iter();
+        all.find(|it| it.name() == name)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Durability::Flushed => "flushed",
+            Durability::Written => "written",
+        }
+    }
+}

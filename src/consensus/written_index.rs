@@ -1,0 +1,134 @@
+//! The written index: the last entry that the kernels of a majority have. *Hot path* of
+//! `durability: written`.
+//!
+//! Raft does not know of it, and commits an entry when a majority has flushed it. Only the answers
+//! of the leader's owner leave earlier. The leader asks for reports with the field `reject` of its
+//! appends, which the library and releases before 0.5 ignore. A member that sends no report counts
+//! when it has flushed.
+//!
+//! Invariant: each later leader has the entries up to the written index, unless `suspect_members`
+//! reports a loss.
+
+use super::group::IN_FLIGHT_MAX;
+use super::{Body, Group, RaftLog, majority};
+use raft::eraftpb::MessageType;
+
+#[derive(Debug, Default)]
+pub(super) struct WrittenIndex {
+    /// The term in which the leader asks for reports, or 0.
+    asked_in: u64,
+    /// The last entry for which this member has asked.
+    asked_up_to: u64,
+    /// For each member, the term and the index of its last report.
+    reports: Vec<(u64, (u64, u64))>,
+    /// The last `Ready` of the library that this member has reported.
+    reported: u64,
+}
+
+/// Frames stay in flight until their flush, so a member may have more, as long as they are small.
+const SMALL_IN_FLIGHT_MAX: usize = 256;
+const SMALL_IN_FLIGHT_BYTES: usize = 1 << 20;
+
+impl Group {
+    pub(super) fn wants_written(&self) -> bool {
+        self.written.asked_in == self.term()
+    }
+
+    /// Sets whether the members report the leader's next entries before they flush them.
+    #[inline]
+    pub(super) fn ask_for_reports(&mut self, is_wanted: bool) {
+        if !is_wanted && !self.wants_written() {
+            return;
+        }
+        self.written.asked_in = if is_wanted { self.term() } else { 0 };
+        self.written.asked_up_to = self.last().0;
+        for place in 0..self.members().0.len() {
+            let id = self.members().0[place].id;
+            let is_small = is_wanted
+                && self.node.store().bytes_after(self.matched(id)) < SMALL_IN_FLIGHT_BYTES;
+            let max = if is_small {
+                SMALL_IN_FLIGHT_MAX
+            } else {
+                IN_FLIGHT_MAX
+            };
+            self.node.raft.adjust_max_inflight_msgs(id, max);
+        }
+    }
+
+    /// Follows the wish in an append of the leader of `term`.
+    pub(super) fn hear_wish_for_reports(&mut self, term: u64, is_wanted: bool) {
+        self.written.asked_in = if is_wanted { term } else { 0 };
+    }
+
+    /// Reports the entries that the kernel has got since the last call.
+    #[inline]
+    pub(super) fn report_written(&mut self) {
+        let written = self.raft_log.as_ref().map_or(0, RaftLog::written);
+        let end = self.unwritten.partition_point(|it| it.position <= written);
+        let new = self.unwritten.range(..end).rev();
+        let new = new.take_while(|it| it.number > self.written.reported);
+        let Some(newest) = new.clone().next() else {
+            return;
+        };
+        // A report says what the library's response will say after the flush.
+        let mut responses = new.flat_map(|it| it.messages.iter().rev());
+        let response =
+            responses.find(|it| it.msg_type == MessageType::MsgAppendResponse && !it.reject);
+        let report = response.map(|it| (it.to, it.term, it.index));
+        let (number, (index, term)) = (newest.number, newest.last);
+        self.written.reported = number;
+        self.take_report(self.identity().member, term, index);
+        if let Some((leader, term, index)) = report {
+            self.send(leader, Body::Written { term, index });
+        }
+    }
+
+    pub(super) fn take_report(&mut self, from: u64, term: u64, index: u64) {
+        if !self.is_leader()
+            || term != self.term()
+            || index > self.last().0
+            || !self.members().is_voter(from)
+        {
+            return;
+        }
+        let reports = &mut self.written.reports;
+        reports.retain(|(id, (own, _))| *id != from && *own == term);
+        reports.push((from, (term, index)));
+    }
+
+    fn matched(&self, id: u64) -> u64 {
+        self.node.raft.prs().get(id).map_or(0, |it| it.matched)
+    }
+
+    /// It is the commit index, unless the member leads and has asked for reports.
+    #[inline]
+    pub(super) fn written_index(&self) -> u64 {
+        // While the voters change, it is not clear whose majority counts.
+        if !self.wants_written() || !self.can_propose() || self.node.raft.has_pending_conf() {
+            return self.committed();
+        }
+        let written = || {
+            self.members().voters().map(|voter| {
+                let mut reports = self.written.reports.iter();
+                let report =
+                    reports.find(|(id, (term, _))| (*id, *term) == (voter.id, self.term()));
+                report
+                    .map_or(0, |(_, (_, index))| *index)
+                    .max(self.matched(voter.id))
+            })
+        };
+        let needed = majority(self.members().voters().count());
+        let has_majority = |index: &u64| written().filter(|it| it >= index).count() >= needed;
+        written()
+            .filter(has_majority)
+            .fold(self.committed(), u64::max)
+    }
+
+    /// The last entry that a leader may answer, or have answered, before its commit.
+    pub(super) fn last_early_entry(&self) -> u64 {
+        match self.wants_written() {
+            true => self.last().0,
+            false => self.written.asked_up_to.min(self.last().0),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Tells whether the kernel still has what an earlier process has written without a flush. *At the
+//! start.*
+
+use crate::work::identity;
+use rustix::fs::{major, minor};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_wal::DIRECTORY;
+
+/// A number that changes with each boot, when the volume of the WALs is attached or mounted anew,
+/// and in a copy of the store. It stays when only a process or a container starts. 0: unknown.
+pub fn page_cache_of(store: &Path) -> u64 {
+    let (Ok(mut facts), Ok(own)) = (
+        fs::read("/proc/sys/kernel/random/boot_id"),
+        store.metadata(),
+    ) else {
+        return 0;
+    };
+    // An operator may have put the WALs on another volume.
+    let device = store
+        .join(DIRECTORY)
+        .metadata()
+        .map_or_else(|_| own.dev(), |it| it.dev());
+    facts.extend(identity(&own).to_le_bytes());
+    facts.extend(device.to_le_bytes());
+    if let Ok(block) = fs::canonicalize(format!(
+        "/sys/dev/block/{}:{}",
+        major(device),
+        minor(device)
+    )) {
+        // A partition has the number of its disk.
+        let read = |name| fs::read(block.join(name));
+        facts.extend(
+            read("diskseq")
+                .or_else(|_| read("../diskseq"))
+                .unwrap_or_default(),
+        );
+        // These file systems get a new node with each mount. A container's own mounts add none.
+        for kind in ["/sys/fs/ext4", "/sys/fs/xfs"] {
+            let node = Path::new(kind).join(block.file_name().unwrap_or_default());
+            facts.extend(node.metadata().map_or(0, |it| it.ino()).to_le_bytes());
+        }
+    } else {
+        facts.extend(btrfs_node(store).unwrap_or(0).to_le_bytes());
+    }
+    fnv_1a_64(&facts).max(1)
+}
+
+/// btrfs hides its devices, and has its node under its UUID. `statfs` has a digest of that.
+fn btrfs_node(store: &Path) -> Option<u64> {
+    let id = rustix::fs::statvfs(store).ok()?.f_fsid;
+    let is_own = |node: &fs::DirEntry| {
+        let digits = node.file_name().to_string_lossy().replace('-', "");
+        let digest =
+            u128::from_str_radix(&digits, 16).map(|uuid| (uuid >> 96 ^ uuid >> 32) & 0xffff_ffff);
+        digest == Ok(u128::from(id & 0xffff_ffff))
+    };
+    let node = fs::read_dir("/sys/fs/btrfs").ok()?.flatten().find(is_own)?;
+    Some(node.metadata().ok()?.ino())
+}

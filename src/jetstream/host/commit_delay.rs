@@ -1,0 +1,200 @@
+//! Lets clients that wait for each acknowledgement share one flush. *Hot path.*
+//!
+//! Without it they form two groups. The next write begins when the last one ends, so those who have
+//! just been answered always miss it, and each waits for two flushes. Here the streams of a host
+//! commit in *rounds*, and the next round waits a moment until the answered clients are back.
+//!
+//! ```text
+//!           all are back, or it has waited long enough
+//! Gathering ─────────────────────────────────────────► Flushing
+//!     ▲────────────── all its streams are durable ───────┘
+//! ```
+//!
+//! Other clients do not come back in time. Each wait in vain turns the delay off for longer.
+//!
+//! Invariant: no message waits here for longer than twice [`DELAY_MAX`].
+
+use crate::ids::StreamId;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::Position;
+
+const DELAY_MAX: Duration = Duration::from_millis(20);
+/// So many messages come from windows, or from clients that keep the server busy during a flush.
+const MESSAGES_MAX: usize = 256;
+/// The longest pause lasts for two to the power of so many flushes.
+const PENALTY_MAX: u32 = 9;
+
+#[derive(Debug, Default)]
+pub(super) struct CommitDelay {
+    /// The streams that wait for the next round, and the count of their messages.
+    held: Vec<StreamId>,
+    messages: usize,
+    /// One of these has had to wait.
+    has_delayed: bool,
+    /// The streams of the round that is being flushed, each with its end.
+    flushing: Vec<(StreamId, Position)>,
+    begun_at: Now,
+    /// The answers of the last round after which no message has come yet.
+    missing: usize,
+    /// When the next round begins at the latest.
+    deadline: Now,
+    /// How long a round usually takes.
+    flush_time: Duration,
+    penalty: u32,
+    paused_until: Now,
+}
+
+impl CommitDelay {
+    /// A stream has taken so many messages whose answers wait for a flush.
+    #[inline]
+    pub(super) fn note_messages(&mut self, stream: StreamId, count: usize, now: Now) {
+        if now < self.paused_until || self.messages > MESSAGES_MAX {
+            return;
+        }
+        if !self.holds(stream) {
+            self.held.push(stream);
+        }
+        self.messages += count;
+        if self.flushing.is_empty() {
+            self.missing = self.missing.saturating_sub(count);
+        }
+    }
+
+    /// Whether the changes of a stream wait for the next round.
+    #[inline]
+    pub(super) fn holds(&self, stream: StreamId) -> bool {
+        self.held.contains(&stream)
+    }
+
+    #[inline]
+    pub(super) fn next_time(&self) -> Now {
+        match self.held.is_empty() {
+            true => Now::NEVER,
+            false => self.deadline,
+        }
+    }
+
+    /// Begins the next round, if it is time. `release` lets a stream commit, and returns its end.
+    #[inline]
+    pub(super) fn begin_round(
+        &mut self,
+        now: Now,
+        mut release: impl FnMut(StreamId) -> Option<Position>,
+    ) {
+        if self.held.is_empty() {
+            return;
+        }
+        let is_complete = self.flushing.is_empty() && self.missing == 0;
+        let is_crowded = self.messages > MESSAGES_MAX;
+        if !is_complete && !is_crowded && now < self.deadline {
+            self.has_delayed = true;
+            return;
+        }
+        let is_in_vain = is_crowded || self.has_delayed && !is_complete;
+        if is_in_vain {
+            self.paused_until = now.after(self.flush_time * ((1 << self.penalty) - 1));
+            self.penalty = PENALTY_MAX.min(self.penalty + 2);
+        } else if self.has_delayed {
+            self.penalty = self.penalty.saturating_sub(1);
+        }
+        let ends = self
+            .held
+            .drain(..)
+            .filter_map(|it| Some((it, release(it)?)));
+        // A round that is late goes on, so that the time of a flush can be learned.
+        if !self.flushing.is_empty() && now.since(self.begun_at) < 4 * DELAY_MAX {
+            ends.for_each(drop);
+        } else {
+            self.flushing.clear();
+            self.flushing.extend(ends);
+            (self.begun_at, self.missing) = (now, self.messages);
+            self.deadline = now.after(DELAY_MAX.min(3 * self.flush_time));
+        }
+        (self.messages, self.has_delayed) = (0, false);
+    }
+
+    /// Ends the round if all its streams are durable.
+    #[inline]
+    pub(super) fn end_round(&mut self, now: Now, is_durable: impl Fn(StreamId, Position) -> bool) {
+        if self.flushing.is_empty() {
+            return;
+        }
+        while self
+            .flushing
+            .pop_if(|(it, end)| is_durable(*it, *end))
+            .is_some()
+        {}
+        if self.flushing.is_empty() {
+            let took = now.since(self.begun_at).min(DELAY_MAX);
+            self.flush_time = (7 * self.flush_time + took) / 8;
+            // After a whole flush, two groups that take turns would be as fast.
+            self.deadline = now.after(self.flush_time * 3 / 4);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_base::rng::Rng;
+    use trunkline_log::Log;
+
+    /// In steps of 10 µs.
+    const FLUSH: u64 = 200;
+    const STEPS: u64 = 2000 * FLUSH;
+
+    /// The mean wait for an answer, in flushes. A client publishes at each of the `times`, and again
+    /// after each answer if it has a `round_trip`.
+    fn mean_wait(mut times: Vec<u64>, round_trip: Option<u64>, has_delay: bool) -> f64 {
+        let (mut delay, mut log, stream) =
+            (CommitDelay::default(), Log::in_memory(1, 1), StreamId(1));
+        let (mut open, mut out, mut waits) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut durable, mut submitted, mut done_at) = (log.end(), log.end(), 0);
+        times.reverse();
+        for step in 0..STEPS {
+            let now = Now::from_duration(Duration::from_micros(10 * step));
+            while times.pop_if(|at| *at <= step).is_some() {
+                log.skip();
+                open.push(step);
+                delay.note_messages(stream, 1, now);
+            }
+            if step == done_at {
+                durable = submitted;
+                for (since, place) in out.drain(..).zip(0..) {
+                    waits.push(step - since);
+                    times.splice(0..0, round_trip.map(|it| step + it + 2 * place));
+                }
+            }
+            delay.begin_round(now, |_| Some(log.end()));
+            delay.end_round(now, |_, end| end <= durable);
+            if out.is_empty() && !(has_delay && delay.holds(stream)) {
+                (out, submitted, done_at) = (std::mem::take(&mut open), log.end(), step + FLUSH);
+            }
+        }
+        waits.iter().sum::<u64>() as f64 / waits.len() as f64 / FLUSH as f64
+    }
+
+    #[test]
+    fn eight_waiting_clients_share_one_flush() {
+        let wait = |has_delay| mean_wait((0..8).collect(), Some(5), has_delay);
+        assert!(wait(false) > 1.9 && wait(true) < 1.1, "{}", wait(true));
+    }
+
+    #[test]
+    fn a_single_client_never_waits() {
+        for round_trip in [5, FLUSH / 2, 3 * FLUSH] {
+            assert_eq!(mean_wait(vec![0], Some(round_trip), true), 1.0);
+        }
+    }
+
+    #[test]
+    fn clients_that_come_at_random_times_hardly_wait_longer() {
+        let mut rng = Rng::from_seed(1);
+        for one_in in [5, 50, 100, 200, 1000] {
+            let times: Vec<u64> = (0..STEPS).filter(|_| rng.below(one_in) == 0).collect();
+            let ratio = mean_wait(times.clone(), None, true) / mean_wait(times, None, false);
+            assert!(ratio < 1.03, "{ratio} with one in {one_in}");
+        }
+    }
+}

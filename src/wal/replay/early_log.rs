@@ -1,0 +1,100 @@
+//! Finds the records that only the early log of a WAL may have, and the streams that may have lost
+//! some with the page cache.
+//!
+//! Invariant: the batches that count leave no gap behind the WAL, whatever a power cut has left.
+
+use super::WrongKey;
+use crate::file_name::FileName;
+use crate::format::{Found, Marks, Record, early_id};
+use crate::raft_update::{Entry, Member};
+use crate::settings::Cipher;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+#[derive(Debug, Default)]
+pub(super) struct EarlyFiles {
+    batches: BTreeMap<u64, Found>,
+    has_whole_log: bool,
+    marks: Marks,
+    pub(super) has_damaged_marks: bool,
+}
+
+impl EarlyFiles {
+    pub(super) fn add_marks(&mut self, bytes: &[u8]) {
+        match Marks::read(bytes) {
+            Some(marks) => self.marks = marks,
+            None => self.has_damaged_marks = true,
+        }
+    }
+
+    pub(super) fn add_log(
+        &mut self,
+        name: FileName,
+        bytes: &[u8],
+        cipher: Option<&dyn Cipher>,
+    ) -> Result<(), WrongKey> {
+        self.has_whole_log = bytes.len() as u64 >= name.bytes();
+        let id = early_id(name.wal);
+        for mut rest in bytes.chunks(name.half_bytes().max(1)) {
+            while let Some(mut found) = Found::at(rest, id) {
+                found.decrypt(id, cipher).then_some(()).ok_or(WrongKey)?;
+                rest = &rest[found.bytes()..];
+                self.batches.insert(found.head.number, found);
+            }
+        }
+        Ok(())
+    }
+
+    /// The streams that may have lost records, if the files are now read through this page cache.
+    pub(super) fn suspects(&self, page_cache: u64) -> &[u64] {
+        match self.has_whole_log && page_cache != 0 && page_cache == self.marks.page_cache {
+            true => &[],
+            false => &self.marks.streams,
+        }
+    }
+
+    /// The records that count, in their order. Each has the number that the WAL's next batch has had
+    /// then, and its stream.
+    pub(super) fn records(&self) -> impl Iterator<Item = (u64, u64, Record<'_>)> {
+        let (mut gapless, mut counted) = (0..0, 0..0);
+        for (&number, found) in &self.batches {
+            gapless = if number == gapless.end {
+                gapless.start
+            } else {
+                number
+            }..number + 1;
+            if gapless.contains(&found.head.oldest) {
+                counted = found.head.oldest..number + 1;
+            }
+        }
+        self.batches.range(counted).flat_map(|(_, found)| {
+            let records = found.content().unwrap_or_default().records.into_iter();
+            records.map(|(stream, record)| (found.head.stamp, stream, record))
+        })
+    }
+
+    /// Adds the entries of a member's own term that directly follow its last one. For Raft that is
+    /// the same as a late frame of its leader, so an old record does no harm.
+    pub(super) fn extend(&self, members: &mut BTreeMap<u64, Member>) {
+        for (_, stream, record) in self.records() {
+            if let Record::Entries {
+                member: id,
+                after,
+                entries,
+            } = record
+                && let Some(member) = members.get_mut(&stream)
+                && (member.state.member, member.last()) == (id, after)
+                && entries
+                    .last()
+                    .is_some_and(|(term, _)| *term == member.state.term)
+            {
+                member
+                    .entries
+                    .extend(entries.into_iter().map(|(term, data)| Entry {
+                        term,
+                        data: Bytes::copy_from_slice(data),
+                    }));
+            }
+        }
+    }
+}
