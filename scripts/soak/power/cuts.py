@@ -16,6 +16,14 @@ of a stream and of a work queue, and MQTT devices. After each cut, the checks ar
 At the end everything is read again, in a cluster from each server in turn. Before the first cut, a
 single server must also need no more than one commit of its file system for an acknowledgement.
 
+With `--durability written`, a stream may lose a tail of its messages and confirmed acks, but only
+if all of its servers are cut. The script prints these losses, and checks that
+  - they were acknowledged within about a second before the cut,
+  - the stream skips their sequences: 32,768 on a single server, and 65,536 with replicas,
+  - the stream's info and a server's log name the first skipped sequence,
+  - no other stream reports a loss, and no message is lost that a stream's info has shown, and
+  - the replicas are equal at the end.
+
 Without a number of cuts, all three kinds run with their defaults. The images and logs stay if a
 check fails. BINARY can be nats-server too.
 """
@@ -37,6 +45,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from devices import PUBLISHERS, Devices
+from losses import AGE_MAX_S, REPORT, Cut
 from streams import Stream, Streams, until
 
 from scripts.shared import kills
@@ -55,9 +64,12 @@ ROUND_S = (0.15, 0.6)
 ROUND_GOALS = {"acknowledged messages": 300, "confirmed acks": 10, "MQTT messages": 10}
 SETTINGS = """
 listen: "127.0.0.1:-1"
-jetstream { store_dir: disk }
 mqtt { host: 127.0.0.1, port: -1 }
 """
+DURABILITIES = {
+    "flushed": "jetstream { store_dir: disk }\n",
+    "written": "jetstream { store_dir: disk, durability: written }\n",
+}
 READY = r"client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 DAMAGE = re.compile(r"^.*\[(?:WRN|ERR)\].*(?:damaged|lost data).*$", re.MULTILINE)
 
@@ -67,6 +79,14 @@ class Machine(Broker):
         super().__init__(command, folder, SETTINGS + settings, READY)
         self.disk = Disk(folder / "disk", DISK_MIB, file_system)
         self.cached: dict[tuple[Path, int], bytes] = {}
+        self.reports_read = 0
+
+    def read_reports(self) -> list[str]:
+        """The new lines of the log that report a loss, also from a start that was cut."""
+        lines = (self.folder / "log").read_text(errors="replace").splitlines()
+        reports = list(filter(REPORT.search, lines))[self.reports_read :]
+        self.reports_read += len(reports)
+        return reports
 
     def mqtt_port(self) -> int:
         if found := re.search(r"MQTT clients on mqtt://127\.0\.0\.1:(\d+)", self.log()):
@@ -92,7 +112,8 @@ def cut_power(victims: list[Machine], tears: bool = False) -> None:
 
 
 class Run:
-    def __init__(self, machines: list[Machine], victim_count: int, ledger: Ledger) -> None:
+    def __init__(self, machines: list[Machine], victim_count: int, ledger: Ledger, is_written: bool) -> None:
+        self.is_written = is_written
         self.machines, self.victim_count, self.ledger = machines, victim_count, ledger
         self.streams, self.devices = Streams(ledger, len(machines)), Devices(ledger)
 
@@ -114,7 +135,7 @@ class Run:
         wait_until(lambda: all(machine.listens() for machine in machines), "the servers start")
         wait_until(lambda: all(kills.page(it, "/healthz") for it in self.machines), "the servers are healthy", 0.02)
         for machine in machines:
-            if found := DAMAGE.search(machine.log()):
+            if found := [it for it in DAMAGE.findall(machine.log()) if not (self.is_written and REPORT.search(it))]:
                 self.ledger.report(f"{machine.folder.name} takes the cut for damage: {found[0]}")
 
     async def check_flushes(self, wire: Wire, disk: Disk) -> None:
@@ -134,15 +155,21 @@ class Run:
             for stream in self.streams.all:
                 await stream.create(wires[0])
         await self.devices.create(self.mqtt_port())
+        if self.is_written:
+            # The first cut must not be allowed to lose the MQTT session.
+            await asyncio.sleep(AGE_MAX_S)
+            self.ledger.counts.update({"messages lost within the bound": 0, "acks lost within the bound": 0})
         for machine in self.machines if is_flushed else []:
             machine.disk.flush()
 
-    async def load_and_cut(self, victims: list[Machine], seconds: float) -> None:
+    async def load_and_cut(self, victims: list[Machine], seconds: float) -> Cut:
         counts = self.ledger.counts
         async with self.connected() as wires:
             jobs = self.streams.jobs(wires)
             jobs += [self.devices.publish(self.mqtt_port(), number) for number in range(PUBLISHERS)]
             jobs.append(self.devices.subscribe(self.mqtt_port()))
+            if self.is_written:
+                jobs += [stream.watch(random.choice(wires)) for stream in self.streams.small[:2]]
             tasks, before = [asyncio.create_task(job) for job in jobs], counts.copy()
             try:
                 await asyncio.sleep(seconds)
@@ -150,6 +177,7 @@ class Run:
                     if all(counts[what] - before[what] >= goal for what, goal in ROUND_GOALS.items()):
                         break
                     await asyncio.sleep(0.01)
+                cut = Cut(counts["cuts"], time.monotonic(), [it.folder.name for it in victims], len(self.machines))
                 cut_power(victims, tears=counts["cuts"] % 2 == 0)
                 # Acknowledgements that are on their way count too, and a majority goes on alone.
                 await asyncio.sleep(0.02 if len(victims) == len(self.machines) else random.uniform(0.02, 0.5))
@@ -157,12 +185,13 @@ class Run:
                 for task in tasks:
                     if not task.cancel():
                         task.result()
+        return cut
 
     async def cut(self) -> None:
         counts, victims = self.ledger.counts, random.sample(self.machines, self.victim_count)
         counts["cuts"] += 1
         is_long = counts["cuts"] % LONG_ROUND_EVERY == 4
-        await self.load_and_cut(victims, random.uniform(*(LONG_ROUND_S if is_long else ROUND_S)))
+        cut = await self.load_and_cut(victims, random.uniform(*(LONG_ROUND_S if is_long else ROUND_S)))
         for victim in victims:
             victim.disk.remount()
             counts["torn files"] += victim.disk.tear(victim.cached)
@@ -175,11 +204,29 @@ class Run:
             for victim in victims:
                 victim.disk.remount()
         self.start(victims)
+        if self.is_written:
+            await self.excuse(cut)
         await self.check(is_whole=False)
+
+    async def excuse(self, cut: Cut) -> None:
+        """Checks the reports of losses, and withdraws the promises that the cut was allowed to break."""
+        streams = self.streams.published
+        async with self.connected() as wires:
+            # A stream that stores again has made its report.
+            probes = await asyncio.gather(*(stream.probe(random.choice(wires)) for stream in streams))
+            cut.reports = [line for machine in self.machines for line in machine.read_reports()]
+            pairs = zip(streams, probes, strict=True)
+            await asyncio.gather(*(stream.excuse(random.choice(wires), cut, probe) for stream, probe in pairs))
+        if cut.reports and not cut.is_total:
+            self.ledger.report(f"a loss is reported, though only {cut.victims} lost power: {cut.reports[0]}")
+        cut.print_losses()
+        await self.devices.excuse(self.mqtt_port(), cut)
 
     async def check(self, is_whole: bool) -> None:
         async with self.connected() as wires:
             await asyncio.gather(*(stream.check(random.choice(wires), is_whole) for stream in self.streams.all))
+            if is_whole and self.is_written:
+                await asyncio.gather(*(stream.check_equal(wires[0]) for stream in self.streams.all))
         if not self.ledger.faults:
             await self.devices.check(self.mqtt_port())
 
@@ -208,19 +255,20 @@ class Run:
             await self.check(is_whole=True)
 
 
-def try_kind(kind: str, cuts: int, command: list[str], file_system: str, expects_loss: bool) -> int:
+def try_kind(kind: str, cuts: int, command: list[str], options: argparse.Namespace) -> int:
     """Gives the exit code."""
     server_count, victim_count, _ = KINDS[kind]
+    expects_loss, is_written = options.expect_loss, options.durability == "written"
     folder, ledger, began = Path(tempfile.mkdtemp(prefix="power-cuts-")), Ledger(), time.monotonic()
     with contextlib.ExitStack() as stack:
         machines = []
         for name, settings in kills.settings_by_name(server_count > 1).items():
-            machines.append(Machine(command, folder / name, settings, file_system))
+            machines.append(Machine(command, folder / name, DURABILITIES[options.durability] + settings, options.file_system))
             stack.callback(machines[-1].disk.close)
             stack.callback(machines[-1].kill)
         try:
             # A server that does not flush would otherwise lose the streams themselves.
-            asyncio.run(Run(machines, victim_count, ledger).play(cuts, is_flushed=expects_loss))
+            asyncio.run(Run(machines, victim_count, ledger, is_written).play(cuts, is_flushed=expects_loss))
         except Failure as failure:
             ledger.report(str(failure))
     print(f"{kind}, {time.monotonic() - began:.0f} s: ", end="")
@@ -242,6 +290,7 @@ def main() -> int:
     for kind, (_, _, default) in KINDS.items():
         parser.add_argument(f"--{kind}", dest=kind, type=int, metavar="CUTS", help=f"default: {default}")
     parser.add_argument("--file-system", choices=FILE_SYSTEMS, default="ext4", help="default: %(default)s")
+    parser.add_argument("--durability", choices=DURABILITIES, default="flushed", help="default: %(default)s")
     parser.add_argument("--shards", type=int, default=2, help="default: %(default)s")
     parser.add_argument(
         "--expect-loss", action="store_true", help="pass only if messages are lost, as with nats-server's default"
@@ -260,7 +309,7 @@ def main() -> int:
     hide_mounts()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped."))
     wanted = wanted or {kind: default for kind, (_, _, default) in KINDS.items()}
-    return max(try_kind(kind, cuts, command, options.file_system, options.expect_loss) for kind, cuts in wanted.items())
+    return max(try_kind(kind, cuts, command, options) for kind, cuts in wanted.items())
 
 
 if __name__ == "__main__":

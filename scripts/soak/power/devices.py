@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import itertools
 import random
+import time
 from collections.abc import AsyncIterator
 
+from losses import Cut
 from streams import until
 
 from scripts.shared.ledger import Ledger
@@ -51,6 +53,10 @@ class Devices:
         self.numbers = itertools.count(1)
         # The number of the last acknowledged message of each retained topic.
         self.retained: dict[str, int] = {}
+        # The messages since the last cut: the time of the ack, the number, the topic, and what that retained before.
+        self.recent: list[tuple[float, int, str, int]] = []
+        # The messages that a cut was allowed to lose.
+        self.doubtful: set[str] = set()
 
     async def create(self, port: int) -> None:
         async def subscribe() -> None:
@@ -61,10 +67,10 @@ class Devices:
 
         await until("a device subscribes", subscribe)
 
-    async def publish(self, port: int, publisher: int) -> None:
+    async def publish(self, port: int, publisher: int, count: int | None = None) -> None:
         with contextlib.suppress(OSError, EOFError):
             async with connected(port, f"publisher-{next(self.numbers)}", is_clean=True) as session:
-                for number in self.numbers:
+                for number in itertools.islice(self.numbers, count):
                     topic = f"cuts/{publisher}/{number % TOPICS}"
                     message = Message(topic, b"%d" % number, 1, retain=number % 3 == 0)
                     session.send(packets.publish(V3, message, number % 60_000 + 1))
@@ -72,9 +78,28 @@ class Devices:
                         return
                     self.ledger.acknowledge(LOG, str(number))
                     self.ledger.counts["MQTT messages"] += 1
+                    self.recent.append((time.monotonic(), number, topic, self.retained.get(topic, 0)))
                     if message.retain:
                         self.retained[message.topic] = number
                     await asyncio.sleep(random.uniform(0, 0.01))
+
+    async def excuse(self, port: int, cut: Cut) -> None:
+        """Withdraws the promises that the cut was allowed to break. A device sees no sequences, so time decides."""
+        for acknowledged_at, number, topic, retained_before in reversed(self.recent):
+            if cut.is_total and cut.may_lose(acknowledged_at):
+                self.ledger.acknowledged[LOG].remove(str(number))
+                self.doubtful.add(str(number))
+                self.retained[topic] = retained_before
+        self.retained = {topic: number for topic, number in self.retained.items() if number}
+        self.recent = []
+
+        async def probe() -> None:
+            await self.publish(port, 0, count=1)
+            if not self.recent:
+                raise NotYet("it has no PUBACK")
+
+        # The subscriber must get this message, and so first gets those that have survived.
+        await until("a device publishes", probe)
 
     async def listen(self, port: int, until_complete: bool) -> None:
         async with connected(port, "subscriber", is_clean=False) as session:
@@ -105,4 +130,6 @@ class Devices:
 
     async def check(self, port: int) -> None:
         await until("each acknowledged MQTT message comes", lambda: self.listen(port, until_complete=True))
+        if self.doubtful:
+            self.ledger.counts["MQTT messages lost within the bound"] = len(self.doubtful - self.ledger.delivered[READER])
         await until("each topic has a retained message", lambda: self.check_retained(port))

@@ -1,13 +1,16 @@
 """The JetStream clients of the power cuts, and the checks of what they were promised."""
 
 import asyncio
+import contextlib
 import itertools
 import random
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from typing import TypeVar
 
-from scripts.shared.jetstream import Json
+from losses import Ack, Acks, Cut
+
+from scripts.shared.jetstream import Json, Refused
 from scripts.shared.ledger import Ledger
 from scripts.shared.processes import PATIENCE_S, Failure, NotYet
 from scripts.shared.wire import Reply, Wire
@@ -50,16 +53,27 @@ class Stream:
         self.promised: dict[int, str] = {}
         # The last sequence at each of the two latest checks.
         self.checked = (0, 0)
+        # When each message since the last cut was acknowledged.
+        self.promised_at: dict[int, float] = {}
+        # The sequences that the stream has skipped after its losses, in rising order.
+        self.gaps: list[range] = []
+        # The last sequence that an answer of the API has shown under load.
+        self.shown = 0
+        # What the first leader has had at the end.
+        self.final: Json = {}
 
     async def create(self, wire: Wire) -> None:
         await until(f"{self.name} is created", lambda: wire.api(f"STREAM.CREATE.{self.name}", self.config))
 
     async def state(self, wire: Wire) -> Json:
+        return dict((await self.info(wire))["state"])
+
+    async def info(self, wire: Wire) -> Json:
         async def ask() -> Json:
             info = await wire.api(f"STREAM.INFO.{self.name}")
             if self.replicas > 1 and not info["cluster"].get("leader"):
                 raise NotYet("it has no leader")
-            return dict(info["state"])
+            return info
 
         return await until(f"the state of {self.name}", ask)
 
@@ -77,6 +91,7 @@ class Stream:
     def promise(self, sequence: int, message: str, _subject: str) -> None:
         if self.promised.setdefault(sequence, message) != message:
             self.ledger.report(f"{self.name} has acknowledged sequence {sequence} for a second message")
+        self.promised_at[sequence] = time.monotonic()
         self.ledger.counts["acknowledged messages"] += 1
 
     async def trickle(self, wire: Wire) -> None:
@@ -93,6 +108,79 @@ class Stream:
                 await self.publish(wire, 128)
             await asyncio.wait([self.publish(wire, 16 << 10) for _ in range(random.randint(8, 96))])
             await asyncio.sleep(random.uniform(0, 0.2))
+
+    async def watch(self, wire: Wire) -> None:
+        """An answer of the API waits for the flush, so no cut may lose what it shows."""
+        while True:
+            with contextlib.suppress(Refused):
+                self.shown = max(self.shown, (await wire.api(f"STREAM.INFO.{self.name}"))["state"]["last_seq"])
+            await asyncio.sleep(random.uniform(0, 0.01))
+
+    async def probe(self, wire: Wire) -> int:
+        """Publishes the first message after a cut, and gives its sequence."""
+
+        async def attempt() -> int:
+            reply = await self.publish(wire, 16, self.config.get("subjects", [""])[0].replace(">", "probe"))
+            if reply.error:
+                raise NotYet(reply.status or reply.data.decode())
+            return int(reply.json["seq"])
+
+        return await until(f"{self.name} stores a message", attempt)
+
+    def find_gap(self, cut: Cut, info: Json, probe: int) -> range:
+        """The sequences that the stream has skipped after this cut. Checks how it reports them."""
+        known = self.gaps[-1].stop if self.gaps else 1
+        logged = {it for it in cut.take_reports(self.name) if it >= known}
+        latest = ((info["state"].get("lost") or {}).get("msgs") or [0])[0]
+        if latest < known and not logged:
+            return range(0)
+        if latest not in logged:
+            self.ledger.report(f"{self.name} has a loss from {latest} in its info, and from {sorted(logged)} in logs")
+            return range(0)
+        if not cut.is_total and (self.replicas > 1 or info["cluster"]["leader"] not in cut.victims):
+            self.ledger.report(f"{self.name} reports a loss from {latest}, though only {cut.victims} lost power")
+        skip = cut.skip_of(self.replicas, probe - latest)
+        if probe < latest + skip:
+            self.ledger.report(f"{self.name} goes on at {probe}, but must skip {skip} sequences from {latest}")
+        self.ledger.counts["reports of a loss"] += 1
+        # After a further cut during the start, the stream may have skipped twice.
+        return range(latest - skip if latest - skip in logged else latest, latest + skip)
+
+    async def excuse(self, wire: Wire, cut: Cut, probe: int) -> range:
+        """Withdraws the promises that the cut was allowed to break. `check` insists on all others."""
+        gap = self.find_gap(cut, await self.info(wire), probe)
+        if gap:
+            self.gaps.append(gap)
+            if gap.start <= self.shown:
+                self.ledger.report(f"{self.name} skips from {gap.start}, but its info has shown {self.shown}")
+            lost = [it for it in self.promised if it in gap]
+            excused = {it for it in lost if it in self.promised_at and cut.may_lose(self.promised_at[it])}
+            self.lose([it for it in lost if it not in excused], "has lost, from too long before the cut,")
+            cut.lost_ages_s[self.name] = [cut.at - self.promised_at[it] for it in excused]
+            self.ledger.counts["messages lost within the bound"] += len(excused)
+            for sequence in lost:
+                del self.promised[sequence]
+            which = {"seq": gap.start, "next_by_subj": ">"}
+            found, _ = await until(f"a read of {self.name}", lambda: wire.stored(self.name, which))
+            if found in gap:
+                self.ledger.report(f"{self.name} has message {found}, though it skips from {gap.start}")
+        self.promised_at = {probe: self.promised_at[probe]}
+        return gap
+
+    def sequences_down_from(self, last: int) -> Iterator[int]:
+        """Leaves out the skipped ones."""
+        for gap in reversed(self.gaps):
+            yield from range(last, gap.stop - 1, -1)
+            last = min(last, gap.start - 1)
+        yield from range(last, 0, -1)
+
+    async def check_equal(self, wire: Wire) -> None:
+        """At the end, each server that leads the stream has the same state."""
+        state = await self.state(wire)
+        state = {key: state[key] for key in ("messages", "bytes", "first_seq", "last_seq")}
+        self.final = self.final or state
+        if state != self.final:
+            self.ledger.report(f"the replicas of {self.name} differ: {self.final} and {state}")
 
     def lose(self, sequences: list[int], how: str) -> None:
         if sequences:
@@ -115,18 +203,19 @@ class Stream:
         state = await self.state(wire)
         last = state["last_seq"]
         self.lose([it for it in self.promised if it > last], "ends before")
-        first = max(1, last - self.config.get("max_msgs", last) + 1)
-        if state["messages"] < last - first + 1:
+        kept = list(itertools.islice(self.sequences_down_from(last), self.config.get("max_msgs")))
+        first = min(kept, default=1)
+        if state["messages"] < len(kept):
             self.ledger.report(f"{self.name} should have the sequences {first} to {last}: {state}")
         first = first if is_whole else max(first, self.checked[0] + 1)
-        await self.compare(wire, [it for it in range(first, last + 1) if it in self.promised])
+        await self.compare(wire, [it for it in self.promised if first <= it <= last])
         self.checked = self.checked[1], last
 
 
 class Mirror(Stream):
     def __init__(self, origin: Stream, replicas: int) -> None:
         super().__init__(origin.ledger, f"MIRROR_{origin.name}", replicas, mirror={"name": origin.name})
-        self.origin, self.promised = origin, origin.promised
+        self.origin, self.promised, self.gaps = origin, origin.promised, origin.gaps
 
     async def check(self, wire: Wire, is_whole: bool) -> None:
         """It may lag, but has no gap and no other message than its origin. At the end it has all."""
@@ -135,13 +224,15 @@ class Mirror(Stream):
             state, goal = await self.state(wire), (await self.origin.state(wire))["last_seq"]
             if is_whole and state["last_seq"] < goal:
                 raise NotYet(f"it is at {state['last_seq']} of {goal}")
-            if state["last_seq"] > goal or state["messages"] != state["last_seq"]:
+            # It may keep messages that its origin has delivered and then lost.
+            count_min = sum(1 for _ in self.sequences_down_from(state["last_seq"]))
+            if state["last_seq"] > goal or not count_min <= state["messages"] <= state["last_seq"]:
                 self.ledger.report(f"{self.name} has a gap, or is ahead of its origin's {goal}: {state}")
             return state
 
         last = (await until(f"{self.name} follows its origin", catch_up))["last_seq"]
         first = 1 if is_whole else self.checked[0] + 1
-        await self.compare(wire, [it for it in range(first, last + 1) if it in self.promised])
+        await self.compare(wire, [it for it in self.promised if first <= it <= last])
         self.checked = self.checked[1], last
 
 
@@ -149,11 +240,11 @@ class Bucket(Stream):
     def __init__(self, ledger: Ledger, replicas: int) -> None:
         settings = {"max_msgs_per_subject": 1, "discard": "new", "allow_rollup_hdrs": True, "deny_delete": True}
         super().__init__(ledger, "KV_cuts", replicas, subjects=["$KV.cuts.>"], **settings)
-        self.revisions: dict[str, int] = {}
+        self.keys: dict[int, str] = {}
 
     def promise(self, sequence: int, message: str, subject: str) -> None:
         super().promise(sequence, message, subject)
-        self.revisions[subject] = max(sequence, self.revisions.get(subject, 0))
+        self.keys[sequence] = subject
 
     async def trickle(self, wire: Wire) -> None:
         while True:
@@ -167,12 +258,17 @@ class Bucket(Stream):
             found, value = await until(f"a read of {key}", lambda: wire.stored(self.name, {"last_by_subj": key}))
             return found < revision or (found == revision and value != payload_of(self.promised[revision]))
 
-        lost = await asyncio.gather(*itertools.starmap(is_lost, self.revisions.items()))
-        self.lose(list(itertools.compress(self.revisions.values(), lost)), "has lost or changed")
+        revisions = {self.keys[it]: it for it in sorted(self.promised)}
+        lost = await asyncio.gather(*itertools.starmap(is_lost, revisions.items()))
+        self.lose(list(itertools.compress(revisions.values(), lost)), "has lost or changed")
 
 
 class Consumed(Stream):
     """A stream with a durable consumer, whose acks are confirmed."""
+
+    def __init__(self, ledger: Ledger, name: str, replicas: int, **settings: object) -> None:
+        super().__init__(ledger, name, replicas, **settings)
+        self.acks = Acks(ledger, name)
 
     async def create(self, wire: Wire) -> None:
         await super().create(wire)
@@ -184,8 +280,16 @@ class Consumed(Stream):
         sequence, message = reply.stream_sequence, reply.data.partition(b" ")[0].decode(errors="replace")
         self.ledger.check_sequence(self.name, sequence, message, "a delivery")
         self.ledger.check_unsettled(self.name, sequence, asked_at)
+        self.acks.note_delivery(sequence)
+        sent_at = time.monotonic()
         if not (await wire.send(reply.reply_to, b"+ACK")).error:
             self.ledger.settle(self.name, [sequence])
+            self.acks.recent.setdefault(sequence, Ack(sent_at, time.monotonic()))
+
+    async def excuse(self, wire: Wire, cut: Cut, probe: int) -> range:
+        gap = await super().excuse(wire, cut, probe)
+        self.acks.excuse(cut, gap)
+        return gap
 
     async def pull(self, wire: Wire) -> int:
         asked_at = time.monotonic()
@@ -214,6 +318,7 @@ class Consumed(Stream):
             await super().check(wire, is_whole)
         if is_whole:
             await until(f"the consumer of {self.name} has nothing left", drain)
+            self.acks.check_tails()
             delivered = self.ledger.sequences[self.name]
             self.lose([it for it, sent in self.promised.items() if delivered.get(it) != sent], "has not delivered")
 
@@ -229,7 +334,8 @@ class Streams:
         self.waves = [Stream(ledger, f"WAVES{n}", count, max_msgs=1000) for n, count in enumerate([1, replicas])]
         self.consumed = [Consumed(ledger, "LOG", replicas), Consumed(ledger, "QUEUE", replicas, retention="workqueue")]
         self.small += [*self.consumed, Bucket(ledger, replicas)]
-        self.all = [*self.small, *self.waves, Mirror(self.consumed[0], replicas)]
+        self.published = [*self.small, *self.waves]
+        self.all = [*self.published, Mirror(self.consumed[0], replicas)]
 
     def jobs(self, wires: list[Wire]) -> list[Job]:
         return [
