@@ -240,6 +240,7 @@ impl Publisher {
             asks.note(Question {
                 subject,
                 sequence,
+                payload_bytes: length,
                 intended_ns,
                 written_ns: now_ns,
             });

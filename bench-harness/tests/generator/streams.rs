@@ -139,6 +139,10 @@ fn pass_every_kind_of_work(first: &[&str]) {
             assert!(record.delivered.messages > 0, "{record:?}");
             assert_eq!(record.disk.is_some(), name != "publish-memory");
             let jetstream = record.scenario.jetstream.unwrap();
+            if let Some(size) = record.scenario.size.fixed() {
+                let expected = record.delivered.messages * u64::from(size);
+                assert_eq!(record.delivered.payload_bytes, expected, "{name}");
+            }
             if jetstream.work.is_reading() {
                 let each = record.scenario.subscribers / jetstream.classes();
                 let expected = u64::from(jetstream.stored * each);
@@ -166,6 +170,21 @@ fn redis_streams_take_part_where_clients_publish_to_files() {
     let ran = run("queue");
     assert_eq!(ran.code, Some(2), "{ran:?}");
     assert!(ran.err.contains("no JetStream consumers"), "{}", ran.err);
+}
+
+/// The messages are more than the 64 MiB that nats-server keeps for a connection.
+#[test]
+fn large_messages_do_not_make_the_generator_a_slow_consumer() {
+    for work in [
+        "consume --stored 200",
+        "fetch --stored 200",
+        "publish --messages 200 --warm-up 0s",
+    ] {
+        let line = format!("run --start nats-server --size 900KiB --json - --jetstream {work}");
+        let ran = ran(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        assert_eq!(ran.json()["delivered"]["messages"], 200, "{work}");
+    }
 }
 
 #[test]

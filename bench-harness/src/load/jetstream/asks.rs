@@ -39,14 +39,15 @@ pub(in crate::load) struct Question {
     pub(in crate::load) subject: u32,
     /// Among the messages of this publisher to this stream.
     pub(in crate::load) sequence: u32,
+    pub(in crate::load) payload_bytes: u32,
     pub(in crate::load) intended_ns: u64,
     pub(in crate::load) written_ns: u64,
 }
 
 impl Question {
     #[inline]
-    fn count_answer(&self, payload: &[u8], now_ns: u64, counters: &mut Counters) {
-        counters.deliver(payload.len(), now_ns);
+    fn count_answer(&self, payload_bytes: usize, now_ns: u64, counters: &mut Counters) {
+        counters.deliver(payload_bytes, now_ns);
         counters.record(
             now_ns.saturating_sub(self.intended_ns),
             now_ns.saturating_sub(self.written_ns),
@@ -133,7 +134,11 @@ impl Asks {
         }
         // Where there are subscribers, they count the messages.
         if self.work.is_answered() {
-            question.count_answer(message.payload, now_ns, counters);
+            let payload_bytes = match self.work {
+                Work::Get => message.payload.len(),
+                _ => question.payload_bytes as usize,
+            };
+            question.count_answer(payload_bytes, now_ns, counters);
         }
         match self.work {
             Work::Get if self.is_verified => self.check_value(message.payload, question.subject),
@@ -150,7 +155,7 @@ impl Asks {
         };
         self.first += 1;
         self.in_flight -= 1;
-        question.count_answer(id, now_ns, counters);
+        question.count_answer(question.payload_bytes as usize, now_ns, counters);
         let answer = match id_as_number(id) {
             Some(sequence) => Answer::Stored {
                 sequence,
@@ -251,6 +256,7 @@ mod tests {
             asks.note(Question {
                 subject: 0,
                 sequence,
+                payload_bytes: 128,
                 intended_ns: 0,
                 written_ns: 0,
             });
@@ -258,7 +264,7 @@ mod tests {
         asks
     }
 
-    fn answer(asks: &mut Asks, subject: &str, payload: &str) {
+    fn answer(asks: &mut Asks, subject: &str, payload: &str) -> Counters {
         let message = Message {
             subscription: Some(1),
             subject: subject.as_bytes(),
@@ -267,7 +273,9 @@ mod tests {
             payload: payload.as_bytes(),
             is_no_responders: payload.is_empty(),
         };
-        asks.receive(&message, 5, &mut Counters::new(true));
+        let mut counters = Counters::new(true);
+        asks.receive(&message, 5, &mut counters);
+        counters
     }
 
     const STORED: &str = r#"{"stream":"S","seq":1}"#;
@@ -326,6 +334,15 @@ mod tests {
         assert_eq!(found(&value(1, 1)).unexpected, 1);
         assert_eq!(found(b"").lost, 1);
         assert_eq!(found(b"something else").damaged, 1);
+    }
+
+    #[test]
+    fn an_ack_counts_the_stored_payload_and_a_get_its_value() {
+        let counted =
+            |work, payload| answer(&mut asks_for(1, work), "_INBOX.a.3.0", payload).delivered_bytes;
+        assert_eq!(counted(Work::Publish, STORED), 128);
+        assert_eq!(counted(Work::Put, STORED), 128);
+        assert_eq!(counted(Work::Get, "value"), 5);
     }
 
     #[test]

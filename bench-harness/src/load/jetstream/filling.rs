@@ -1,5 +1,6 @@
 //! Fills streams before a load reads them.
 
+use super::IN_FLIGHT_BYTES_MAX;
 use super::answer::Answer;
 use super::api::Api;
 use crate::load::LoadError;
@@ -22,13 +23,14 @@ pub(super) fn fill(
     let mut envelopes = Envelopes::new(scenario, names);
     let mut sizes = Sizes::new(&scenario.size, 0);
     let mut payload = vec![b'x'; scenario.size.greatest() as usize];
+    let window = (IN_FLIGHT_BYTES_MAX / payload.len().max(1) as u64).clamp(1, WINDOW);
     let inbox = api.inbox();
     let (mut sent, mut answered) = (0, 0);
     let mut refusal = None;
     let mut moved = Instant::now();
     let mut subject = Vec::new();
     while answered < count {
-        let end = count.min(answered + WINDOW).min(sent + AT_A_TIME);
+        let end = count.min(answered + window).min(sent + AT_A_TIME);
         while sent < end {
             let number = u32::try_from(sent % u64::from(scenario.subjects.count)).unwrap_or(0);
             subject.clear();

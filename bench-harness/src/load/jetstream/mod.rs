@@ -376,5 +376,8 @@ fn config(jetstream: &JetStream, name: &StreamName) -> Value {
     })
 }
 
+/// Limits what a connection asks for or stores at once. nats-server closes a connection for which
+/// 64 MiB wait, and drops publishes if 128 MiB wait for a stream.
+const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 const ACKS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(20);

@@ -4,8 +4,10 @@
 //! - `fetch` asks for a batch when the one before is complete.
 //! - Otherwise it asks again when half of a batch is missing, like the client libraries. So the
 //!   server always knows what to send.
+//! - If a batch could make the connection a slow consumer, each request has `max_bytes`, and only
+//!   one is open at a time.
 
-use super::consumer_name;
+use super::{IN_FLIGHT_BYTES_MAX, consumer_name};
 use crate::load::connection::Listener;
 use crate::load::counters::Counters;
 use crate::load::subscriber::{Findings, Subscriber};
@@ -21,12 +23,15 @@ pub(in crate::load) struct Puller {
     next: Vec<u8>,
     inbox: Vec<u8>,
     batch: u64,
+    max_bytes: Option<u64>,
     is_fetching: bool,
     is_acknowledging: bool,
     /// No load has begun yet, or the consumer is gone.
     is_off: bool,
     /// Messages that were asked for and have not arrived.
     missing: u64,
+    /// What has arrived for a request with `max_bytes`, as the server counts it.
+    received_bytes: u64,
     asked_ns: u64,
 }
 
@@ -39,15 +44,22 @@ impl Puller {
     ) -> Puller {
         let stream = &names.stream_of(class_of_subscriber(scenario, index)).stream;
         let consumer = consumer_name(jetstream, index);
+        let (batch, greatest) = (
+            u64::from(jetstream.batch),
+            u64::from(scenario.size.greatest()),
+        );
+        let is_large = batch * greatest > IN_FLIGHT_BYTES_MAX;
         Puller {
             subscriber: Subscriber::new::<W>(scenario, index, names, 1),
             next: format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}").into_bytes(),
             inbox: names.inbox_of_subscriber(index).into_bytes(),
-            batch: u64::from(jetstream.batch),
+            batch,
+            max_bytes: is_large.then_some(IN_FLIGHT_BYTES_MAX.max(greatest + ENVELOPE_BYTES_MAX)),
             is_fetching: jetstream.work == Work::Fetch,
             is_acknowledging: jetstream.is_acknowledged(),
             is_off: true,
             missing: 0,
+            received_bytes: 0,
             asked_ns: 0,
         }
     }
@@ -60,21 +72,48 @@ impl Puller {
     /// Asks for messages if too few are on their way.
     #[inline]
     pub(in crate::load) fn ask<W: Wire>(&mut self, wire: &W, out: &mut Vec<u8>, now_ns: u64) {
-        let enough = if self.is_fetching { 0 } else { self.batch / 2 };
+        let is_one_at_a_time = self.is_fetching || self.max_bytes.is_some();
+        let enough = if is_one_at_a_time { 0 } else { self.batch / 2 };
         if self.missing > enough || self.is_off {
             return;
         }
         let mut request = Vec::with_capacity(64);
         let count = self.batch - self.missing;
-        write!(request, "{{\"batch\":{count},\"expires\":{EXPIRES_NS}}}")
+        write!(request, "{{\"batch\":{count},\"expires\":{EXPIRES_NS}")
             .expect("a Vec takes every byte");
+        if let Some(max_bytes) = self.max_bytes {
+            write!(request, ",\"max_bytes\":{max_bytes}").expect("a Vec takes every byte");
+        }
+        request.push(b'}');
         wire.publish(out, &self.next, Some(&self.inbox), &request);
         self.missing = self.batch;
+        self.received_bytes = 0;
         self.asked_ns = now_ns;
     }
 
     pub(in crate::load) fn result(self) -> Option<Findings> {
         self.subscriber.result()
+    }
+
+    /// The server ends a request, for instance because it has expired.
+    fn handle_status(&mut self, status: &Message<'_>, now_ns: u64, counters: &mut Counters) {
+        // The last message has ended that request already, and the next one is open.
+        if status.header.starts_with(BATCH_COMPLETED) {
+            return;
+        }
+        if status.header.starts_with(MAX_BYTES_REACHED) {
+            self.complete_batch(now_ns, counters);
+        }
+        self.missing = 0;
+        self.is_off |= status.is_no_responders;
+    }
+
+    fn complete_batch(&mut self, now_ns: u64, counters: &mut Counters) {
+        self.missing = 0;
+        if self.is_fetching {
+            let took_ns = now_ns.saturating_sub(self.asked_ns);
+            counters.record(took_ns, took_ns);
+        }
     }
 }
 
@@ -89,9 +128,7 @@ impl<W: Wire> Listener<W> for Puller {
         out: &mut Vec<u8>,
     ) {
         let Some(reply) = message.reply else {
-            // The server ends a request, for instance because it has expired.
-            self.missing = 0;
-            self.is_off |= message.is_no_responders;
+            self.handle_status(message, now_ns, counters);
             self.ask(wire, out, now_ns);
             return;
         };
@@ -101,9 +138,11 @@ impl<W: Wire> Listener<W> for Puller {
             wire.publish(out, reply, None, b"+ACK");
         }
         self.missing = self.missing.saturating_sub(1);
-        if self.is_fetching && self.missing == 0 {
-            let took_ns = now_ns.saturating_sub(self.asked_ns);
-            counters.record(took_ns, took_ns);
+        let envelope_bytes = message.subject.len() + reply.len() + message.header.len();
+        self.received_bytes += (envelope_bytes + message.payload.len()) as u64;
+        // A request whose bytes are used up exactly ends without a status.
+        if self.missing == 0 || self.max_bytes == Some(self.received_bytes) {
+            self.complete_batch(now_ns, counters);
         }
         self.ask(wire, out, now_ns);
     }
@@ -111,6 +150,10 @@ impl<W: Wire> Listener<W> for Puller {
 
 /// As the client libraries do by default.
 const EXPIRES_NS: u64 = 30_000_000_000;
+/// `max_bytes` also counts the subjects and headers of a message.
+const ENVELOPE_BYTES_MAX: u64 = 8 << 10;
+const BATCH_COMPLETED: &[u8] = b"NATS/1.0 409 Batch Completed";
+const MAX_BYTES_REACHED: &[u8] = b"NATS/1.0 409 Message Size Exceeds MaxBytes";
 
 #[cfg(test)]
 mod tests {
@@ -119,6 +162,10 @@ mod tests {
     use crate::wire::nats::Nats;
 
     fn puller(work: Work) -> (Puller, Nats) {
+        puller_of_size(work, 128)
+    }
+
+    fn puller_of_size(work: Work, size: u32) -> (Puller, Nats) {
         let jetstream = JetStream {
             work,
             batch: 4,
@@ -127,6 +174,7 @@ mod tests {
         };
         let scenario = Scenario {
             jetstream: Some(jetstream),
+            size: crate::scenario::Size::Fixed(size),
             ..Scenario::default()
         };
         let names = Names::new(&scenario, "tag");
@@ -172,5 +220,38 @@ mod tests {
         assert!(!sent(&mut puller, &wire, 1).contains("MSG.NEXT"));
         assert!(sent(&mut puller, &wire, 1).contains("\"batch\":2,"));
         assert_eq!(puller.missing, 4);
+    }
+
+    fn asks_after_status(puller: &mut Puller, wire: &Nats, header: &[u8]) -> bool {
+        let status = Message {
+            subscription: Some(1),
+            subject: b"inbox",
+            reply: None,
+            header,
+            payload: b"",
+            is_no_responders: false,
+        };
+        let mut out = Vec::new();
+        puller.message(&status, 0, &mut Counters::new(true), wire, &mut out);
+        !out.is_empty()
+    }
+
+    #[test]
+    fn large_batches_have_max_bytes_and_one_request_at_a_time() {
+        assert_eq!(puller_of_size(Work::Consume, 8 << 20).0.max_bytes, None);
+        let (mut puller, wire) = puller_of_size(Work::Consume, (8 << 20) + 1);
+        puller.ask(&wire, &mut Vec::new(), 0);
+        assert!(!sent(&mut puller, &wire, 3).contains("MSG.NEXT"));
+        assert!(sent(&mut puller, &wire, 1).contains(",\"max_bytes\":33554432}"));
+        assert!(!asks_after_status(&mut puller, &wire, BATCH_COMPLETED));
+        assert!(asks_after_status(&mut puller, &wire, MAX_BYTES_REACHED));
+    }
+
+    #[test]
+    fn a_request_ends_when_its_bytes_are_used_up_exactly() {
+        let (mut puller, wire) = puller(Work::Consume);
+        puller.max_bytes = Some(("tag.0.0".len() + "$JS.ACK.x".len()) as u64);
+        puller.ask(&wire, &mut Vec::new(), 0);
+        assert!(sent(&mut puller, &wire, 1).contains("\"batch\":4,"));
     }
 }

@@ -1,5 +1,6 @@
 //! Reads all messages of a stream, with a consumer that needs no acknowledgements.
 
+use super::IN_FLIGHT_BYTES_MAX;
 use super::api::Api;
 use crate::load::LoadError;
 use serde_json::json;
@@ -23,6 +24,9 @@ pub(crate) fn read(
 ) -> Result<(), LoadError> {
     let info = api.request(&format!("STREAM.INFO.{stream}"), &json!({}))?;
     let count = info["state"]["messages"].as_u64().unwrap_or(0);
+    let mean_bytes = info["state"]["bytes"].as_u64().unwrap_or(0) / count.max(1);
+    // Two requests can be open at once.
+    let batch_max = (IN_FLIGHT_BYTES_MAX / 2 / mean_bytes.max(1)).clamp(1, BATCH);
     let consumer = json!({
         "stream_name": stream,
         "action": "create",
@@ -44,8 +48,8 @@ pub(crate) fn read(
     let mut moved = Instant::now();
     while read < count {
         // The next request is on its way before the last one is done.
-        if asked - read <= BATCH / 2 && asked < count {
-            let batch = BATCH.min(count - asked);
+        if asked - read <= batch_max / 2 && asked < count {
+            let batch = batch_max.min(count - asked);
             let request = json!({ "batch": batch, "expires": 30_000_000_000_u64 });
             api.publish(next.as_bytes(), &inbox, request.to_string().as_bytes());
             asked += batch;
