@@ -11,6 +11,7 @@
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
 //! | `outcome` | the result of a run as text |
+//! | `histogram` | the latencies of a run as bars |
 //! | `progress` | the line that tells how far a run is |
 //! | `signals` | Ctrl-C |
 //!
@@ -21,6 +22,7 @@ mod choice;
 mod compare;
 mod crash;
 mod endpoint;
+mod histogram;
 mod listing;
 mod outcome;
 mod progress;

@@ -1,18 +1,24 @@
 //! The result of a run as text for a terminal.
 
+use super::histogram;
 use crate::columns::{Row, align, row};
+use crate::latency::Histograms;
 use crate::record::{Disk, Distribution, GeneratorCost, Latency, Record, ServerCost, Traffic};
 use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
 use crate::report::threads;
 use crate::scenario::{Exchange, Work};
 
 /// The whole result. `pids` are the processes of the servers.
-pub(super) fn text(record: &Record, pids: &[u32]) -> String {
+pub(super) fn text(record: &Record, histograms: Option<&Histograms>, pids: &[u32]) -> String {
     let mut text = head(record, pids);
     text += &traffic(record);
     if let Some(latency) = &record.latency {
         text.push('\n');
         text += &latencies(record, latency);
+    }
+    if let Some(histograms) = histograms {
+        text.push('\n');
+        text += &histogram::text("corrected", &histograms.corrected);
     }
     text.push('\n');
     text += &format!("  verified    {}\n", verdict(record));

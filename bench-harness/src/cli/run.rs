@@ -169,7 +169,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let outcome = measure(run, arguments.output.progress, &stop)
         .map_err(|error| with_log(&error, started.as_ref()))?;
     drop(started);
-    let text = outcome::text(&outcome.record, &pids);
+    let text = outcome::text(&outcome.record, outcome.histograms.as_ref(), &pids);
     if drafts.takes_standard_output() {
         eprint!("{text}");
     } else {

@@ -24,6 +24,7 @@ fn a_started_broker_is_loaded_verified_and_its_cost_shown() {
         "corrected",
         "service",
         "p99.99",
+        "█",
         "each once, in order, undamaged",
         "per message in and out",
         "context switches",

@@ -1,0 +1,107 @@
+//! A histogram of latencies as bars for a terminal. Its rows have a logarithmic scale.
+
+use crate::columns::{align, row};
+use crate::report::quantity::{count, time};
+use hdrhistogram::Histogram;
+
+/// Draws a row for each range from the least to the greatest latency.
+pub(super) fn text(title: &str, histogram: &Histogram<u64>) -> String {
+    let buckets = buckets(histogram);
+    let Some(fullest) = buckets.iter().map(|bucket| bucket.count).max() else {
+        return String::new();
+    };
+    let mut rows = vec![row([title, "count", "share"])];
+    let mut bars = vec![String::new()];
+    for bucket in &buckets {
+        let percent = 100.0 * bucket.count as f64 / histogram.len() as f64;
+        rows.push(vec![
+            format!("< {:>8}", time(bucket.below_ns as f64)),
+            count(bucket.count),
+            format!("{percent:.2} %"),
+        ]);
+        bars.push(bar(bucket.count, fullest));
+    }
+    let line = |(figures, bar)| format!("{figures}  {bar}").trim_end().to_owned() + "\n";
+    align(&rows, "  ").lines().zip(bars).map(line).collect()
+}
+
+/// The latencies from the limit of the bucket before to `below_ns`.
+struct Bucket {
+    below_ns: u64,
+    count: u64,
+}
+
+fn buckets(histogram: &Histogram<u64>) -> Vec<Bucket> {
+    let mut limits = (0..DECADES).flat_map(|decade| STEPS.map(|step| step * 10_u64.pow(decade)));
+    let mut buckets: Vec<Bucket> = Vec::new();
+    let mut below_ns = 0;
+    for value in histogram.iter_recorded() {
+        while value.value_iterated_to() >= below_ns {
+            below_ns = limits.next().expect("a histogram ends at about an hour");
+            if !buckets.is_empty() || value.value_iterated_to() < below_ns {
+                buckets.push(Bucket { below_ns, count: 0 });
+            }
+        }
+        let bucket = buckets.last_mut().expect("the value has a bucket");
+        bucket.count += value.count_at_value();
+    }
+    let merged = |neighbours: &[Bucket]| Bucket {
+        below_ns: neighbours[neighbours.len() - 1].below_ns,
+        count: neighbours.iter().map(|bucket| bucket.count).sum(),
+    };
+    let per_row = buckets.len().div_ceil(ROWS_MAX).max(1);
+    buckets.chunks(per_row).map(merged).collect()
+}
+
+/// Rounds up, so that a single outlier is visible.
+fn bar(count: u64, fullest: u64) -> String {
+    let eighths = (count * BAR_COLUMNS * 8).div_ceil(fullest);
+    let eighths = usize::try_from(eighths).expect("no bucket is fuller than the fullest");
+    "█".repeat(eighths / 8) + EIGHTHS[eighths % 8]
+}
+
+/// The limits of the first decade, in nanoseconds. Each is about 1.5 times the one before.
+const STEPS: [u64; 6] = [10, 15, 20, 30, 45, 70];
+const DECADES: u32 = 13;
+const ROWS_MAX: usize = 16;
+const BAR_COLUMNS: u64 = 40;
+const EIGHTHS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::latency::Histograms;
+
+    fn of(latencies: &[u64]) -> Histogram<u64> {
+        let mut histograms = Histograms::default();
+        latencies.iter().for_each(|&ns| histograms.record(ns, ns));
+        histograms.corrected
+    }
+
+    #[test]
+    fn an_outlier_is_visible_behind_empty_rows() {
+        let mut latencies = vec![120_000; 999];
+        latencies.push(250_000);
+        let expected = format!(
+            "  corrected   count    share
+  <   150 µs    999  99.90 %  {}
+  <   200 µs      0   0.00 %
+  <   300 µs      1   0.10 %  ▏
+",
+            "█".repeat(40)
+        );
+        assert_eq!(text("corrected", &of(&latencies)), expected);
+    }
+
+    #[test]
+    fn the_widest_range_fits_the_rows_and_counts_each_latency_once() {
+        let buckets = buckets(&of(&[0, 10, 100_000, u64::MAX]));
+        assert!(buckets.len() <= ROWS_MAX);
+        assert_eq!(buckets.iter().map(|bucket| bucket.count).sum::<u64>(), 4);
+    }
+
+    #[test]
+    fn an_empty_histogram_draws_nothing() {
+        assert_eq!(text("corrected", &of(&[])), "");
+    }
+}
