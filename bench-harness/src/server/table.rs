@@ -19,7 +19,7 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 12] = [
+pub const TRUNKLINES: [&str; 13] = [
     TRUNKLINE,
     "trunkline-consistent",
     "trunkline-epoll",
@@ -30,6 +30,7 @@ pub const TRUNKLINES: [&str; 12] = [
     "trunkline-sync-2m",
     "trunkline-tls",
     "trunkline-unix",
+    "trunkline-written",
     "trunkline-ws",
     "trunkline-wss",
 ];
@@ -434,6 +435,7 @@ mod tests {
             "trunkline-sync-2m",
             "trunkline-tls",
             "trunkline-unix",
+            "trunkline-written",
             "trunkline-ws",
             "trunkline-wss",
         ];
