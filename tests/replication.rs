@@ -46,6 +46,7 @@ mod cases {
     mod copies;
     mod cut_off;
     mod definitions;
+    mod durability;
     mod erasures;
     mod failing_disks;
     mod failover;

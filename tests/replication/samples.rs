@@ -183,7 +183,7 @@ fn sample() -> Cluster {
     sample_of("4")
 }
 
-fn sample_of(format: &str) -> Cluster {
+pub(super) fn sample_of(format: &str) -> Cluster {
     let (cluster, folder) = (
         Cluster::plan(trunkline(), 3),
         Folder::create().expect("a folder"),
@@ -275,7 +275,7 @@ fn write(archive: &Path, with_journal: bool) {
     pack(&cluster, archive);
 }
 
-fn pack(cluster: &Cluster, archive: &Path) {
+pub(super) fn pack(cluster: &Cluster, archive: &Path) {
     let folder = Folder::create().expect("a folder");
     for member in &cluster.members {
         let copy = folder.path().join(&member.name);

@@ -19,7 +19,7 @@ single server must also need no more than one commit of its file system for an a
 With `--durability written`, a stream may lose a tail of its messages and confirmed acks, but only
 if all of its servers are cut. The script prints these losses, and checks that
   - they were acknowledged within about a second before the cut,
-  - the stream skips their sequences: 32,768 on a single server, and 65,536 with replicas,
+  - the stream skips 65,536 sequences, theirs among them,
   - the stream's info and a server's log name the first skipped sequence,
   - no other stream reports a loss, and no message is lost that a stream's info has shown, and
   - the replicas are equal at the end.

@@ -7,7 +7,7 @@ from scripts.shared.ledger import Ledger
 
 # The servers promise about a second.
 AGE_MAX_S = 1.25
-SKIP_SINGLE, SKIP_REPLICATED = 32_768, 65_536
+SKIP = 65_536
 REPORT = re.compile(r"may have lost messages from (\d+) on")
 
 
@@ -35,12 +35,6 @@ class Cut:
         own = [line for line in self.reports if re.search(rf"\b{stream}\b", line)]
         self.reports = [line for line in self.reports if line not in own]
         return {int(first) for line in own for first in REPORT.findall(line)}
-
-    def skip_of(self, replicas: int, seen: int) -> int:
-        """The sequences that a stream must skip. Without replicas in a cluster, either number will do."""
-        if replicas > 1 or (self.server_count > 1 and seen >= SKIP_REPLICATED):
-            return SKIP_REPLICATED
-        return SKIP_SINGLE
 
     def print_losses(self) -> None:
         if lost := {stream: ages for stream, ages in sorted(self.lost_ages_s.items()) if ages}:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from typing import TypeVar
 
-from losses import Ack, Acks, Cut
+from losses import SKIP, Ack, Acks, Cut
 
 from scripts.shared.jetstream import Json, Refused
 from scripts.shared.ledger import Ledger
@@ -139,12 +139,11 @@ class Stream:
             return range(0)
         if not cut.is_total and (self.replicas > 1 or info["cluster"]["leader"] not in cut.victims):
             self.ledger.report(f"{self.name} reports a loss from {latest}, though only {cut.victims} lost power")
-        skip = cut.skip_of(self.replicas, probe - latest)
-        if probe < latest + skip:
-            self.ledger.report(f"{self.name} goes on at {probe}, but must skip {skip} sequences from {latest}")
+        if probe < latest + SKIP:
+            self.ledger.report(f"{self.name} goes on at {probe}, but must skip {SKIP} sequences from {latest}")
         self.ledger.counts["reports of a loss"] += 1
         # After a further cut during the start, the stream may have skipped twice.
-        return range(latest - skip if latest - skip in logged else latest, latest + skip)
+        return range(latest - SKIP if latest - SKIP in logged else latest, latest + SKIP)
 
     async def excuse(self, wire: Wire, cut: Cut, probe: int) -> range:
         """Withdraws the promises that the cut was allowed to break. `check` insists on all others."""

@@ -3,7 +3,7 @@
 //!
 //! Nothing says how many messages such a stream has acknowledged, but there is a bound. The stream
 //! gets an end mark that lies so far behind its last message. Its log then reports the sequences in
-//! between as lost, and gives none of them again.
+//! between as lost, and gives none of them again. After a power cut, the stream does both itself.
 
 use super::{Failure, Replay};
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
@@ -18,6 +18,8 @@ use trunkline_jetstream::catalog::Entry;
 use trunkline_log::{Applied, FileNumber, Opened, Opening, Step, Work, ends_at_mark};
 use trunkline_os::progress;
 use trunkline_wal::DEFERRED_MESSAGES_MAX;
+
+const _: () = assert!(DEFERRED_MESSAGES_MAX <= trunkline_log::EARLY_SEQUENCES_MAX);
 
 /// The directory of such a stream, and its new end mark.
 #[derive(Debug)]
@@ -51,14 +53,12 @@ impl Replay {
         let listed = store.list().map_err(|error| (self.store.clone(), error))?;
         for mut found in listed.streams {
             let (number, path) = (found.directory.number, store.of(&found.directory));
-            let cause = if self.wal.damage.iter().any(|it| it.may_cut(number)) {
-                " with the write-ahead log"
-            } else if self.wal.suspect.contains(&number) && !self.wal.members.contains_key(&number)
-            {
-                ", which were written and not flushed when the server lost power or its volume"
-            } else {
+            let is_damaged = self.wal.damage.iter().any(|it| it.may_cut(number));
+            let is_suspect =
+                self.wal.suspect.contains(&number) && !self.wal.members.contains_key(&number);
+            if !is_damaged && !is_suspect {
                 continue;
-            };
+            }
             self.lengthen(store, &path, &mut found.files);
             let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
             if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
@@ -68,15 +68,18 @@ impl Replay {
             // A replica gets its messages again from its group, and a mirror from its origin.
             let gives_sequences = Applied::among(&opened.states).is_none()
                 && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
-            let end_mark = opened.log.end_mark_beyond(DEFERRED_MESSAGES_MAX);
+            let end_mark = opened
+                .log
+                .end_mark_beyond(DEFERRED_MESSAGES_MAX, is_damaged);
             if let Some(end_mark) = end_mark.filter(|_| gives_sequences) {
                 let (name, account) = (&found.directory.stream, &found.directory.account);
                 let next = opened.log.next_sequence();
-                self.loss_reports.push(format!(
-                    "stream {name:?} of account {account:?} may have lost messages from {next} \
-                     on{cause}. Its next sequence is {}",
+                let report = format!(
+                    "stream {name:?} of account {account:?} may have lost messages from {next} on \
+                     with the write-ahead log. Its next sequence is {}",
                     next + DEFERRED_MESSAGES_MAX
-                ));
+                );
+                self.loss_reports.extend(is_damaged.then_some(report));
                 self.losses.push(Loss {
                     stream: path,
                     end_mark,

@@ -144,8 +144,8 @@ mod tests {
     const FLUSH: u64 = 200;
     const STEPS: u64 = 2000 * FLUSH;
 
-    /// The mean wait for an answer, in flushes. A client publishes at each of the `times`, and again
-    /// after each answer if it has a `round_trip`.
+    /// The mean wait for an answer, in flushes. A client publishes at each of the `times`, and
+    /// again after each answer if it has a `round_trip`.
     fn mean_wait(mut times: Vec<u64>, round_trip: Option<u64>, has_delay: bool) -> f64 {
         let (mut delay, mut log, stream) =
             (CommitDelay::default(), Log::in_memory(1, 1), StreamId(1));

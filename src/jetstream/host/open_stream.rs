@@ -157,7 +157,8 @@ impl OpenStream {
     }
 
     /// Takes out the orders that are due. Returns when the stream must run again for the rest.
-    /// `now` is [`Now::NEVER`] when the server stops. `is_delayed`: its commit waits for other clients.
+    /// `now` is [`Now::NEVER`] when the server stops. `is_delayed`: its commit waits for other
+    /// clients.
     pub(super) fn take_orders(
         &mut self,
         now: Now,

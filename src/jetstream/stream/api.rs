@@ -79,6 +79,8 @@ impl Stream {
         let options: InfoRequest = request.options(&self.core.server)?;
         let (call, reply) = (&request.call, request.reply);
         let show = Show::new(reply, call.kind, call.answer, &options);
+        // With `durability: written`, a client can so wait for the flush of its messages.
+        self.core.log.require_flush();
         self.begin_showing(show);
         Ok(())
     }

@@ -152,9 +152,9 @@ impl Stream {
         assert_eq!(self.core.role, Role::Following, "it leads once at a time");
         (self.core.time, self.core.role) = (time, Role::Leading);
         self.core.log.replicator().lead();
-        self.core.skip_lost_sequences();
         self.admission.copied_ids = None;
         let states = self.core.log.states().clone();
+        self.core.skip_lost_sequences(&states);
         self.definitions()
             .restore_consumers(&states, &BTreeMap::new());
         self.activity.hand_out(&mut self.core);

@@ -46,7 +46,7 @@ impl Stream {
         }
         let is_leading = stream.core.role == Role::Leading;
         if is_leading {
-            stream.core.skip_lost_sequences();
+            stream.core.skip_lost_sequences(states);
             stream.definitions().restore_consumers(states, &doubts);
             stream.feeds().restore_feeds(states.get(POSITIONS));
         }

@@ -7,6 +7,8 @@
 //! The mark has the form of the head of a next segment: it names the newest file with its length,
 //! and the next sequence. It stays true when the log goes on, as the least that must be there. It
 //! is not synced: without a valid mark, a start does what it does after a crash.
+//!
+//! A start writes a mark that lies beyond the log if the end of that may be lost.
 
 use super::orders::{Orders, Purpose};
 use super::writer::CommitWriter;
@@ -25,6 +27,9 @@ pub(crate) struct EndMark {
     /// Writes that have failed.
     failures: u32,
 }
+
+/// In place of the salt: only messages that were not flushed may be missing, so that is no damage.
+pub(crate) const UNFLUSHED_END: Salt = Salt(1);
 
 /// The server is about to end, so a write that fails is repeated at once, and not for long.
 const ATTEMPTS: u32 = 3;

@@ -3,7 +3,7 @@
 
 use super::Log;
 use crate::files::checkpointing::CheckpointSource;
-use crate::files::end::mark_of;
+use crate::files::end::{UNFLUSHED_END, mark_of};
 use crate::files::space::DiskSpace;
 use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
 use crate::format::head::HEAD_BYTES;
@@ -228,11 +228,16 @@ impl Log {
         self.files.as_ref()?.report.as_deref()
     }
 
-    /// The bytes of an end mark which says that the log has had `count` further messages.
-    pub fn end_mark_beyond(&self, count: u64) -> Option<Vec<u8>> {
+    /// The bytes of an end mark which says that the log has had `count` further messages. Unless
+    /// it `is_damage`, the next opening reports nothing, and finds [`crate::LOSS_STATE`].
+    pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
         let (stream, messages) = (self.files.as_ref()?.orders.directory.number, &self.messages);
         let end = (messages.next + count, messages.last_time);
-        Some(mark_of(stream, &messages.segments, end)?.to_bytes())
+        let mut mark = mark_of(stream, &messages.segments, end)?;
+        if !is_damage {
+            mark.salt = UNFLUSHED_END;
+        }
+        Some(mark.to_bytes())
     }
 
     /// Deletes the stream with all its files. The log can only be dropped after this, when

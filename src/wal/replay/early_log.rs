@@ -53,8 +53,8 @@ impl EarlyFiles {
         }
     }
 
-    /// The records that count, in their order. Each has the number that the WAL's next batch has had
-    /// then, and its stream.
+    /// The records that count, in their order. Each has the number that the WAL's next batch has
+    /// had then, and its stream.
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, u64, Record<'_>)> {
         let (mut gapless, mut counted) = (0..0, 0..0);
         for (&number, found) in &self.batches {

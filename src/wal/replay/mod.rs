@@ -133,9 +133,9 @@ impl Reader {
         }
     }
 
-    /// Names the [page cache](crate::Settings::page_cache) through which the files are read. Without
-    /// that, all streams with a mark are suspect. The caller must flush the early logs in any case,
-    /// because their entries count as durable from now on.
+    /// Names the [page cache](crate::Settings::page_cache) through which the files are read.
+    /// Without that, all streams with a mark are suspect. The caller must flush the early logs in
+    /// any case, because their entries count as durable from now on.
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.page_cache = page_cache;
     }

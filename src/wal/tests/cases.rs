@@ -23,7 +23,7 @@ fn a_name_names_its_file() {
     assert_eq!((name.run, name.wal, name.bytes()), (3, 0xab, 256 << 10));
     for text in [
         "3-ab-1-256",
-        "3-00000000000000ab-64-256",
+        "3-00000000000000ab-66-256",
         "3-00000000000000ab-1-256.new",
         "",
     ] {

@@ -8,8 +8,9 @@ use crate::advisory::Loss;
 use crate::config::extensions::{DURABILITY_IN_FORCE_KEY, DURABILITY_KEY, Metadata};
 use crate::json::Time;
 use crate::stream::saved::STREAM;
+use std::collections::BTreeMap;
 use trunkline_configuration::model::Durability;
-use trunkline_log::{EARLY_SEQUENCES_MAX, LOSS_STATE, Storage};
+use trunkline_log::{EARLY_SEQUENCES_MAX, LOSS_STATE, SavedState, Storage};
 
 impl Core {
     /// The durability that the stream, its account or the server asks for.
@@ -31,7 +32,8 @@ impl Core {
         self.log.set_early(is_early);
     }
 
-    /// Makes the metadata of an answer say what is in force, if anything has asked for a durability.
+    /// Makes the metadata of an answer say what is in force, if anything has asked for a
+    /// durability.
     pub(in crate::stream) fn show_durability(&self, metadata: &mut Metadata) {
         metadata.remove(DURABILITY_IN_FORCE_KEY);
         let is_asked = metadata.contains_key(DURABILITY_KEY)
@@ -45,10 +47,13 @@ impl Core {
         metadata.insert(DURABILITY_IN_FORCE_KEY.to_owned(), name.to_owned());
     }
 
-    /// Skips the sequences that may have been acknowledged and lost, if the log tells of that. To be
-    /// called before the stream stores anything as a leader.
-    pub(in crate::stream) fn skip_lost_sequences(&mut self) {
-        if !self.log.states().contains_key(LOSS_STATE) {
+    /// Skips the sequences that may have been acknowledged and lost, if the log tells of that. To
+    /// be called before the stream stores anything as a leader.
+    pub(in crate::stream) fn skip_lost_sequences(
+        &mut self,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+    ) {
+        if !states.contains_key(LOSS_STATE) {
             return;
         }
         let state = self.state();
@@ -60,13 +65,15 @@ impl Core {
             found_at: Time::since_epoch(self.time.wall),
         };
         self.warnings.push(format!(
-            "may have lost messages from {first} on, which were written and not flushed when most \
-             of its servers lost power. The message before them is of {}. Its next sequence is {next}",
+            "may have lost messages from {first} on, which were written and not flushed at a power \
+             cut. The message before them is of {}. Its next sequence is {next}",
             loss.last_ts
         ));
         (self.damage.loss, self.has_new_loss) = (Some(Box::new(loss)), true);
         self.log.skip_to(next);
-        self.log.remove_state(LOSS_STATE);
+        if self.log.states().contains_key(LOSS_STATE) {
+            self.log.remove_state(LOSS_STATE);
+        }
         self.save(STREAM);
         self.log.require_flush();
     }

@@ -77,7 +77,8 @@ pub(super) struct Core {
     pub(super) config: StreamConfig,
     /// What the configuration, the account and the server say together about direct gets.
     pub(super) has_consistent_reads: bool,
-    /// `persist_mode: async` selects `written`. It does not for a stream of a release that ignored it.
+    /// `persist_mode: async` selects `written`. It does not for a stream of a release that ignored
+    /// it.
     pub(super) is_async: bool,
     pub(super) has_service: bool,
     /// No advisory has told of the loss in `damage` yet.

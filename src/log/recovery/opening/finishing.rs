@@ -3,12 +3,13 @@
 
 use super::{Opened, Opening, Step};
 use crate::files::checkpointing::SMALL_LOG_BYTES;
-use crate::files::end::EndMark;
+use crate::files::end::{EndMark, UNFLUSHED_END};
 use crate::format::file_op::FileNumber;
 use crate::format::manifest::{self, Manifest, SegmentStatus};
 use crate::log::Log;
 use crate::log::dropping::Forgotten;
 use crate::messages::segment::Segment;
+use crate::replication::LOSS_STATE;
 use crate::report::Report;
 use crate::states::CONFIG_STATE;
 
@@ -57,6 +58,10 @@ impl Opening {
         let has_all = self.resumed_bytes.is_some() || bytes <= SMALL_LOG_BYTES;
         own.last = (self.is_durable && has_all).then_some((0, bytes));
         files.mark_opened(self.next_ticket, &self.report, &mut log.messages);
+        // Each opening finds this state, until the stream has skipped the sequences.
+        if self.end_mark.is_some_and(|it| log.messages.next < it.base) {
+            self.states.entry(LOSS_STATE.into()).or_default();
+        }
         Step::Done(Box::new(Opened {
             log,
             states: std::mem::take(&mut self.states),
@@ -86,7 +91,7 @@ impl Opening {
                 self.doubts.gaps.push((newest.number.0, 0));
                 is_closed = true;
             }
-            if log.messages.next < mark.base {
+            if log.messages.next < mark.base && mark.salt != UNFLUSHED_END {
                 self.report.add_lost(log.messages.next, mark.base);
                 (log.messages.next, log.messages.last_time) = (mark.base, mark.last_time);
             }

@@ -148,6 +148,7 @@ impl Story<'_> {
     }
 
     /// One follower misses some messages, and the other one loses them. These two are a majority.
+    /// The leader pauses, and is then killed.
     fn leave_messages_with_paused_leader(&mut self) -> Checked {
         let info = self.run.info(|_| true)?;
         let mut servers = self.run.cluster.servers.iter();
@@ -161,6 +162,9 @@ impl Story<'_> {
         self.publish_without_flush()?;
         self.end(&[cut], End::PowerCut);
         self.run.cluster.servers[leader].paused_until = Now::NEVER;
+        self.run.pass(Duration::from_secs(4))?;
+        self.end(&[leader], End::Killed);
+        self.run.cluster.servers[leader].down_until = Now::NEVER;
         Ok(())
     }
 

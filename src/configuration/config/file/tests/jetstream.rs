@@ -218,6 +218,17 @@ fn the_timeouts_for_other_servers_are_at_least_a_second() {
 }
 
 #[test]
+fn durability_takes_the_place_of_the_sync_interval() {
+    let options = options(r#"jetstream { durability: Written, sync_interval: "2m" }"#);
+    let jetstream = options.jetstream.expect("JetStream");
+    assert_eq!(
+        jetstream.durability,
+        Some(crate::model::Durability::Written)
+    );
+    assert!(jetstream.sync_interval == SyncInterval::Always && jetstream.ignores_sync_interval);
+}
+
+#[test]
 fn the_server_and_accounts_have_a_default_for_consistent_reads() {
     let of_server = |text| options(text).jetstream.expect("JetStream").consistent_reads;
     assert!(!of_server("jetstream: true") && of_server("jetstream { consistent_reads: true }"));
