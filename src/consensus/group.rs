@@ -445,6 +445,9 @@ impl Group {
         );
         if message.msg_type == MessageType::MsgAppend && is_current {
             self.hear_wish_for_reports(message.term, message.reject);
+        } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
+            // It confirms a read, and the response waits behind the entries.
+            self.hurry_flush();
         }
         if is_taken && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
             // The library refuses responses of strangers.
@@ -485,6 +488,7 @@ impl Group {
     /// Asks a majority whether this member still leads. Returns the number of that read.
     pub fn read(&mut self, now: Now) -> u64 {
         self.wake(now);
+        self.hurry_flush();
         self.reads.0 += 1;
         self.node.read_index(self.reads.0.to_le_bytes().to_vec());
         self.reads.0

@@ -188,9 +188,12 @@ impl RaftLog {
     pub(super) fn append(&mut self, index: u64, is_early: bool) {
         self.unwritten = match self.unwritten {
             Unwritten::Nothing => Unwritten::After { index, is_early },
-            Unwritten::After { index: earlier, .. } => Unwritten::After {
+            Unwritten::After {
+                index: earlier,
+                is_early: was_early,
+            } => Unwritten::After {
                 index: earlier.min(index),
-                is_early,
+                is_early: is_early && was_early,
             },
             other @ (Unwritten::Everything | Unwritten::End) => other,
         };

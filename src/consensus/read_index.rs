@@ -65,6 +65,7 @@ impl Group {
         own.begun += 1;
         (own.asked, own.repeat_at) = ((term, leader), now.after(REPEAT_AFTER));
         let round = own.begun;
+        self.hurry_flush();
         match self.is_leader() {
             true => self.take_question(leader, term, round),
             false => self.send(leader, Body::ReadQuestion { round, term }),

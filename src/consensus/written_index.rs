@@ -12,6 +12,7 @@
 use super::group::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};
 use raft::eraftpb::MessageType;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct WrittenIndex {
@@ -23,6 +24,8 @@ pub(super) struct WrittenIndex {
     reports: Vec<(u64, (u64, u64))>,
     /// The last `Ready` of the library that this member has reported.
     reported: u64,
+    /// The index and the term of the last entry whose flush it has hurried.
+    hurried: (u64, u64),
 }
 
 /// Frames stay in flight until their flush, so a member may have more, as long as they are small.
@@ -58,6 +61,27 @@ impl Group {
     /// Follows the wish in an append of the leader of `term`.
     pub(super) fn hear_wish_for_reports(&mut self, term: u64, is_wanted: bool) {
         self.written.asked_in = if is_wanted { term } else { 0 };
+    }
+
+    /// Has its entries flushed at once, because a read waits for that.
+    pub(super) fn hurry_flush(&mut self) {
+        let last = self.last();
+        if self.wants_written()
+            && !self.has_written_all()
+            && last != self.written.hurried
+            && let Some(log) = &mut self.raft_log
+        {
+            self.written.hurried = last;
+            log.append(self.node.store().last().0, false);
+        }
+    }
+
+    /// A get at this follower waits for the commit of its entries. A question for the read index
+    /// makes all members flush, and its answer tells of the commit.
+    pub fn hurry_commit(&mut self, now: Now) {
+        if self.wants_written() && self.committed() < self.last().0 {
+            self.ask_for_read_index(now);
+        }
     }
 
     /// Reports the entries that the kernel has got since the last call.

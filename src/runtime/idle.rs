@@ -54,6 +54,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// How long waking takes, roughly. On bare metal it is a tenth of this, in a virtual machine up to
 /// the double.
 const WAKING_TAKES: Duration = Duration::from_micros(30);
+/// A spin for the disk may last so many times longer, which covers the flush of a fast one.
+const DISK_SPIN_FACTOR: u32 = 6;
 const ODDS_MAX: i8 = 16;
 /// From here on, the shard spins.
 const ODDS_GOOD: i8 = 8;
@@ -225,6 +227,15 @@ impl Idle {
         self.awaits_disk = true;
     }
 
+    fn spin_budget(&self) -> Duration {
+        self.idle_policy.spin
+            * if self.awaits_disk {
+                DISK_SPIN_FACTOR
+            } else {
+                1
+            }
+    }
+
     /// The odds for the present idle period.
     fn odds(&mut self) -> &mut i8 {
         match self.awaits_disk {
@@ -240,7 +251,7 @@ impl Idle {
         if self.idle_policy.spin.is_zero() || !is_promising {
             return None;
         }
-        let came = clock.spin(self.idle_policy.spin, has_work);
+        let came = clock.spin(self.spin_budget(), has_work);
         self.note(came);
         // Otherwise the idle period goes on with a sleep.
         self.awaits_disk &= !came;
@@ -249,7 +260,7 @@ impl Idle {
 
     /// Learns from a sleep whether a spin would have been enough.
     pub(super) fn slept(&mut self, asleep: Duration) {
-        self.note(asleep < self.idle_policy.spin + WAKING_TAKES);
+        self.note(asleep < self.spin_budget() + WAKING_TAKES);
         self.awaits_disk = false;
     }
 

@@ -295,6 +295,7 @@ impl EarlyLog {
                 Chore::Make {
                     file,
                     is_needed: false,
+                    is_prewritten: true,
                 },
             ));
         }

@@ -25,6 +25,9 @@ use trunkline_log::FileError;
 
 const BLOCK_BYTES: u64 = BLOCK as u64;
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The first write to allocated space also changes metadata. From this length on, that costs less
+/// than to write the space with zeros in advance.
+const LARGE_BATCH_BYTES: u64 = 128 << 10;
 /// With so many files in use, the entries in the oldest one have mostly been stored.
 const USED_FILES: usize = 3;
 /// Files grow if one lasts less than this for each stream that its retirement hurries. They grow no
@@ -50,6 +53,8 @@ pub(crate) struct FileRing {
     file_bytes_min: u64,
     /// The length that files should have at the present rate of writes.
     pace: u64,
+    /// The mean length of the last batches.
+    batch_bytes: u64,
     /// The oldest first. The last one is the head.
     used: VecDeque<File>,
     spares: Vec<File>,
@@ -132,6 +137,7 @@ impl FileRing {
             bytes_max: settings.bytes_max,
             file_bytes_min,
             pace: file_bytes_min,
+            batch_bytes: 0,
             used: VecDeque::new(),
             spares: Vec::new(),
             leaving: Vec::new(),
@@ -303,6 +309,7 @@ impl FileRing {
             "a batch shares no block with the next one"
         );
         head.end += bytes;
+        self.batch_bytes = (3 * self.batch_bytes + bytes) / 4;
         head.written = head.written.max(head.end);
         self.announcing = spares;
         (head.name, offset)
@@ -491,7 +498,15 @@ impl FileRing {
             ..self.name
         };
         self.making = Some(file);
-        outputs.chore(Purpose::Make(file), Chore::Make { file, is_needed });
+        let is_prewritten = self.batch_bytes < LARGE_BATCH_BYTES;
+        outputs.chore(
+            Purpose::Make(file),
+            Chore::Make {
+                file,
+                is_needed,
+                is_prewritten,
+            },
+        );
     }
 
     /// Why no file comes for a record that waits for one.

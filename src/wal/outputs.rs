@@ -74,7 +74,12 @@ pub enum Chore {
     /// Make the file, filled with zeros, and [`crate::DIRECTORY`] if that is not there. The file
     /// gets its name when it is whole. After a failure, leave no file. It may take the reserve of a
     /// full disk only if it `is_needed`: purges and acks depend on that reserve.
-    Make { file: FileName, is_needed: bool },
+    /// Unless it `is_prewritten`, the file system may only allocate the space.
+    Make {
+        file: FileName,
+        is_needed: bool,
+        is_prewritten: bool,
+    },
     /// Make or replace a file with this content, in one step.
     Put { file: FileName, bytes: Vec<u8> },
     /// Overwrite the first bytes of the file with zeros. They are whole blocks.

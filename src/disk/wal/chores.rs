@@ -48,7 +48,11 @@ impl ChoreJob {
         let (store, root) = (&disk.store, disk.store.path());
         let mut made = None;
         let result = match &self.chore {
-            Chore::Make { file, is_needed } => {
+            Chore::Make {
+                file,
+                is_needed,
+                is_prewritten,
+            } => {
                 let path = path_of(root, *file);
                 let mut make = || {
                     create_directory(disk)?;
@@ -56,7 +60,7 @@ impl ChoreJob {
                         true => store
                             .begin_early_logs()
                             .and_then(|()| WalFile::make_cached(&path, file.bytes())),
-                        false => WalFile::make(&path, file.bytes()),
+                        false => WalFile::make_with(&path, file.bytes(), *is_prewritten),
                     };
                     made = Some((*file, open?));
                     Ok(())

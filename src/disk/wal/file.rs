@@ -3,7 +3,9 @@
 
 use super::directory::UNFINISHED;
 use crate::removal::remove_file;
-use rustix::fs::{AtFlags, CWD, IFlags, StatxFlags, ioctl_setflags, statx};
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, IFlags, StatxFlags, fallocate, ioctl_setflags, statx,
+};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -35,6 +37,11 @@ pub struct WalFile {
 impl WalFile {
     /// Makes a file of zeros, durably. After a failure there is none.
     pub fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
+        WalFile::make_with(path, bytes, true)
+    }
+
+    /// Unless it `is_prewritten`, its space is only allocated, where direct writes can use that.
+    pub(super) fn make_with(path: &Path, bytes: u64, is_prewritten: bool) -> io::Result<WalFile> {
         let directory = File::open(path.parent().expect("the file is in the store"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
         let may_be_direct = kind.is_ok_and(|kind| DIRECT_FILE_SYSTEMS.contains(&kind));
@@ -51,7 +58,12 @@ impl WalFile {
             }
             // Some file systems take only direct writes that are longer than a batch may be.
             write_zeros(&filled, BLOCK as u64)?;
-            write_zeros(&filled, bytes)?;
+            if is_prewritten
+                || !is_direct
+                || fallocate(&filled, FallocateFlags::empty(), 0, bytes).is_err()
+            {
+                write_zeros(&filled, bytes)?;
+            }
             filled.sync_all()?;
             fs::rename(&unfinished, path)?;
             directory.sync_all()?;

@@ -42,6 +42,8 @@ pub(crate) struct CommitWriter {
     durable: u64,
     durable_next: Sequence,
     durable_last_time: u64,
+    /// Batches since the log was opened.
+    batches: u32,
     /// Batches that failed, one after the other.
     failures: u32,
     fault: Option<FileError>,
@@ -64,9 +66,11 @@ pub(crate) struct CommitBatch {
 /// [`ALLOCATED_UNIT`]. No limit counts that space, so it is little.
 const ALLOCATED_PART: u32 = 16;
 const ALLOCATED_UNIT: u32 = 16 << 10;
-/// A batch that reserves space waits for a flush. So if the others do not, a file doubles, up to
-/// this step.
-const EARLY_ALLOCATED_MAX: u32 = 1 << 20;
+/// A batch that reserves space passes the WAL by, and waits for the journal of the file system. So
+/// a log that has had so many batches reserves enough for as many again, within limits. If the
+/// others wait for no flush, it doubles its file.
+const ALLOCATED_BATCHES: u32 = 32;
+const ALLOCATED_AHEAD_MAX: u32 = 1 << 20;
 
 impl CommitBatch {
     pub(crate) fn bytes(&self) -> u64 {
@@ -211,13 +215,13 @@ impl CommitWriter {
             works.extend([(number, Work::Make), (number, Work::SyncDirectory)]);
         }
         if end > file.allocated {
-            let least = if self.is_early {
-                end.min(EARLY_ALLOCATED_MAX)
-            } else {
-                0
+            let wanted = match self.is_early {
+                _ if self.batches < ALLOCATED_BATCHES => 0,
+                true => end,
+                false => (end / 2).min((end - start).saturating_mul(ALLOCATED_BATCHES)),
             };
-            file.allocated =
-                (end + least.max(end / ALLOCATED_PART)).next_multiple_of(ALLOCATED_UNIT);
+            let ahead = wanted.min(ALLOCATED_AHEAD_MAX).max(end / ALLOCATED_PART);
+            file.allocated = (end + ahead).next_multiple_of(ALLOCATED_UNIT);
             let bytes = file.allocated;
             works.push((number, Work::Allocate { bytes }));
         }
@@ -240,7 +244,7 @@ impl CommitWriter {
         self.durable = batch.changes;
         self.durable_next = batch.next;
         self.durable_last_time = batch.last_time;
-        self.failures = 0;
+        (self.failures, self.batches) = (0, self.batches.saturating_add(1));
         let file = segments.file_mut(batch.file);
         let file = file.expect("a segment stays while its batch is in flight");
         assert_eq!(

@@ -14,8 +14,9 @@ const BATCH_BYTES_MAX: u64 = 2 << 20;
 /// Owners have this long to store their entries, before the WAL writes them again.
 const PATIENCE: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// Batches for which no owner waits are at least so far apart. Each costs processor time.
-const FLUSH_EVERY: Duration = Duration::from_millis(1);
+/// Batches for which no owner waits are at least so far apart. With 1 ms, their threads and
+/// interrupts cost a waiting client a quarter of its rate on two cores.
+const FLUSH_EVERY: Duration = Duration::from_millis(5);
 
 impl<O: Copy + Ord> Wal<O> {
     pub(super) fn timer(&self) -> Now {

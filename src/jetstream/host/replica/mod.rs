@@ -283,6 +283,9 @@ impl StreamReplica {
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
             let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
             wake = wake.min(replica.group.announce_commit(now));
+            if self.reads.next_time() < Now::NEVER {
+                replica.group.hurry_commit(now);
+            }
             for (peer, frame) in replica.group.outbox.drain(..) {
                 let to = Address {
                     cluster: cluster.known_peers.cluster,
