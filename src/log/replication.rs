@@ -156,6 +156,18 @@ impl Replication {
         Position(lead.map_or(self.position, |lead| lead.answered().position))
     }
 
+    /// Whether the changes up to this position are committed. It is not enough to release them.
+    pub fn is_committed(&self, position: Position) -> bool {
+        let lead = self.lead.as_ref();
+        lead.is_none_or(|lead| position.0 <= lead.committed.position)
+    }
+
+    /// Whether an entry is closed, and not committed.
+    pub fn has_closed_entries(&self) -> bool {
+        let mut closed = self.lead.iter().flat_map(|lead| &lead.closed);
+        closed.any(|it| it.read == 0)
+    }
+
     pub(crate) fn position_of(&self, sequence: Sequence) -> Position {
         let Some(lead) = &self.lead else {
             return self.end();
@@ -208,7 +220,7 @@ impl Replication {
 
     /// The entries that are closed, and neither committed nor released, each with its end and
     /// its index.
-    pub fn uncommitted_entries(&self) -> Vec<(Position, u64)> {
+    pub fn unanswered_entries(&self) -> Vec<(Position, u64)> {
         let closed = self
             .lead
             .iter()

@@ -9,6 +9,7 @@ use trunkline_disk::offline::copying::{list_whole, read_messages};
 use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_disk::replay::Replay;
 use trunkline_jetstream::portable::PortableStream;
+use trunkline_log::EARLY_SEQUENCES_MAX;
 use trunkline_log::{Log, NewMessage, Sequence, StreamDirectory};
 use trunkline_os::clock::unix_seconds;
 
@@ -67,20 +68,25 @@ impl OwnStore {
             path,
             replay,
         };
-        let Checked { opened, faults, .. } = check_log(found, files);
+        let Checked {
+            opened,
+            faults,
+            unflushed_end,
+            ..
+        } = check_log(found, files);
         let Some(log) = opened.map(|opened| opened.log) else {
             return Err(faults.join("; ").into());
         };
-        for fault in replay.faults().chain(&faults) {
+        for fault in replay.faults().chain(&faults).chain(&unflushed_end) {
             findings.lose(fault)?;
         }
-        Ok(
-            PortableStream::of(&log, trunkline_disk::SERVICES).map(|stream| OwnReader {
-                files,
-                log,
-                stream,
-            }),
-        )
+        let Some(mut stream) = PortableStream::of(&log, trunkline_disk::SERVICES) else {
+            return Ok(None);
+        };
+        if unflushed_end.is_some() {
+            stream.last += EARLY_SEQUENCES_MAX;
+        }
+        Ok(Some(OwnReader { files, log, stream }))
     }
 
     pub(super) fn create(

@@ -4,13 +4,14 @@
 use super::client::{Client, EMPTY, stream_config, text};
 use super::files;
 use super::repeats::Repeats;
-use super::samples::{pack, sample_of};
+use super::samples::{pack, sample_of, store_command};
 use crate::support::Folder;
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::trunkline;
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use trunkline::wal::FileName;
 
 const LOSS: &str = "may have lost messages from";
@@ -121,6 +122,43 @@ fn a_power_cut_of_all_servers_is_reported_and_skips_sequences() {
             )
         });
     }
+}
+
+#[test]
+fn the_commands_of_the_store_pass_a_loss_on() {
+    let mut cluster = start(1, "durability: written");
+    let last = publish_and_end(&mut cluster, "KILL");
+    lose_page_cache(&cluster[0]);
+    let (store, report) = (cluster[0].store(), format!("{LOSS} {} on", last + 1));
+    let (code, said) = store_command("check", store);
+    assert!(code == Some(0) && said.contains(&report), "{said}");
+
+    let copy = Folder::create().expect("a folder");
+    files::copy(store, copy.path());
+    let mut migrate = Command::new(trunkline().command().get_program());
+    migrate
+        .args(["migrate", "--back", "--accept-loss", "-js", "-sd"])
+        .arg(copy.path());
+    let said = format!("{:?}", migrate.output().expect("the program runs"));
+    let skipped = format!("to {}", last + 65_536);
+    assert!(said.contains(&report) && said.contains(&skipped), "{said}");
+
+    // Without damage, a repair only completes the segments.
+    store_command("repair", store);
+    for path in files::files(store) {
+        let mut bytes = fs::read(&path).expect("a file");
+        if let Some(at) = memchr::memmem::find(&bytes, b"earlier") {
+            bytes[at] ^= 1;
+            fs::write(&path, bytes).expect("a file");
+        }
+    }
+    let (_, said) = store_command("repair", store);
+    assert!(said.contains("repaired,"), "{said}");
+    start_again(&mut cluster);
+    assert_eq!(
+        cluster[0].client().store("S.a", &[], "later"),
+        last + 1 + 65_536
+    );
 }
 
 fn in_force(client: &mut Client, name: &str, mut fields: Value) -> Value {

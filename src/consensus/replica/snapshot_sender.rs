@@ -256,7 +256,9 @@ impl SnapshotSender {
     fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
         while self.sent < self.taken + PIECES_IN_FLIGHT_MAX
             && let Some((position, index, slice)) = self.slices.front_mut()
-            && *position <= log.durable()
+            && log
+                .replication()
+                .is_some_and(|own| own.is_committed(*position))
             && *index <= group.committed()
         {
             if self.sent == self.taken {
@@ -288,8 +290,10 @@ impl Point {
     /// `None` unless the log stands between two entries, and `member` is in its group there.
     fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
         let (applied, is_leading) = (log.applied(), log.is_leading());
-        let has_entries_out =
-            || (log.replication()).is_some_and(|own| !own.uncommitted_entries().is_empty());
+        let has_entries_out = || {
+            log.replication()
+                .is_some_and(|own| own.has_closed_entries())
+        };
         let index = match is_leading {
             true if has_entries_out() => group.last().0,
             // Any later entry changes only the members, and its commit may need this very member.

@@ -16,8 +16,8 @@ use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
 use trunkline_log::{
-    Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
-    Report, Step, Work,
+    Checkpoint, Doubt, EARLY_SEQUENCES_MAX, FileError, FileNumber, FileOp, FileResult, LOSS_STATE,
+    LogState, Opened, Opening, Report, Step, Work,
 };
 
 /// Checks all streams. Returns whether they are good.
@@ -75,6 +75,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         let Checked {
             opened,
             faults,
+            unflushed_end,
             notes,
         } = check_log(
             found,
@@ -107,7 +108,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
             damaged += 1;
             say(&format!("    in {}", path.display()));
         }
-        for line in faults.iter().chain(&notes) {
+        for line in faults.iter().chain(&unflushed_end).chain(&notes) {
             say(&format!("    {line}"));
         }
         if is_lost {
@@ -129,6 +130,9 @@ pub struct Checked {
     pub opened: Option<Opened>,
     /// What is lost or damaged.
     pub faults: Vec<String>,
+    /// The report of a power cut with `durability: written`, if the stream has not yet skipped the
+    /// sequences.
+    pub unflushed_end: Option<String>,
     /// What a crash may leave, and what does no harm.
     notes: Vec<String>,
 }
@@ -173,6 +177,14 @@ pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
     checked.add_report(&opened.report);
     if !of.store.is_internal(&found.directory) {
         checked.check_stream(&found, of, &opened);
+    }
+    if opened.states.contains_key(LOSS_STATE) || of.replay.has_unflushed_end(of.path) {
+        let next = opened.log.next_sequence();
+        checked.unflushed_end = Some(format!(
+            "it may have lost messages from {next} on, which were written and not flushed at a \
+             power cut. Its next sequence is {}",
+            next + EARLY_SEQUENCES_MAX
+        ));
     }
     for other in found.others {
         let name = other.file_name().unwrap_or_default().to_string_lossy();

@@ -26,6 +26,7 @@ const _: () = assert!(DEFERRED_MESSAGES_MAX <= trunkline_log::EARLY_SEQUENCES_MA
 pub(super) struct Loss {
     stream: PathBuf,
     end_mark: Vec<u8>,
+    is_damage: bool,
 }
 
 impl Loss {
@@ -46,6 +47,13 @@ impl Loss {
 }
 
 impl Replay {
+    /// Whether a power cut may have taken the last messages of the stream in this directory.
+    pub(crate) fn has_unflushed_end(&self, stream: &Path) -> bool {
+        self.losses
+            .iter()
+            .any(|it| it.stream == stream && !it.is_damage)
+    }
+
     pub(super) fn find_losses(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
         if self.wal.damage.is_empty() && self.wal.suspect.is_empty() {
             return Ok(());
@@ -82,6 +90,7 @@ impl Replay {
                 self.loss_reports.extend(is_damaged.then_some(report));
                 self.losses.push(Loss {
                     stream: path,
+                    is_damage: is_damaged,
                     end_mark,
                 });
             }

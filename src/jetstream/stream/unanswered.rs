@@ -141,7 +141,7 @@ impl Stream {
         }
         let (confirmations, pulls) = core.consumers.take_unanswered(&core.log);
         let [early, ordered] = std::mem::take(&mut core.replies).into_queues();
-        let entries = core.log.replication().map(|own| own.uncommitted_entries());
+        let entries = core.log.replication().map(|own| own.unanswered_entries());
         let unanswered = Unanswered {
             queues: [early, ordered, confirmations],
             committed: core.log.durable(),

@@ -93,6 +93,13 @@ impl EndMark {
         let Some(mark) = mark_of(orders.directory.number, segments, writer.durable_end()) else {
             return;
         };
+        // Until the log has skipped the lost sequences on the disk, only the mark tells of them.
+        if self
+            .written
+            .is_some_and(|it| it.salt == UNFLUSHED_END && it.base > mark.base)
+        {
+            return;
+        }
         let before = self.written.replace(mark);
         if before == Some(mark) {
             return;

@@ -43,7 +43,11 @@ impl Log {
     /// Lets [`Log::end`] become durable only when all changes so far are flushed. It may move that.
     pub fn require_flush(&mut self) {
         match (&mut self.replication, &mut self.files) {
-            (Some(own), Some(files)) if files.writer.is_early => own.require_commit(),
+            (Some(own), Some(files))
+                if files.writer.is_early || !own.is_committed(own.durable()) =>
+            {
+                own.require_commit()
+            }
             (None, Some(files)) => {
                 self.changes += u64::from(files.writer.require_flush(self.changes))
             }

@@ -309,6 +309,23 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
     }
 }
 
+#[test]
+fn a_stop_before_the_skip_keeps_the_mark_of_an_unflushed_end() {
+    let mut run = Run::new(1);
+    run.store_any();
+    run.write_batch(&mut [0; 3]);
+    run.disk
+        .put(FileNumber::END_MARK, run.log.end_mark_beyond(100, false));
+    for _ in 0..2 {
+        run.disk.kill();
+        let opened = run.open();
+        assert!(opened.states.contains_key(LOSS_STATE));
+        run.log = opened.log;
+        run.log.upkeep().mark_end();
+        run.settle();
+    }
+}
+
 /// A deleted stream leaves nothing behind, whatever was on its way.
 #[test]
 fn a_deleted_stream_is_gone_when_it_says_so() {

@@ -41,6 +41,8 @@ struct Test {
     crashes: u32,
     /// Whether each replica has been seen to receive a snapshot.
     has_received: [bool; 3],
+    /// No frame reaches this replica.
+    deaf: Option<usize>,
 }
 
 impl Test {
@@ -57,6 +59,7 @@ impl Test {
             mutations: 0,
             crashes: 0,
             has_received: [false; 3],
+            deaf: None,
         }
     }
 
@@ -85,7 +88,7 @@ impl Test {
                 frame[at] = frame[at].wrapping_add([1, 2, 128, 255][self.rng.below(4) as usize]);
             }
             for is_delivered in [!self.is_one_in(self.losses), self.is_one_in(self.losses)] {
-                if is_delivered {
+                if is_delivered && self.deaf != Some(place) {
                     self.trio.deliver(place, &frame);
                 }
             }
@@ -166,6 +169,26 @@ impl Test {
         self.trio.cut_off(None);
         place
     }
+}
+
+/// A power cut may take back what a leader has released, but not what a member has copied.
+#[test]
+fn a_copy_has_nothing_that_is_released_and_not_committed() {
+    let mut test = Test::new(Storage::File, 1);
+    test.catch_up_and_compare();
+    let place = test.leave_behind(|_| {});
+    test.run_until("a snapshot begins", 0, |trio| {
+        trio.nodes[place].replica.is_receiving()
+    });
+    test.deaf = test.trio.leader().map(|leader| 3 - leader - place);
+    let released = test.leader().store_payload(b"released");
+    for _ in 0..20 {
+        test.round(0);
+        test.leader().log.replicator().release(u64::MAX, 0);
+        assert!(test.trio.nodes[place].owner.log.next_sequence() <= released);
+    }
+    test.deaf = None;
+    test.catch_up_and_compare();
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::service::Services;
 use super::sourcing::{POSITIONS, are_positions};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
+use trunkline_log::LOSS_STATE;
 use trunkline_log::{MARK_STATE, SavedState};
 
 pub use repair::{RepairedStates, States};
@@ -22,7 +23,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool 
         None if name == POSITIONS => are_positions(saved),
         None => match services.of_state(name) {
             Some(format) => (format.is_readable)(saved),
-            None => name == MARK_STATE || progress(saved).is_some(),
+            None => [MARK_STATE, LOSS_STATE].contains(&name) || progress(saved).is_some(),
         },
     }
 }

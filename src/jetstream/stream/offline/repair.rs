@@ -12,6 +12,7 @@ use crate::stream::saved::{Created, Damage, STREAM, config_of, consumer_of, read
 use crate::stream::service::Services;
 use crate::stream::sourcing::POSITIONS;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::LOSS_STATE;
 use trunkline_log::{Doubt, Log, Report, SavedState};
 
 pub type States = BTreeMap<Box<[u8]>, SavedState>;
@@ -72,6 +73,7 @@ impl RepairedStates {
         let mut damage = Damage::default();
         damage.is_unconfirmed = own.damage.is_unconfirmed || config_in(found).is_none();
         damage.offline_consumers = own.damage.offline_consumers;
+        damage.loss = own.damage.loss;
         // The log may have lost all records of a consumer.
         let has_gaps = damage.is_unconfirmed || !report.gaps.is_empty();
         let elsewhere = others.iter().filter(|_| has_gaps).flat_map(|it| it.keys());
@@ -107,6 +109,7 @@ impl RepairedStates {
                 .remove_entry(POSITIONS)
                 .filter(|(name, saved)| is_readable(name, saved, services)),
         );
+        kept.extend(states.remove_entry(LOSS_STATE));
         own.damage = damage;
         kept.insert(STREAM.into(), whole(json::write(&own)));
         Ok(RepairedStates {
