@@ -7,7 +7,7 @@
 //! | `group` | one member of a group: frames in and out, proposals, writes |
 //! | `timers` | when a member ticks, campaigns and quiesces |
 //! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
-//! | `replication_progress` | whether a leader's entries still move on narrow links |
+//! | `stall_detection` | whether a leader's entries still move on narrow links |
 //! | `election_priority` | keeps members from spoiling each other's elections |
 //! | `debug_log` | the reasons for elections, for the server's debug log |
 //! | `forks` | notices a member whose committed entries are not its leader's |
@@ -52,7 +52,7 @@ mod proposal_parts;
 mod raft_log;
 mod read_index;
 pub mod replica;
-mod replication_progress;
+mod stall_detection;
 mod suspect_members;
 mod timeouts;
 mod timers;

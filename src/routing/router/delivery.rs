@@ -7,7 +7,7 @@
 //! Invariant: a delivery is counted once, whether it is observed or not.
 
 use super::delivery_hooks::{Miss, Watch};
-use super::delivery_reports::{Asked, Observed};
+use super::observed_deliveries::{Asked, Observed};
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
 use super::queue_batch::Shares;
 use super::queue_choice::{LinkScope, RemoteMember};

@@ -2,9 +2,9 @@
 //! `link_delivery` has their messages.
 
 use super::announcer::Announcer;
-use super::interest_bootstrap::Preparation;
 use super::link_directory::Directory;
 use super::link_move::MovingLinks;
+use super::link_preparation::Preparation;
 use super::lost_requests::OpenRequests;
 use super::relay::{Edge, Relay};
 use super::remote_backpressure::RemoteHolds;

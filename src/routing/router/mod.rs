@@ -14,7 +14,7 @@
 //! | `links`, `announcer`, `link_delivery` | interest and messages between this server and others |
 //! | `queue_choice` | the shard or the link that gets a message for a queue group |
 //! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
-//! | `interest_bootstrap` | a shard learns what it needs for its first link |
+//! | `link_preparation` | a shard learns what it needs for its first link |
 //! | `remote_backpressure` | holds publishers for the streams of other servers |
 //! | `link_permissions` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
@@ -26,7 +26,7 @@
 //! | `client_move` | subscriptions and messages of connections that move to another shard |
 //! | `link_move` | the same for links |
 //! | `budget` | what routing may cost |
-//! | `delivery_reports`, `delivery_hooks` | deliveries that the log, clients or traces observe |
+//! | `observed_deliveries`, `delivery_hooks` | deliveries that the log, clients or traces observe |
 //!
 //! Each file about links owns one type with private fields, such as `Directory` or `ReplyRoutes`.
 //! Its steps that also need the interest, the lanes or the outboxes are functions of the router.
@@ -49,9 +49,7 @@ mod client_move;
 mod delivery;
 mod delivery_batch;
 mod delivery_hooks;
-mod delivery_reports;
 pub(crate) mod imported_pulls;
-pub mod interest_bootstrap;
 mod jetstream_permissions;
 mod lane_intake;
 mod link_delivery;
@@ -59,8 +57,10 @@ pub mod link_directory;
 pub mod link_mail;
 pub mod link_move;
 mod link_permissions;
+pub mod link_preparation;
 mod links;
 mod lost_requests;
+mod observed_deliveries;
 mod orphaned_requests;
 mod outbox;
 mod publish;
@@ -81,8 +81,8 @@ use crate::interest::{
 use crate::lanes::Lanes;
 use crate::router::relay::{remote_subscriptions, reply_routes};
 use delivery::Scratch;
-use delivery_reports::Observed;
 use imported_pulls::ImportedPulls;
+use observed_deliveries::Observed;
 use orphaned_requests::WaitingOrphans;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,7 +99,6 @@ pub use crate::links::LinkName;
 pub use delivery::{Copy, SINK_SEES_SHOWN};
 pub use delivery_batch::DeliveryBatch;
 pub use delivery_hooks::{Miss, Onward, Shown, Unwatched, Watch};
-pub use delivery_reports::{Asked, Delivery};
 pub use imported_pulls::{OtherResponders, PULL_MARK};
 pub use link_delivery::Routed;
 pub use link_directory::layer_of;
@@ -108,6 +107,7 @@ pub use link_move::{LinkMove, LinkRest, MovedLink, Touched};
 pub use link_permissions::{LeafPolicy, LinkTerms, SystemApi};
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
 pub use lost_requests::{LostRequest, RequestKind};
+pub use observed_deliveries::{Asked, Delivery};
 pub use outbox::{
     BacklogEntry, BacklogLimits, BacklogSource, Feeders, MovedOutbox, OutboxLimits, Outboxes,
     SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,

@@ -50,7 +50,7 @@ use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::Move;
 use trunkline_routing::router::{
-    Asked, Delivery, LinkRest, MovedLink, MovedOutbox, interest_bootstrap,
+    Asked, Delivery, LinkRest, MovedLink, MovedOutbox, link_preparation,
 };
 
 /// Connections that are between this shard and another one.
@@ -238,7 +238,7 @@ impl Sessions {
     fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
         let subscriptions = self.check_move(id, to)?;
         if self.route(id).is_some() && !self.router.links.is_prepared(to) {
-            interest_bootstrap::ask_to_prepare(&mut self.router, to);
+            link_preparation::ask_to_prepare(&mut self.router, to);
             return Err(Immovable::Busy);
         }
         let lanes = &self.router.lanes;

@@ -1,5 +1,5 @@
 //! The work of a shard for the links of other shards, and while it prepares for its own
-//! (`router::interest_bootstrap`). *Control path.*
+//! (`router::link_preparation`). *Control path.*
 
 use super::Effect;
 use super::sessions::Sessions;
@@ -13,7 +13,7 @@ use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
 use trunkline_routing::interest::LinkPlace;
 use trunkline_routing::links::{Family, LinkOrder};
 use trunkline_routing::router::{
-    LinkMail, LinkMove, OpenLink, interest_bootstrap, link_directory, link_mail, link_move,
+    LinkMail, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation,
 };
 
 /// Patterns that one slice of an introduction looks at.
@@ -75,7 +75,7 @@ impl Sessions {
                 link_directory::note_closed_link(router, LinkPlace { shard, slot })
             }
             LinkMail::Moved(news) => self.note_link_move(&news),
-            LinkMail::Prepare => interest_bootstrap::prepare(router),
+            LinkMail::Prepare => link_preparation::prepare(router),
             LinkMail::Introduce => {
                 router.links.note_reader(shard);
                 let earlier = self.waiting.links.introduction.take();
@@ -86,7 +86,7 @@ impl Sessions {
                     slot: 0,
                 });
             }
-            LinkMail::Introduced => interest_bootstrap::note_introduced(router, shard),
+            LinkMail::Introduced => link_preparation::note_introduced(router, shard),
             LinkMail::Prepared => router.links.note_prepared(shard),
             LinkMail::Order(number, order) => self.follow_link_order(number, &order),
             LinkMail::Reply(reply) => router.write_reply(&reply),
@@ -135,7 +135,7 @@ impl Sessions {
         if let Some(introduction) = self.waiting.links.introduction.take() {
             self.waiting.links.introduction = self.introduce_some(introduction);
         }
-        interest_bootstrap::go_on_preparing(&mut self.router);
+        link_preparation::go_on_preparing(&mut self.router);
         if self.router.links.takes_links()
             && let Some(id) = self.waiting.links.unopened.pop_front()
         {
@@ -153,7 +153,7 @@ impl Sessions {
             for _ in 0..PATTERNS_AT_ONCE {
                 own.pattern = own
                     .pattern
-                    .and_then(|id| interest_bootstrap::announce_again(&mut self.router, id));
+                    .and_then(|id| link_preparation::announce_again(&mut self.router, id));
             }
             return Some(own);
         }

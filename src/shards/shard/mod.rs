@@ -108,7 +108,7 @@ use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
 use trunkline_routing::links::LinkNews;
 use trunkline_routing::router::relay::reply_routes;
-use trunkline_routing::router::{Counters, Outboxes, Router, interest_bootstrap};
+use trunkline_routing::router::{Counters, Outboxes, Router, link_preparation};
 use trunkline_routing::services::{ServiceCounters, Services};
 
 // Another path to the module, for code outside this repository.
@@ -211,7 +211,7 @@ impl Shard {
             .interest
             .limit_cache(settings.options.look_ups_max(shards));
         if router.lanes.shard() != FIRST_LINK_SHARD {
-            interest_bootstrap::do_without_names(&mut router);
+            link_preparation::do_without_names(&mut router);
         }
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());

@@ -8,7 +8,7 @@ use crate::lanes::{self, Item, Sender};
 use crate::router::relay::remote_subscriptions;
 use crate::router::tests::route;
 use crate::router::{
-    Counters, LostRequest, OutboxLimits, SinkGate, interest_bootstrap, link_directory,
+    Counters, LostRequest, OutboxLimits, SinkGate, link_directory, link_preparation,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -234,7 +234,7 @@ fn a_publish_batch_has_the_effects_of_its_messages() {
             server
                 .routers
                 .iter_mut()
-                .for_each(|it| interest_bootstrap::do_without_names(it));
+                .for_each(link_preparation::do_without_names);
             for key in 0..4 {
                 let (shard, slot) = (rng.below(2), [SINK, SINK, CLIENT][rng.below(3) as usize]);
                 let pattern = PATTERNS[rng.below(12) as usize];

@@ -23,7 +23,7 @@ use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_routing::interest::Memo;
 use trunkline_routing::links::{LinkFacts, LinkKind};
 use trunkline_routing::router::{
-    Edge, OpenLink, Touched, Traffic, interest_bootstrap, link_directory,
+    Edge, OpenLink, Touched, Traffic, link_directory, link_preparation,
 };
 
 /// A leaf node waits for the answer to its `CONNECT`. It may send a few pings meanwhile.
@@ -129,7 +129,7 @@ impl Route {
             return Ok(());
         }
         if !context.router.links.takes_links() {
-            interest_bootstrap::prepare(context.router);
+            link_preparation::prepare(context.router);
             return Ok(());
         }
         self.stage = Stage::Open;
