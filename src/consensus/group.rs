@@ -70,6 +70,8 @@ pub struct Group {
     pub(super) rejected: Vec<Rejected>,
     /// The highest commit index that a leader has named since the start.
     leaders_commit: Option<u64>,
+    /// The last term whose leader has asked this member to take over.
+    pub handover_term: u64,
     /// Frames to send, each with the server of its receiver.
     pub outbox: Vec<(Peer, Frame)>,
     pub(super) commit_notice: CommitNotice,
@@ -174,6 +176,7 @@ impl Group {
             has_forked: false,
             rejected: Vec::new(),
             leaders_commit: None,
+            handover_term: 0,
             outbox: Vec::new(),
             commit_notice: CommitNotice::default(),
             debug_log,
@@ -433,6 +436,9 @@ impl Group {
         };
         if message.msg_type == MessageType::MsgAppend && is_current {
             self.leaders_commit = self.leaders_commit.max(Some(message.commit));
+        }
+        if message.msg_type == MessageType::MsgTimeoutNow && is_current {
+            self.handover_term = message.term;
         }
         let is_vote = message.msg_type == MessageType::MsgRequestVote && is_current;
         // Only a member that does not lead any more asks for votes.

@@ -32,8 +32,9 @@ pub(super) struct Pulls {
     look_at: Option<Now>,
     /// No look comes before, so that looks take a small part of the time.
     rest_until: Now,
-    /// The reply subjects of another leader, each with a blank behind it.
+    /// The reply subjects of another leader, each with a blank behind it, and the term of that one.
     inherited: String,
+    inherited_term: u64,
     /// While a new leader looks for their clients: when it does so next, and how often still.
     search: Option<(Now, u8)>,
 }
@@ -105,7 +106,7 @@ impl StreamReplica {
         let is_current = (self.member.as_ref()).is_some_and(|it| it.group.term() <= term);
         if is_current && replies.len() <= LIST_BYTES_MAX {
             let pulls = self.pulls.get_or_insert_default();
-            (pulls.inherited, pulls.search) = (replies, None);
+            (pulls.inherited, pulls.inherited_term, pulls.search) = (replies, term, None);
         }
     }
 
@@ -130,6 +131,11 @@ impl StreamReplica {
             return Now::NEVER;
         };
         if !pulls.inherited.is_empty() {
+            // A leader that hands over withdraws its list, but on a link that may be slower.
+            let member = self.member.as_ref();
+            if member.is_some_and(|it| it.group.handover_term == pulls.inherited_term) {
+                pulls.inherited.clear();
+            }
             pulls.search(view, clients);
         }
         if pulls.look_at.take_if(|at| *at <= now).is_some() {
