@@ -1,7 +1,7 @@
 //! `durability: written` with real processes. A copy of a store has another page cache, so it
 //! stands for a power cut here. `scripts/power-cuts` makes real ones.
 
-use super::client::{Client, EMPTY, stream_config, text};
+use super::client::{Client, EMPTY, payload, stream_config, text};
 use super::files;
 use super::repeats::Repeats;
 use super::samples::{pack, sample_of, store_command};
@@ -74,6 +74,8 @@ fn go_on(cluster: &mut Cluster, last: u64) -> (u64, Option<u64>) {
             && (cluster.members.len() == 1 || it["cluster"]["leader"].is_string())
     });
     assert_eq!(client.get("S", json!({"seq": last})), "the last one");
+    client.add_consumer("S", "C", json!({"deliver_policy": "last"}));
+    assert_eq!(payload(&client.fetch("S", "C", 1)[0]), "the last one");
     (
         client.store("S.a", &[], "later"),
         info["state"]["lost"]["msgs"][0].as_u64(),

@@ -12,6 +12,7 @@ pub(super) use ahead::Ahead;
 
 use super::Rest;
 use super::config::DeliverPolicy;
+use trunkline_log::EARLY_SEQUENCES_MAX;
 use trunkline_log::{Count, Filter, Found, Leading, Listing, Log, Sequence, SubjectId, Verdicts};
 
 #[derive(Debug)]
@@ -79,10 +80,15 @@ impl Cursor {
         let state = log.state();
         let end = state.last + 1;
         let mut work = Work::Done;
+        // Nobody has deleted the last message of a stream that has skipped sequences after a loss.
+        let has_skipped = || {
+            let skipped = end.saturating_sub(EARLY_SEQUENCES_MAX);
+            state.first < skipped && log.first_in(skipped, state.last).is_none()
+        };
         let next = match policy {
             DeliverPolicy::All => state.first,
             DeliverPolicy::New => end,
-            DeliverPolicy::Last if filter.is_all() => state.last,
+            DeliverPolicy::Last if filter.is_all() && !has_skipped() => state.last,
             DeliverPolicy::Last | DeliverPolicy::LastPerSubject => {
                 work = Work::Subjects {
                     at: Listing::default(),
