@@ -305,11 +305,12 @@ impl StateLocations {
     ///
     /// There is none while such files take less than twice the bytes of all states. Otherwise
     /// states that fill a file would be written anew without end: the new file has no messages
-    /// either.
+    /// either. A follower writes a state anew with its changes, so `bytes_with_changes` counts too.
     pub(super) fn in_empty_file(
         &self,
         segments: &Segments,
         emptied: &Emptied,
+        bytes_with_changes: u64,
     ) -> Option<Box<[u8]>> {
         let last = segments.back()?.number();
         let empty = emptied.newest_before(last)?;
@@ -321,7 +322,7 @@ impl StateLocations {
             {
                 held_bytes += u64::from(segments[index].content.end());
             }
-            if held_bytes > 2 * self.bytes {
+            if held_bytes > 2 * self.bytes.max(bytes_with_changes) {
                 return Some(name.into());
             }
         }

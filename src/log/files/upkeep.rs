@@ -33,7 +33,8 @@ impl Upkeep<'_> {
     pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
         let (files, segments) = (self.files.as_mut()?, &mut self.messages.segments);
         let (states, compactor) = (&mut files.states, &mut files.compactor);
-        let in_empty_file = states.in_empty_file(segments, &files.emptied);
+        let in_empty_file =
+            states.in_empty_file(segments, &files.emptied, files.checkpoints.values.bytes());
         in_empty_file
             .or_else(|| states.in_outdated_copy(segments, compactor, self.segment_bytes_max))
     }

@@ -146,3 +146,21 @@ fn a_copy_has_no_value_of_a_removed_state() {
     }
     assert!(!run.disk.has(VALUE));
 }
+
+#[test]
+fn a_state_whose_changes_fill_a_file_is_not_written_anew_without_end() {
+    let mut run = Run::new(1);
+    run.log.set_segment_bytes_max(1000);
+    run.log.put_state(b"a", b"");
+    (0..100).for_each(|_| run.log.change_state(b"a", &[0; 30]));
+    let rewrites = std::iter::from_fn(|| {
+        run.write_batch(&mut [0; 3]);
+        // This closes the full file.
+        run.log.put_state(b"b", b"");
+        run.write_batch(&mut [0; 3]);
+        let name = run.log.upkeep().outdated_state()?;
+        run.log.rewrite_state(&name);
+        Some(())
+    });
+    assert!(rewrites.take(20).count() < 20);
+}
