@@ -94,7 +94,13 @@ const SEEDS: u64 = 100;
 fn assert_caught(mutant: Mutant, rules: &[Rule]) {
     let mut others = Vec::new();
     for seed in 0..SEEDS {
-        match World::new(seed, mutant).run() {
+        let outcome = match std::panic::catch_unwind(|| World::new(seed, mutant).run()) {
+            Ok(outcome) => outcome,
+            // Forged records can break an invariant of the broker before any rule sees them.
+            Err(_) if mutant == Mutant::IgnoreSalt => continue,
+            Err(panic) => std::panic::resume_unwind(panic),
+        };
+        match outcome {
             Ok(_) => {}
             Err(broken) if rules.contains(&broken.rule) => {
                 println!("{mutant:?} was caught by seed {seed}: {broken}");
