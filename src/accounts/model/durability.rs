@@ -1,4 +1,4 @@
-//! What an acknowledgement of a file stream promises. *Control path.* Pure.
+//! The durability of a file stream: `flushed` or `written`. *Control path.* Pure.
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {

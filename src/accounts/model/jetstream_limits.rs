@@ -24,7 +24,7 @@ pub struct JetstreamLimits {
     /// server says. Each server takes this from its own configuration.
     #[serde(skip)]
     pub consistent_reads: Option<bool>,
-    /// The same for what an acknowledgement promises.
+    /// The default durability of its streams. `None` leaves that to the server.
     #[serde(skip)]
     pub durability: Option<Durability>,
 }

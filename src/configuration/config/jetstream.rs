@@ -56,7 +56,7 @@ pub struct Jetstream {
     pub strict: bool,
     /// Whether direct gets are consistent, unless their stream or its account says otherwise.
     pub consistent_reads: bool,
-    /// What an acknowledgement promises, unless its stream or its account says otherwise.
+    /// The durability of a stream, unless the stream or its account chooses one.
     pub durability: Option<Durability>,
     /// Limits of each stream and consumer. Zero means none.
     pub max_ack_pending: i64,

@@ -24,7 +24,7 @@ pub(super) const DROPPED_KEY: &str = "_nats.trunkline.dropped";
 /// This metadata key is added to answers, and never stored.
 pub(super) const WARNING_KEY: &str = "_nats.trunkline.warning";
 
-/// The same for the durability that is in force.
+/// The metadata key with which a stream's info shows the durability in force.
 pub(crate) const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
 
 /// The settings of one kind of asset.

@@ -24,7 +24,7 @@ pub struct ServerLimits {
     pub batch: BatchLimits,
     /// Whether direct gets are consistent, if neither the stream nor its account says.
     pub consistent_reads: bool,
-    /// The same for what an acknowledgement promises.
+    /// The durability of a stream, unless the stream or its account chooses one.
     pub durability: Durability,
     /// Files are flushed at an interval, whatever the durability.
     pub has_sync_interval: bool,

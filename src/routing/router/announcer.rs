@@ -109,7 +109,7 @@ impl Links {
         }
     }
 
-    /// What the links were told of interest whose end waits. It waits no longer.
+    /// Cancels the delayed end of an interest, and returns the weight that the links last got.
     fn take_fading(&mut self, change: &Change) -> Option<u32> {
         if self.announcer.fading.is_empty() {
             self.announcer.has_listed = !self.announcer.listing.is_empty();

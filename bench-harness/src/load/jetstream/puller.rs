@@ -30,7 +30,7 @@ pub(in crate::load) struct Puller {
     is_off: bool,
     /// Messages that were asked for and have not arrived.
     missing: u64,
-    /// What has arrived for a request with `max_bytes`, as the server counts it.
+    /// The bytes received for a request with `max_bytes`, as the server counts them.
     received_bytes: u64,
     asked_ns: u64,
 }

@@ -28,7 +28,7 @@ impl Owner for Run {
 
     fn take_over(&mut self) {
         self.model = self.contents();
-        // What a log writes to free a file would wear out a smaller one, and it would never rest.
+        // With smaller segments, the records that free one file would close the next, without end.
         self.log
             .set_segment_bytes_max(3000 + self.rng.below(18_000) as usize);
     }

@@ -80,7 +80,7 @@ impl Cursor {
         let state = log.state();
         let end = state.last + 1;
         let mut work = Work::Done;
-        // Nobody has deleted the last message of a stream that has skipped sequences after a loss.
+        // After a loss, a stream ends in skipped sequences. The cursor then searches before them.
         let has_skipped = || {
             let skipped = end.saturating_sub(EARLY_SEQUENCES_MAX);
             state.first < skipped && log.first_in(skipped, state.last).is_none()

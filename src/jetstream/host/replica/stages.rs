@@ -126,9 +126,10 @@ impl StreamReplica {
                 if saved.is_suspect() {
                     let (account, name) = (&self.assignment.account, self.assignment.name());
                     view.context.refusals.notices.push(format!(
-      "JetStream stream {name:?} of account {account:?} may lack what this server had \
-                         not flushed. An election that needs its vote waits up to a minute for all replicas"
-  ));
+                        "JetStream stream {name:?} of account {account:?} may lack what this \
+                         server had not flushed. An election that needs its vote waits up to a \
+                         minute for all replicas"
+                    ));
                 }
                 let group = Group::restored(
                     saved,
