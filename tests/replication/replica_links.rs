@@ -197,9 +197,14 @@ fn a_message_that_a_narrow_link_carries_for_long_gets_no_error() {
     // This is one part of an entry, so only the link knows of its progress.
     let (mut cluster, proxies, mut client) = narrowed(25_000);
     // Two followers may share the queue of one proxy, which leaves each without a byte for so long
-    // that it rightly takes the leader for dead.
-    let follower = (cluster.leader("S") + 1) % 3;
-    cluster[follower].stop("KILL");
+    // that it rightly takes the leader for dead. Bytes for a dead follower fill that queue too.
+    let leader = cluster.leader("S");
+    cluster[(leader + 1) % 3].stop("KILL");
+    eventually("the leader has no link to the dead follower", || {
+        let routes = cluster[leader].page("/routez")["num_routes"].clone();
+        let links = by_shard(&cluster[leader], "links");
+        require(routes == 4 && links == [1.0], format!("{routes} {links:?}"))
+    });
     client.begin("S.a", &[], &"x".repeat(250_000));
     let ack = client.any_answer(2 * PATIENCE).expect("an answer").json();
     assert!(ack["error"].is_null(), "{ack}");
