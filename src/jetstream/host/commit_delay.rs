@@ -24,6 +24,8 @@ use trunkline_log::Position;
 const DELAY_MAX: Duration = Duration::from_millis(20);
 /// So many messages come from windows, or from clients that keep the server busy during a flush.
 const MESSAGES_MAX: usize = 256;
+/// So many streams keep the server busy during a flush, too.
+const STREAMS_MAX: usize = 32;
 /// The longest pause lasts for two to the power of so many flushes.
 const PENALTY_MAX: u32 = 9;
 
@@ -51,7 +53,7 @@ impl CommitDelay {
     /// A stream has taken so many messages whose answers wait for a flush.
     #[inline]
     pub(super) fn note_messages(&mut self, stream: StreamId, count: usize, now: Now) {
-        if now < self.paused_until || self.messages > MESSAGES_MAX {
+        if now < self.paused_until || self.is_crowded() {
             return;
         }
         if !self.holds(stream) {
@@ -63,7 +65,12 @@ impl CommitDelay {
         }
     }
 
-    /// Whether the changes of a stream wait for the next round.
+    #[inline]
+    fn is_crowded(&self) -> bool {
+        self.messages > MESSAGES_MAX || self.held.len() > STREAMS_MAX
+    }
+
+/// Whether the changes of a stream wait for the next round.
     #[inline]
     pub(super) fn holds(&self, stream: StreamId) -> bool {
         self.held.contains(&stream)
@@ -88,7 +95,7 @@ impl CommitDelay {
             return;
         }
         let is_complete = self.flushing.is_empty() && self.missing == 0;
-        let is_crowded = self.messages > MESSAGES_MAX;
+        let is_crowded = self.is_crowded();
         if !is_complete && !is_crowded && now < self.deadline {
             self.has_delayed = true;
             return;

@@ -278,11 +278,7 @@ impl StreamHost {
             }
         }
         self.context.commit_delay.end_round(now, |id, end| {
-            let open = self
-                .streams
-                .key_of(id)
-                .and_then(|key| self.streams[key].as_open());
-            open.is_none_or(|it| it.stream.log().durable() >= end)
+            (self.streams.open_log(id)).is_none_or(|log| log.durable() >= end)
         });
         self.context.deletions.free_some();
         self.context.usage.settle();
@@ -402,14 +398,8 @@ impl StreamHost {
     /// Whether the small commit batches of a log may go through the write-ahead log.
     #[inline]
     pub(super) fn deferral(&self, log: LogId) -> Deferral {
-        let open = self
-            .streams
-            .key_of(log.stream())
-            .and_then(|key| self.streams[key].as_open());
-        match open
-            .map(|it| it.stream.log())
-            .filter(|it| !it.is_replicated())
-        {
+        let open = self.streams.open_log(log.stream());
+        match open.filter(|it| !it.is_replicated()) {
             Some(log) if log.files().is_batch_early() => Deferral::Written,
             Some(_) => Deferral::Flushed,
             None => Deferral::None,

@@ -9,13 +9,17 @@ use super::view::StreamView;
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Index, IndexMut};
+use trunkline_base::key_map::KeyMap;
 use trunkline_base::slab::Slab;
+use trunkline_log::Log;
 
 #[derive(Debug, Default)]
 pub(super) struct StreamTable {
     slots: Slab<StreamSlot>,
     by_name: BTreeMap<String, u32>,
     by_id: BTreeMap<StreamId, u32>,
+    /// Has the entries of `by_id`, for the look-up of each file order and result.
+    hashed_ids: KeyMap<StreamId, u32>,
 }
 
 impl Index<u32> for StreamTable {
@@ -44,7 +48,8 @@ impl StreamTable {
     ) -> u32 {
         let (id, name) = (slot.id, slot.name.clone());
         let key = self.slots.insert(slot);
-        let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
+        self.hashed_ids.insert(id, key);
+let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
         assert_eq!(before, (None, None), "two streams have one name or number");
         let mut view = self.view(key, context);
         view.subscribe_alone(subjects);
@@ -57,6 +62,7 @@ impl StreamTable {
         let id = slot.id;
         let key = self.slots.insert(slot);
         self.by_id.insert(id, key);
+        self.hashed_ids.insert(id, key);
         key
     }
 
@@ -64,6 +70,7 @@ impl StreamTable {
     pub(super) fn remove(&mut self, context: &mut HostContext, key: u32) {
         let slot = self.slots.remove(key).expect("it is removed once");
         self.by_id.remove(&slot.id);
+        self.hashed_ids.remove(slot.id);
         context.scheduler.forget(key, slot.wake);
     }
 
@@ -77,7 +84,13 @@ impl StreamTable {
     }
 
     pub(super) fn key_of(&self, id: StreamId) -> Option<u32> {
-        self.by_id.get(&id).copied()
+        self.hashed_ids.get(id).copied()
+    }
+
+    /// The log of a stream, if that is open.
+    #[inline]
+    pub(super) fn open_log(&self, id: StreamId) -> Option<&Log> {
+        Some(self[self.key_of(id)?].as_open()?.stream.log())
     }
 
     pub(super) fn key_named(&self, name: &str) -> Option<u32> {
