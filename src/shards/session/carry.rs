@@ -207,6 +207,7 @@ impl Carry {
     }
 
     /// Takes back a carried operation of which `taken` bytes were handled.
+    #[inline(always)]
     fn take_back(&mut self, carried: Vec<u8>, taken: usize, is_open: bool) {
         if taken < carried.len() {
             self.bytes = carried;

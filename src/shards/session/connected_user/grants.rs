@@ -42,7 +42,7 @@ impl ConnectedUser {
     }
 
     /// Bytes of the client are about to be handled.
-    #[inline]
+    #[inline(always)]
     pub(in crate::session) fn expire_passes(&mut self, context: &Context<'_>) {
         if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
             state.expire(context.now);
