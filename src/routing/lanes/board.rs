@@ -6,7 +6,7 @@
 //! reader then watches that lane until it has seen no debt and, after that, no parcel. So a lane
 //! that is neither posted nor watched has no parcel that any shard or client has acted on.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use super::atomic::{AtomicU64, Ordering};
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// One bit for each sender.
@@ -15,6 +15,10 @@ use trunkline_base::ids::{ShardId, ShardSet};
 pub(super) struct Board(AtomicU64);
 
 impl Board {
+    /// A shard with a single peer always watches it, which costs less.
+    pub(super) fn is_needed(shards: usize) -> bool {
+        shards != 2
+    }
     /// A reader that finds the sender here also sees what it has done before.
     #[inline]
     pub(super) fn post(&self, sender: ShardId) {

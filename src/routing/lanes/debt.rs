@@ -4,7 +4,7 @@
 //! A debt is one atomic number per lane. No shard waits for it. The sender writes it when a push
 //! goes to several shards, and when a lane is full. The receiver reads it once per drain.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use super::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 

@@ -7,7 +7,7 @@
 //! - Starting another drain loses nothing: what the last one left is still on its lane.
 //! - A drain that a debt has held is repeated with its old clock. Later debts cannot hold it again.
 
-use super::{Incoming, Lanes, Parcel};
+use super::{Board, Incoming, Lanes, Parcel};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, ShardSet};
 
@@ -56,7 +56,7 @@ struct Due {
 impl Drain {
     pub(super) fn new(own: ShardId, shards: u8) -> Drain {
         let mut always_watched = ShardSet::EMPTY;
-        if shards == 2 {
+        if !Board::is_needed(shards.into()) {
             always_watched.insert(ShardId(1 - own.0));
         }
         Drain {
@@ -71,10 +71,6 @@ impl Drain {
             feeder: None,
             fed: Fed::default(),
         }
-    }
-
-    pub(super) fn always_watches(&self, peer: ShardId) -> bool {
-        self.always_watched.contains(peer)
     }
 
     fn clear(&mut self) {

@@ -40,9 +40,9 @@
 //! debt after `e`. If `p` is still owed at that moment, the debt is not later than stamp(p), and
 //! `q` is not taken: a contradiction. So `p` is on its lane. The drain reads the lanes after the
 //! debts, so it sees `p`, and `p` has the earlier stamp. The order of stamps is an order of causes
-//! for two reasons. The monotonic clock is one clock for all cores. And from `e` to `q`, the news
-//! crosses from core to core at least once, which takes longer than the clock's resolution and
-//! longer than a core reorders its loads.
+//! because the monotonic clock is one clock for all cores, and ticks between `e` and `q`. News that
+//! takes a lane waits for a tick, by rule 3. News that passes a client takes several system calls,
+//! which is longer than a tick (40 ns on many ARM processors) and than a core reorders its loads.
 //!
 //! Bytes of clients are like parcels that are stamped when they are reaped. A driver reaps, reads
 //! the clock for the drain, drains, and ingests. While a debt holds a drain back
@@ -65,12 +65,15 @@
 //!
 //! With more than two shards, "the lanes" of a drain are those that `board` names. It is read after
 //! the clock, and again before the announcements.
+//!
+//! `board` and `debt` take their atomics from here, so that `tests/atomics` can give them loom's.
 
 mod announcements;
 mod board;
 mod debt;
 mod drain;
 mod parcel;
+mod peers;
 mod push;
 mod sender;
 
@@ -78,12 +81,10 @@ use crate::interest::InterestUpdate;
 use announcements::{Announced, Announcements};
 use board::Board;
 use bytes::Bytes;
-use debt::Debt;
 use drain::Drain;
+use peers::{Incoming, Mesh, Outgoing, Peer, Peers};
 use std::any::Any;
-use std::collections::VecDeque;
-use std::ops::{Index, IndexMut};
-use std::sync::Arc;
+use std::sync::{Arc, atomic};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
 use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
@@ -132,75 +133,6 @@ pub struct Lanes {
     drain: Drain,
 }
 
-/// By shard; `None` for the shard itself.
-#[derive(Debug)]
-struct Peers(Vec<Option<Peer>>);
-
-impl Peers {
-    fn get(&self, shard: ShardId) -> Option<&Peer> {
-        self.0.get(shard.index())?.as_ref()
-    }
-}
-
-impl Index<ShardId> for Peers {
-    type Output = Peer;
-
-    #[inline]
-    fn index(&self, shard: ShardId) -> &Peer {
-        self.get(shard).expect(OTHERS_ONLY)
-    }
-}
-
-impl IndexMut<ShardId> for Peers {
-    #[inline]
-    fn index_mut(&mut self, shard: ShardId) -> &mut Peer {
-        let peer = self.0.get_mut(shard.index()).and_then(Option::as_mut);
-        peer.expect(OTHERS_ONLY)
-    }
-}
-
-const OTHERS_ONLY: &str = "lanes lead to other shards only";
-
-/// Another shard, as this one sees it.
-#[derive(Debug)]
-struct Peer {
-    outgoing: Outgoing,
-    incoming: Incoming,
-    /// The open parcel.
-    messages: Parcel,
-    /// How much work the messages in the open parcel cause there, if it is much.
-    steps: usize,
-    /// The same for all parcels since the lane was last seen empty.
-    steps_before: usize,
-    /// Parcels of messages that found the lane full, oldest first.
-    waiting: VecDeque<Parcel>,
-    /// The content of the last [`Item::Passing`] for it.
-    passing: Vec<u8>,
-}
-
-/// The writing ends of the lanes to a peer.
-#[derive(Debug)]
-struct Outgoing {
-    messages: rtrb::Producer<Parcel>,
-    announcements: rtrb::Producer<Arc<Announced>>,
-    /// Bytes of announcements since their lane was last seen empty.
-    announced_bytes: usize,
-    /// Empty buffers come back to the shard that made them, so that it uses the same few again.
-    emptied: rtrb::Consumer<Vec<u8>>,
-    debt: Arc<Debt>,
-    /// The peer's board, and this shard. `None` if the peer always watches these lanes.
-    board: Option<(Arc<Board>, ShardId)>,
-}
-
-/// The reading ends of the lanes from a peer.
-#[derive(Debug)]
-struct Incoming {
-    messages: rtrb::Consumer<Parcel>,
-    announcements: rtrb::Consumer<Arc<Announced>>,
-    emptied: rtrb::Producer<Vec<u8>>,
-    debt: Arc<Debt>,
-}
-
 /// Makes the lanes of a server. Returns each shard's ends.
 pub fn build_for_server(shards: u8) -> Vec<Lanes> {
     build_with(shards, LANE_PARCELS, SMALL_ANNOUNCEMENTS)
@@ -212,9 +144,10 @@ pub fn build(shards: u8, parcels: usize) -> Vec<Lanes> {
 }
 
 fn build_with(shards: u8, parcels: usize, announcements: usize) -> Vec<Lanes> {
+    let mesh = Arc::new(Mesh::new(shards, parcels, announcements));
     let empty = |shard| Lanes {
         shard: ShardId(shard),
-        peers: Peers((0..shards).map(|_| None).collect()),
+        peers: Peers::new(ShardId(shard), Arc::clone(&mesh)),
         open: ShardSet::EMPTY,
         behind: ShardSet::EMPTY,
         uninformed: ShardSet::EMPTY,
@@ -222,52 +155,14 @@ fn build_with(shards: u8, parcels: usize, announcements: usize) -> Vec<Lanes> {
         burdened: ShardSet::EMPTY,
         stocked: ShardSet::EMPTY,
         unhurried: ShardSet::EMPTY,
-        board: Arc::default(),
+        board: mesh.board_of(ShardId(shard)),
         announcements: Announcements::default(),
         passing: Vec::new(),
         to_tell_passing: ShardSet::EMPTY,
         last_stamp: Now::ZERO,
         drain: Drain::new(ShardId(shard), shards),
     };
-    let mut ends: Vec<Lanes> = (0..shards).map(empty).collect();
-    for left in 0..ends.len() {
-        for right in left + 1..ends.len() {
-            let (there, from_left) = direction(&ends[left], &ends[right], parcels, announcements);
-            let (back, from_right) = direction(&ends[right], &ends[left], parcels, announcements);
-            ends[left].peers.0[right] = Some(Peer::new(there, from_right));
-            ends[right].peers.0[left] = Some(Peer::new(back, from_left));
-        }
-    }
-    ends
-}
-
-/// The lanes from one shard to another.
-fn direction(
-    sender: &Lanes,
-    reader: &Lanes,
-    parcels: usize,
-    announcements: usize,
-) -> (Outgoing, Incoming) {
-    let (to, from) = rtrb::RingBuffer::new(parcels);
-    let (announce_to, announced_from) = rtrb::RingBuffer::new(announcements);
-    let (emptied_to, emptied_from) = rtrb::RingBuffer::new(parcels);
-    let debt = Arc::<Debt>::default();
-    let has_to_post = !reader.drain.always_watches(sender.shard);
-    let outgoing = Outgoing {
-        messages: to,
-        announcements: announce_to,
-        announced_bytes: 0,
-        emptied: emptied_from,
-        debt: Arc::clone(&debt),
-        board: has_to_post.then(|| (Arc::clone(&reader.board), sender.shard)),
-    };
-    let incoming = Incoming {
-        messages: from,
-        announcements: announced_from,
-        emptied: emptied_to,
-        debt,
-    };
-    (outgoing, incoming)
+    (0..shards).map(empty).collect()
 }
 
 impl Lanes {
@@ -278,21 +173,21 @@ impl Lanes {
     /// The other shards.
     pub fn peers(&self) -> impl Iterator<Item = ShardId> + use<> {
         let own = self.shard;
-        let count = u8::try_from(self.peers.0.len()).unwrap_or(u8::MAX);
+        let count = u8::try_from(self.peers.shards()).unwrap_or(u8::MAX);
         (0..count).map(ShardId).filter(move |shard| *shard != own)
     }
 
     /// Announces to every other shard what this one wants. For one pattern and group, only the last
     /// state before a push is sent.
     pub fn announce(&mut self, wants: &InterestUpdate<'_>) {
-        if self.peers.0.len() > 1 {
+        if self.peers.shards() > 1 {
             self.announcements.put(wants);
         }
     }
 
     /// Announces a change. It is not merged with others, and keeps its order among them.
     pub fn announce_change(&mut self, wants: &InterestUpdate<'_>) {
-        if self.peers.0.len() > 1 {
+        if self.peers.shards() > 1 {
             self.announcements.append(wants);
         }
     }
@@ -326,8 +221,8 @@ impl Lanes {
     /// Notes how much work a message causes on another shard, if that is much for its size.
     #[cold]
     pub fn burden(&mut self, shard: ShardId, steps: usize) {
-        if let Some(Some(peer)) = self.peers.0.get_mut(shard.index()) {
-            peer.steps += steps;
+        if shard != self.shard && shard.index() < self.peers.shards() {
+            self.peers[shard].steps += steps;
         }
     }
 

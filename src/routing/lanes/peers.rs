@@ -1,0 +1,185 @@
+//! The lanes between two shards, which are made when the first of the two needs them. *Hot path:
+//! indexing.*
+//!
+//! Gain: the lanes of all pairs of 64 shards take 17 MiB, and an idle server uses a few of them.
+//!
+//! Invariant: the second shard of a pair gets the other ends of the lanes that the first has made.
+#![allow(
+    clippy::disallowed_types,
+    reason = "a shard takes the lock once for each peer, and holds it for some microseconds"
+)]
+
+use super::Parcel;
+use super::announcements::Announced;
+use super::board::Board;
+use super::debt::Debt;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Index, IndexMut};
+use std::sync::{Arc, Mutex, PoisonError};
+use trunkline_base::ids::ShardId;
+
+/// The other shards, by their numbers.
+#[derive(Debug)]
+pub(super) struct Peers {
+    own: ShardId,
+    connected: Box<[OnceCell<Box<Peer>>]>,
+    mesh: Arc<Mesh>,
+}
+
+/// The plan of all lanes of a server.
+#[derive(Debug)]
+pub(super) struct Mesh {
+    /// The room on a lane of messages, and on one of announcements.
+    parcels: usize,
+    announcements: usize,
+    boards: Vec<Arc<Board>>,
+    /// Ends that their shard has not needed yet, by that shard and its peer.
+    unclaimed: Mutex<BTreeMap<(ShardId, ShardId), Box<Peer>>>,
+}
+
+/// Another shard, as this one sees it.
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) outgoing: Outgoing,
+    pub(super) incoming: Incoming,
+    /// The open parcel.
+    pub(super) messages: Parcel,
+    /// How much work the messages in the open parcel cause there, if it is much.
+    pub(super) steps: usize,
+    /// That work for all parcels since the lane was last seen empty.
+    pub(super) steps_before: usize,
+    /// Parcels of messages that found the lane full, oldest first.
+    pub(super) waiting: VecDeque<Parcel>,
+    /// The content of the last [`super::Item::Passing`] for it.
+    pub(super) passing: Vec<u8>,
+}
+
+/// The writing ends of the lanes to a peer.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    pub(super) messages: rtrb::Producer<Parcel>,
+    pub(super) announcements: rtrb::Producer<Arc<Announced>>,
+    /// Bytes of announcements since their lane was last seen empty.
+    pub(super) announced_bytes: usize,
+    /// Empty buffers come back to the shard that made them, so that it uses the same few again.
+    pub(super) emptied: rtrb::Consumer<Vec<u8>>,
+    pub(super) debt: Arc<Debt>,
+    /// The peer's board, and this shard. `None` if the peer always watches these lanes.
+    pub(super) board: Option<(Arc<Board>, ShardId)>,
+}
+
+/// The reading ends of the lanes from a peer.
+#[derive(Debug)]
+pub(super) struct Incoming {
+    pub(super) messages: rtrb::Consumer<Parcel>,
+    pub(super) announcements: rtrb::Consumer<Arc<Announced>>,
+    pub(super) emptied: rtrb::Producer<Vec<u8>>,
+    pub(super) debt: Arc<Debt>,
+}
+
+impl Mesh {
+    pub(super) fn new(shards: u8, parcels: usize, announcements: usize) -> Mesh {
+        Mesh {
+            parcels,
+            announcements,
+            boards: (0..shards).map(|_| Arc::default()).collect(),
+            unclaimed: Mutex::default(),
+        }
+    }
+
+    pub(super) fn board_of(&self, shard: ShardId) -> Arc<Board> {
+        Arc::clone(&self.boards[shard.index()])
+    }
+
+    /// The ends of `own`. Each shard asks once for each peer.
+    #[cold]
+    fn connect(&self, own: ShardId, peer: ShardId) -> Box<Peer> {
+        assert_ne!(own, peer, "lanes lead to other shards only");
+        let mut unclaimed = self
+            .unclaimed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        unclaimed.remove(&(own, peer)).unwrap_or_else(|| {
+            let (there, from_own) = self.direction(own, peer);
+            let (back, from_peer) = self.direction(peer, own);
+            unclaimed.insert((peer, own), Box::new(Peer::new(back, from_own)));
+            Box::new(Peer::new(there, from_peer))
+        })
+    }
+
+    /// The lanes from one shard to another.
+    fn direction(&self, sender: ShardId, reader: ShardId) -> (Outgoing, Incoming) {
+        let (to, from) = rtrb::RingBuffer::new(self.parcels);
+        let (announce_to, announced_from) = rtrb::RingBuffer::new(self.announcements);
+        let (emptied_to, emptied_from) = rtrb::RingBuffer::new(self.parcels);
+        let debt = Arc::<Debt>::default();
+        let has_to_post = Board::is_needed(self.boards.len());
+        let outgoing = Outgoing {
+            messages: to,
+            announcements: announce_to,
+            announced_bytes: 0,
+            emptied: emptied_from,
+            debt: Arc::clone(&debt),
+            board: has_to_post.then(|| (self.board_of(reader), sender)),
+        };
+        let incoming = Incoming {
+            messages: from,
+            announcements: announced_from,
+            emptied: emptied_to,
+            debt,
+        };
+        (outgoing, incoming)
+    }
+}
+
+impl Peers {
+    pub(super) fn new(own: ShardId, mesh: Arc<Mesh>) -> Peers {
+        let connected = mesh.boards.iter().map(|_| OnceCell::new()).collect();
+        Peers {
+            own,
+            connected,
+            mesh,
+        }
+    }
+
+    /// The number of all shards, with this one.
+    #[inline]
+    pub(super) fn shards(&self) -> usize {
+        self.connected.len()
+    }
+
+    /// `None` if this shard has not used the lanes to and from that one.
+    pub(super) fn get(&self, shard: ShardId) -> Option<&Peer> {
+        self.connected.get(shard.index())?.get().map(Box::as_ref)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn connect(&self, shard: ShardId) -> &Peer {
+        self.connected[shard.index()].get_or_init(|| self.mesh.connect(self.own, shard))
+    }
+}
+
+impl Index<ShardId> for Peers {
+    type Output = Peer;
+
+    #[inline(always)]
+    fn index(&self, shard: ShardId) -> &Peer {
+        match self.connected[shard.index()].get() {
+            Some(peer) => peer,
+            None => self.connect(shard),
+        }
+    }
+}
+
+impl IndexMut<ShardId> for Peers {
+    #[inline(always)]
+    fn index_mut(&mut self, shard: ShardId) -> &mut Peer {
+        if self.connected[shard.index()].get().is_none() {
+            self.connect(shard);
+        }
+        let peer = self.connected[shard.index()].get_mut();
+        peer.expect("it is connected")
+    }
+}
