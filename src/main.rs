@@ -21,6 +21,7 @@ use trunkline::supervisor::{self, config_file};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    memory::refuse_huge_pages();
     memory::save_address_space();
     if let Some(function) = checksum::crc32c() {
         trunkline_log::lend_crc32c(function);

@@ -81,6 +81,16 @@ pub enum Directive {
     ShutDown,
 }
 
+impl Directive {
+    pub(super) fn has_socket(&self) -> bool {
+        use Directive::{Adopt, Host, Link, Place, ReplicaLink, TakeOver};
+        matches!(
+            self,
+            Adopt(_) | Place(_) | Host(..) | Link(_) | ReplicaLink(_) | TakeOver(_)
+        )
+    }
+}
+
 /// A new connection.
 #[derive(Debug)]
 pub struct Accepted {

@@ -1,27 +1,22 @@
 //! Wakes sleeping shards. Each has an eventfd that its ring watches. *Hot path, once per turn and
 //! peer.*
 //!
-//! Invariant: a sleeping shard wakes for everything that was put on its lanes or into its mailbox.
-//! A shard that wants to sleep first sets `is_asleep`, and then looks for work once more. A thread
-//! that brings work first puts it there, and then reads `is_asleep`. Both have a full fence in
-//! between, so at least one of the two notices the other.
-//!
-//! The exception is a shard without sessions, which sleeps through a few announcements. Otherwise
-//! each subscription would wake all cores. It sets `is_unused` before the same fence.
+//! `sleep_state` says why no shard sleeps through its work.
 
 use super::directive::Directive;
+use super::sleep_state::{Fenced, SleepState};
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, TrySendError, channel};
 use std::time::Duration;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// Directives that may wait for one shard. Only a burst of new connections comes close to it.
 const DIRECTIVES_MAX: usize = 4096;
-/// How often a task looks for room in a shard's mailbox.
+/// How often a sender looks for room in a shard's mailbox.
 const MAILBOX_WAIT: Duration = Duration::from_millis(1);
 
 /// How other threads reach each shard.
@@ -35,15 +30,29 @@ pub struct Doorbells {
 #[repr(align(128))]
 struct Bell {
     eventfd: OwnedFd,
-    is_asleep: AtomicBool,
-    /// The shard had no session when it last fell asleep.
-    is_unused: AtomicBool,
-    has_mail: AtomicBool,
-    mailbox: SyncSender<Directive>,
+    state: SleepState,
+    mailbox: Sender<Directive>,
+    /// The directives in the mailbox. A bounded channel would take its 350 KiB from the start.
+    unread: Arc<AtomicUsize>,
     /// Connections that have ended on the shard since its start.
     departed: AtomicU64,
     /// Connections that have come to the shard from others.
     moved_here: AtomicU64,
+}
+
+/// The shard's end of its mailbox.
+#[derive(Debug)]
+pub struct Directives {
+    mailbox: Receiver<Directive>,
+    unread: Arc<AtomicUsize>,
+}
+
+impl Directives {
+    pub(super) fn take(&self) -> Option<Directive> {
+        let directive = self.mailbox.try_recv().ok()?;
+        self.unread.fetch_sub(1, Ordering::Relaxed);
+        Some(directive)
+    }
 }
 
 impl Doorbells {
@@ -51,18 +60,21 @@ impl Doorbells {
     ///
     /// # Errors
     /// When the process is out of file descriptors.
-    pub fn new(count: u8) -> io::Result<(Doorbells, Vec<Receiver<Directive>>)> {
+    pub fn new(count: u8) -> io::Result<(Doorbells, Vec<Directives>)> {
         let mut bells = Vec::new();
         let mut mailboxes = Vec::new();
         for _ in 0..count {
-            let (mailbox, directives) = sync_channel(DIRECTIVES_MAX);
-            mailboxes.push(directives);
+            let (mailbox, directives) = channel();
+            let unread = Arc::default();
+            mailboxes.push(Directives {
+                mailbox: directives,
+                unread: Arc::clone(&unread),
+            });
             bells.push(Bell {
                 eventfd: eventfd(0, EventfdFlags::CLOEXEC)?,
-                is_asleep: AtomicBool::new(false),
-                is_unused: AtomicBool::new(false),
-                has_mail: AtomicBool::new(false),
+                state: SleepState::default(),
                 mailbox,
+                unread,
                 departed: AtomicU64::new(0),
                 moved_here: AtomicU64::new(0),
             });
@@ -81,12 +93,8 @@ impl Doorbells {
 
     /// Sends a directive to a shard. Returns it if the mailbox is full or the shard is gone.
     pub fn tell(&self, shard: ShardId, directive: Directive) -> Option<Directive> {
-        let bell = &self.shards[shard.index()];
-        match bell.mailbox.try_send(directive) {
-            Ok(()) => {
-                bell.announce_mail();
-                None
-            }
+        match self.shards[shard.index()].try_send(directive) {
+            Ok(()) => None,
             Err(TrySendError::Full(directive) | TrySendError::Disconnected(directive)) => {
                 Some(directive)
             }
@@ -95,22 +103,20 @@ impl Doorbells {
 
     /// Sends a directive from a thread that may wait for room in the mailbox. It waits for as long
     /// as the shard lives: a shard that misses the result of a write would wait for it for ever.
-    pub fn tell_patiently(&self, shard: ShardId, directive: Directive) {
+    #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
+    pub fn tell_patiently(&self, shard: ShardId, mut directive: Directive) {
         let bell = &self.shards[shard.index()];
-        if bell.mailbox.send(directive).is_ok() {
-            bell.announce_mail();
+        while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
+            directive = returned;
+            std::thread::sleep(MAILBOX_WAIT);
         }
     }
 
-    /// The same from a task of tokio.
+    /// Waits as [`Doorbells::tell_patiently`] does, in a task of tokio.
     pub async fn tell_when_ready(&self, shard: ShardId, mut directive: Directive) {
         let bell = &self.shards[shard.index()];
-        loop {
-            match bell.mailbox.try_send(directive) {
-                Ok(()) => return bell.announce_mail(),
-                Err(TrySendError::Full(returned)) => directive = returned,
-                Err(TrySendError::Disconnected(_)) => return,
-            }
+        while let Err(TrySendError::Full(returned)) = bell.try_send(directive) {
+            directive = returned;
             tokio::time::sleep(MAILBOX_WAIT).await;
         }
     }
@@ -122,18 +128,18 @@ impl Doorbells {
         if shards.is_empty() {
             return;
         }
-        fence(Ordering::SeqCst);
+        let fenced = Fenced::pass();
         for shard in shards.iter() {
-            let bell = &self.shards[shard.index()];
-            if !(unhurried.contains(shard) && bell.is_unused.load(Ordering::Relaxed)) {
-                bell.ring_if_asleep();
-            }
+            self.shards[shard.index()].ring_if_asleep(fenced, unhurried.contains(shard));
         }
     }
 
     /// Wakes the shards that sleep, although nothing has come for them.
     pub(super) fn wake_all(&self) {
-        self.shards.iter().for_each(Bell::ring_if_asleep);
+        let fenced = Fenced::pass();
+        for bell in self.shards.iter() {
+            bell.ring_if_asleep(fenced, false);
+        }
     }
 
     /// Connections that have ended on a shard so far.
@@ -169,41 +175,39 @@ impl Doorbells {
     /// Whether a directive may have come since [`Doorbells::clear_mail`].
     #[inline]
     pub(super) fn has_mail(&self, shard: ShardId) -> bool {
-        self.shards[shard.index()].has_mail.load(Ordering::Acquire)
+        self.shards[shard.index()].state.has_mail()
     }
 
     pub(super) fn clear_mail(&self, shard: ShardId) {
-        self.shards[shard.index()]
-            .has_mail
-            .store(false, Ordering::Release);
-        fence(Ordering::SeqCst);
+        self.shards[shard.index()].state.clear_mail();
     }
 
     /// The shard wants to sleep. After this call it must look for work once more.
     pub(super) fn fall_asleep(&self, shard: ShardId, is_unused: bool) {
-        let bell = &self.shards[shard.index()];
-        bell.is_unused.store(is_unused, Ordering::Relaxed);
-        bell.is_asleep.store(true, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
+        self.shards[shard.index()].state.fall_asleep(is_unused);
     }
 
     pub(super) fn wake_up(&self, shard: ShardId) {
-        self.shards[shard.index()]
-            .is_asleep
-            .store(false, Ordering::Relaxed);
+        self.shards[shard.index()].state.wake_up();
     }
 }
 
 impl Bell {
-    fn announce_mail(&self) {
-        self.has_mail.store(true, Ordering::Release);
-        fence(Ordering::SeqCst);
-        self.ring_if_asleep();
+    /// Threads that send at the same moment may each exceed the limit by one.
+    fn try_send(&self, directive: Directive) -> Result<(), TrySendError<Directive>> {
+        let has_reader = Arc::strong_count(&self.unread) > 1;
+        if has_reader && self.unread.load(Ordering::Relaxed) >= DIRECTIVES_MAX {
+            return Err(TrySendError::Full(directive));
+        }
+        self.unread.fetch_add(1, Ordering::Relaxed);
+        self.mailbox.send(directive)?;
+        self.ring_if_asleep(self.state.announce_mail(), false);
+        Ok(())
     }
 
     #[inline]
-    fn ring_if_asleep(&self) {
-        if self.is_asleep.load(Ordering::Relaxed) && self.is_asleep.swap(false, Ordering::AcqRel) {
+    fn ring_if_asleep(&self, fenced: Fenced, is_unhurried: bool) {
+        if self.state.claim_waking(fenced, is_unhurried) {
             // An error means that the counter is full: the bell rings already.
             let _ = rustix::io::write(&self.eventfd, &1u64.to_ne_bytes());
         }
@@ -226,8 +230,12 @@ mod tests {
         while bells.tell(ShardId(0), result()).is_none() {}
         let worker = std::thread::spawn(move || bells.tell_patiently(ShardId(0), result()));
         std::thread::sleep(Duration::from_secs(7));
-        assert_eq!(mailboxes[0].iter().count(), DIRECTIVES_MAX + 1);
+        assert!(!worker.is_finished() && mailboxes[0].take().is_some());
         worker.join().expect("no panic");
+        assert_eq!(
+            std::iter::from_fn(|| mailboxes[0].take()).count(),
+            DIRECTIVES_MAX
+        );
     }
 
     #[test]
@@ -241,7 +249,10 @@ mod tests {
         ] {
             bells.fall_asleep(shard, is_unused);
             bells.wake(it, unhurried);
-            assert_eq!(bells.shards[0].is_asleep.load(Ordering::Relaxed), sleeps_on);
+            assert_eq!(
+                bells.shards[0].state.claim_waking(Fenced::pass(), false),
+                sleeps_on
+            );
         }
     }
 }

@@ -1,13 +1,16 @@
-//! Which driver the shards use: all the same one. *Start-up.*
+//! Which driver the shards use. *Start-up, and at a shard's first session.*
 //!
 //! Only a shard that builds its ring learns whether the locked memory suffices. So with `io: auto`
-//! all try, wait for each other, and go on with epoll if one has failed.
+//! the first shards try, wait for each other, and all go on with epoll if one has failed. A shard
+//! that stands by waits on epoll, which takes next to no memory, and stays there if it gets no ring
+//! when it needs one.
 #![allow(
     clippy::disallowed_methods,
     reason = "a shard that has not begun may wait, and looks at the clock for that"
 )]
 
-use super::engine::{Engine, locked_memory_wait, remedy};
+use super::driver::Driver;
+use super::engine::{Engine, awaiting_locked_memory, gets_ring_later, locked_memory_wait, remedy};
 use super::probe;
 use std::sync::{Arc, Barrier, OnceLock};
 use std::time::Instant;
@@ -23,6 +26,10 @@ pub struct DriverChoice(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     wanted: Io,
+    shards: u8,
+    started: Instant,
+    /// Set when a shard has left its standby without a ring.
+    lacks_rings: OnceLock<()>,
     /// Set when `auto` has given io_uring up.
     fallen_back: OnceLock<()>,
     all_have_tried: Barrier,
@@ -37,6 +44,9 @@ impl DriverChoice {
     pub fn new(wanted: Io, shards: u8, logger: &Logger) -> Result<DriverChoice, String> {
         let choice = DriverChoice(Arc::new(Shared {
             wanted,
+            shards,
+            started: Instant::now(),
+            lacks_rings: OnceLock::new(),
             fallen_back: OnceLock::new(),
             all_have_tried: Barrier::new(usize::from(shards)),
             logger: logger.clone(),
@@ -54,6 +64,10 @@ impl DriverChoice {
         Ok(choice)
     }
 
+    pub fn shards(&self) -> u8 {
+        self.0.shards
+    }
+
     /// The driver that runs, once all shards are ready: never [`Io::Auto`].
     pub fn chosen(&self) -> Io {
         match self.0.wanted == Io::Epoll || self.0.fallen_back.get().is_some() {
@@ -66,7 +80,8 @@ impl DriverChoice {
     pub(super) fn build(&self, shard: ShardId) -> Result<Engine, String> {
         let wanted = self.0.wanted;
         let deadline = Instant::now() + locked_memory_wait(wanted);
-        let tried = (self.chosen() == Io::IoUring).then(|| Engine::on_io_uring(deadline, shard));
+        let tries = self.chosen() == Io::IoUring && !gets_ring_later(shard, wanted);
+        let tried = tries.then(|| Engine::on_io_uring(deadline, shard));
         if wanted == Io::Auto {
             if let Some(Err(error)) = &tried {
                 self.fall_back(&format!("shard {shard}: {error}"), &remedy(error));
@@ -77,8 +92,27 @@ impl DriverChoice {
             Some(built) => {
                 built.map_err(|error| format!("has no ring: {error}; {}", remedy(&error)))
             }
-            None => Engine::on_epoll().map_err(|error| format!("has no epoll: {error}")),
+            None => Engine::on_epoll().map_err(|error| {
+                format!("has no epoll: {error}; raise `ulimit -n`, or run fewer shards")
+            }),
         }
+    }
+
+    /// The ring for a shard that leaves its standby. The first failure is logged.
+    pub(super) fn later_ring(&self, shard: ShardId) -> Option<Driver> {
+        let deadline = self.0.started + locked_memory_wait(self.0.wanted);
+        let built = awaiting_locked_memory(deadline, Driver::on_io_uring);
+        if let Err(error) = &built
+            && self.0.lacks_rings.set(()).is_ok()
+        {
+            let text = format!(
+                "Using epoll on shard {shard}, and perhaps on further ones, because it gets no \
+                 io_uring ({error}): {}",
+                remedy(error)
+            );
+            self.0.logger.log(Record::new(Level::Warn, text));
+        }
+        built.ok()
     }
 
     /// Chooses epoll. The first cause is logged.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use trunkline_base::ids::ShardId;
 use trunkline_configuration::config::Io;
 use trunkline_os::machine::scheduler;
+use trunkline_routing::router::standby::FIRST_STANDBY_SHARD;
 
 /// The period of glommio's preemption timer: as good as off. glommio 0.9 has a fault when the timer
 /// fires before the executor looks at its task queues. It then sleeps with a runnable task in the
@@ -47,6 +48,12 @@ pub(super) fn locked_memory_wait(wanted: Io) -> Duration {
     }
 }
 
+/// Whether a shard begins on epoll, and gets a ring with its first session. It gets no executor
+/// then, because glommio panics where it cannot start a thread.
+pub(super) fn gets_ring_later(shard: ShardId, wanted: Io) -> bool {
+    wanted == Io::Auto && shard >= FIRST_STANDBY_SHARD
+}
+
 impl Engine {
     pub(super) fn on_epoll() -> io::Result<Engine> {
         let (executor, driver) = (None, Driver::on_epoll()?);
@@ -69,7 +76,7 @@ impl Engine {
         Ok(Engine { executor, driver })
     }
 
-    /// Builds an engine. Tries again while there is no memory to lock, until `deadline`.
+    /// Builds an engine, for which it waits until `deadline` at most.
     ///
     /// The shards build one after another. glommio locks more memory than it needs if there is
     /// some. If shards built at the same time, their order would decide whether the memory
@@ -77,19 +84,26 @@ impl Engine {
     pub(super) fn on_io_uring(deadline: Instant, shard: ShardId) -> io::Result<Engine> {
         #[allow(clippy::disallowed_types)] // There are no messages yet.
         static IS_FIRST: std::sync::Mutex<bool> = std::sync::Mutex::new(true);
-        loop {
-            let built = {
-                let mut is_first = IS_FIRST.lock().unwrap_or_else(PoisonError::into_inner);
-                Engine::build(shard, *is_first).inspect(|_| *is_first = false)
-            };
-            match built {
-                Err(error)
-                    if error.kind() == io::ErrorKind::OutOfMemory && Instant::now() < deadline =>
-                {
-                    std::thread::sleep(LOCKED_MEMORY_EVERY);
-                }
-                done => return done,
+        awaiting_locked_memory(deadline, || {
+            let mut is_first = IS_FIRST.lock().unwrap_or_else(PoisonError::into_inner);
+            Engine::build(shard, *is_first).inspect(|_| *is_first = false)
+        })
+    }
+}
+
+/// Tries again while there is no memory to lock, until `deadline`.
+pub(super) fn awaiting_locked_memory<T>(
+    deadline: Instant,
+    build: impl Fn() -> io::Result<T>,
+) -> io::Result<T> {
+    loop {
+        match build() {
+            Err(error)
+                if error.kind() == io::ErrorKind::OutOfMemory && Instant::now() < deadline =>
+            {
+                std::thread::sleep(LOCKED_MEMORY_EVERY);
             }
+            done => return done,
         }
     }
 }
@@ -106,7 +120,14 @@ pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
         let (hold, held) = channel::<()>();
         let spawned = std::thread::Builder::new().spawn(move || {
             scheduler::ask_for_short_slices();
-            let (engine, outcome) = match Engine::on_io_uring(deadline, ShardId(number)) {
+            let built = match gets_ring_later(ShardId(number), wanted) {
+                true => Driver::on_io_uring().map(|driver| Engine {
+                    executor: None,
+                    driver,
+                }),
+                false => Engine::on_io_uring(deadline, ShardId(number)),
+            };
+            let (engine, outcome) = match built {
                 Ok(engine) => (Some(engine), Ok(())),
                 Err(error) => (None, Err(error)),
             };

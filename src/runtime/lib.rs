@@ -18,10 +18,10 @@
 //! | `peer_credentials` | the process at the other end of a Unix socket |
 //! | **threads** | |
 //! | [`thread`], `engine` | the thread of a shard, and what it needs of the kernel |
-//! | [`driver_choice`] | which driver all shards use |
+//! | [`driver_choice`] | which driver the shards use |
 //! | [`environment`] | what that thread gets of the other threads |
 //! | [`directive`] | messages between threads |
-//! | [`doorbell`] | the mailbox of a shard, and how to wake it |
+//! | [`doorbell`], `sleep_state` | the mailbox of a shard, and how to wake it |
 //! | [`account_changes`] | which accounts have more or fewer clients than a moment ago |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
 //! | [`probe`] | whether this machine can run the broker, and if not, what to do |
@@ -48,6 +48,7 @@ pub mod probe;
 pub mod pulse;
 mod pump;
 mod send_queue;
+mod sleep_state;
 mod socket;
 pub mod thread;
 mod trimming;
@@ -58,6 +59,9 @@ pub mod unix_listener;
 pub use {
     trunkline_disk as store, trunkline_os::clock, trunkline_os::machine, trunkline_os::progress,
 };
+
+// `tests/atomics` gives `sleep_state` the atomics of loom under this name.
+use std::sync::atomic;
 
 #[cfg(test)]
 mod tests {

@@ -392,10 +392,12 @@ mod tests {
         let workers = PasswordWorkers::start(2, &bells).expect("threads");
         let (right, _waits) = check("secret");
         assert!(workers.submit(ShardId(1), connection(7), right));
-        let answer = mailboxes[1].recv_timeout(Duration::from_secs(30));
+        while !bells.has_mail(ShardId(1)) {
+            std::thread::yield_now();
+        }
         assert!(matches!(
-            answer,
-            Ok(Directive::Checked(
+            mailboxes[1].take(),
+            Some(Directive::Checked(
                 ConnectionId { slot: Slot(7), .. },
                 CheckResult::Password(true)
             ))

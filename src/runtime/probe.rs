@@ -8,6 +8,7 @@ use super::driver::{Driver, ring};
 use super::engine::{self, remedy};
 use std::fmt;
 use std::io;
+use trunkline_base::ids::ShardId;
 use trunkline_configuration::config::{Io, Pin};
 use trunkline_os::machine::{cores, locked_memory};
 
@@ -35,19 +36,23 @@ pub struct Diagnosis {
 /// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
 /// is good.
 pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Diagnosis {
-    let shards = cores::shard_count(shards);
-    let mut findings = Vec::new();
+    let (shards, _) = cores::shard_count(shards, None);
+    let (mut findings, mut rings) = (Vec::new(), 0);
     if wanted != Io::Epoll {
         locked_memory::prepare(shards);
         findings = look();
         if findings.iter().all(|finding| finding.remedy.is_none()) {
-            findings.push(rehearsal(shards, wanted));
+            let error;
+            (rings, error) = engine::rehearse(shards, wanted);
+            findings.push(rehearsal(shards, rings, error));
         }
     }
     let is_warning = |finding: &mut Finding| wanted == Io::Auto && finding.remedy.is_some();
     let warnings: Vec<Finding> = findings.extract_if(.., is_warning).collect();
     findings.push(placement(shards, pin));
-    if wanted == Io::Epoll || !warnings.is_empty() {
+    if wanted == Io::Epoll
+        || !warnings.is_empty() && !engine::gets_ring_later(ShardId(rings), wanted)
+    {
         findings.push(epoll());
     } else if findings.iter().all(|finding| finding.remedy.is_none()) {
         findings.push(Finding {
@@ -170,8 +175,7 @@ fn try_ring() -> Result<(), (&'static str, io::Error)> {
     Ok(())
 }
 
-fn rehearsal(shards: u8, wanted: Io) -> Finding {
-    let (got, error) = engine::rehearse(shards, wanted);
+fn rehearsal(shards: u8, got: u8, error: Option<io::Error>) -> Finding {
     let found = match &error {
         None => format!("{shards} can start"),
         Some(error) => format!("{got} of {shards} can start: {error}"),

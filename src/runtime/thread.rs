@@ -1,12 +1,12 @@
 //! The thread of a shard, pinned to a core. *Start-up.*
 
 use super::acceptor::{Acceptor, ListeningSockets};
-use super::directive::{Directive, Report};
+use super::directive::Report;
+use super::doorbell::Directives;
 use super::engine::Engine;
 use super::environment::Environment;
 use super::pump::Pump;
 use std::io;
-use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
@@ -23,7 +23,7 @@ pub fn spawn(
     id: ShardId,
     begin: impl FnOnce() -> Shard + Send + 'static,
     core: Option<Core>,
-    directives: Receiver<Directive>,
+    directives: Directives,
     listening_sockets: Option<ListeningSockets>,
     environment: Environment,
 ) -> io::Result<JoinHandle<()>> {
@@ -41,7 +41,7 @@ fn run(
     id: ShardId,
     begin: impl FnOnce() -> Shard,
     core: Option<Core>,
-    directives: Receiver<Directive>,
+    directives: Directives,
     listening_sockets: Option<ListeningSockets>,
     environment: Environment,
 ) -> Result<(), String> {
@@ -54,24 +54,22 @@ fn run(
     }
     scheduler::ask_for_short_slices();
     let Engine { executor, driver } = environment.driver_choice.build(id)?;
-    let pumping = async move {
-        let acceptor = listening_sockets.map(|listening_sockets| {
-            let Environment {
-                bells,
-                loads,
-                store,
-                ..
-            } = &environment;
-            Acceptor::new(
-                listening_sockets,
-                bells.clone(),
-                loads.clone(),
-                store.as_ref(),
-            )
-        });
-        let pump = Pump::new(begin(), driver, directives, acceptor, environment);
-        pump.run().await.map_err(|error| error.to_string())
-    };
+    let acceptor = listening_sockets.map(|listening_sockets| {
+        let Environment {
+            bells,
+            loads,
+            store,
+            ..
+        } = &environment;
+        Acceptor::new(
+            listening_sockets,
+            bells.clone(),
+            loads.clone(),
+            store.as_ref(),
+        )
+    });
+    let mut pump = Pump::new(begin(), driver, directives, acceptor, environment);
+    let pumping = async move { pump.run().await.map_err(|error| error.to_string()) };
     match executor {
         Some(executor) => executor.run(pumping),
         None => futures_lite::future::block_on(pumping),

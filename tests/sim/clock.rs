@@ -45,7 +45,26 @@ impl World {
         self.cores[index].shard.push_parcels(|| now);
     }
 
+    /// Bytes take a tick to reach a client. That is all that the lanes ask of a coarse clock, so
+    /// any number of turns and pushes may see the same time.
+    pub(crate) fn pass_socket(&mut self) {
+        if self.last_tick.is_some() && self.mutant != Mutant::ClockSlowerThanClients {
+            self.tick_coarsely();
+        }
+    }
+
+    fn tick_coarsely(&mut self) {
+        self.now = self.now.after(Duration::from_micros(1));
+        self.last_tick = Some(self.now);
+    }
+
     fn clock(&mut self, index: usize) -> Now {
+        if let Some(reading) = self.last_tick {
+            if chance(&mut self.rngs.clock, 5) {
+                self.tick_coarsely();
+            }
+            return reading;
+        }
         let now = read_clock(&mut self.now);
         let ahead = Duration::from_millis(2 * index as u64);
         let is_apart = self.mutant == Mutant::ClocksApart;

@@ -15,6 +15,7 @@ use trunkline::links::{Family, Link, LinkFacts, LinkNews, ReplicaLinkFacts};
 use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
 use trunkline::router::SendBatch;
+use trunkline::router::standby::SharedInterest;
 use trunkline::session::close::CloseReason;
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::route::SendQueue;
@@ -149,9 +150,11 @@ impl Host {
         let parcels = range(&mut rngs.faults, 1, 6) as usize;
         self.mailboxes = (0..shards).map(|_| VecDeque::new()).collect();
         self.reloads = vec![None; shards.into()];
+        let shared = SharedInterest::new(ShardId(1));
         let shard = |lanes| {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
-            let mut shard = Shard::new(settings.clone(), lanes, secrets);
+            let mut shard =
+                Shard::new(settings.clone(), lanes, secrets).standing_by(shared.clone());
             shard.set_now(now);
             shard
         };

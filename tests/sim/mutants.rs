@@ -13,6 +13,8 @@ pub(crate) enum Mutant {
     DrainByTheTurnsClock,
     /// The clocks of the shards differ.
     ClocksApart,
+    /// A client can hear of a message and answer within one tick of the clock.
+    ClockSlowerThanClients,
     /// A drain takes in messages before announcements.
     AnnouncementsLast,
     /// A drain notes which messages are there after it has taken in the announcements.
@@ -115,6 +117,14 @@ fn sending_while_announcements_wait_is_caught() {
 #[test]
 fn clocks_that_differ_are_caught() {
     assert_caught(Mutant::ClocksApart, &[Promise::CauseBeforeEffect]);
+}
+
+#[test]
+fn a_clock_that_is_slower_than_clients_is_caught() {
+    assert_caught(
+        Mutant::ClockSlowerThanClients,
+        &[Promise::CauseBeforeEffect],
+    );
 }
 
 #[test]

@@ -17,9 +17,11 @@ use super::work::Work;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline::base::clock::Now;
+use trunkline::base::ids::ShardId;
 use trunkline::base::keyed;
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
+use trunkline::router::standby::SharedInterest;
 use trunkline::shard::Shard;
 
 #[derive(Debug)]
@@ -28,6 +30,8 @@ pub(crate) struct World {
     pub(crate) mutant: Mutant,
     pub(crate) rngs: Rngs,
     pub(crate) now: Now,
+    /// The reading of a coarse clock, in the runs whose lanes have one.
+    pub(crate) last_tick: Option<Now>,
     pub(crate) steps: u64,
     /// The last step in which a client or the server took a byte from a socket.
     pub(crate) moved_at: u64,
@@ -58,10 +62,19 @@ impl World {
             settings.outbox.pending *= 64;
         }
         let reloads = Reloads::new(&settings, knobs.shards);
+        let shared = SharedInterest::new(ShardId(1));
         let cores = ends.into_iter().map(|lanes| {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
-            Core::new(Shard::new(settings.clone(), lanes, secrets), mutant)
+            let shard = Shard::new(settings.clone(), lanes, secrets);
+            match mutant {
+                Mutant::None => Core::new(shard.standing_by(shared.clone()), mutant),
+                _ => Core::new(shard, mutant),
+            }
         });
+        let has_coarse_clock = match mutant {
+            Mutant::None => seed.is_multiple_of(3),
+            _ => mutant == Mutant::ClockSlowerThanClients,
+        };
         World {
             cores: cores.collect(),
             reloads,
@@ -69,6 +82,7 @@ impl World {
             mutant,
             rngs,
             now: Now::ZERO,
+            last_tick: has_coarse_clock.then_some(Now::ZERO),
             steps: 0,
             moved_at: 0,
             clients: Vec::new(),
@@ -184,6 +198,9 @@ impl World {
         if wire.closed_by_server && wire.to_client.is_empty() {
             client.fate = Fate::CutOff;
             self.oracle.gone(index, Fate::CutOff);
+        }
+        if count > 0 {
+            self.pass_socket();
         }
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! the main thread and the thread of the monitor read the files that this module names.
 
 use super::cgroup::Cgroups;
-use super::scheduler;
+use super::{memory, scheduler};
 use rustix::process::{Pid, getpid, getppid};
 use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
 use std::fmt;
@@ -15,6 +15,9 @@ use std::time::Duration;
 use trunkline_base::limits::SHARDS_MAX;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::Pin;
+
+/// The buffers of a busy shard take some 4 MiB, which should be a small part of the memory limit.
+const MIB_FOR_A_SHARD: u64 = 64;
 
 /// A core, by the number of the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -282,13 +285,24 @@ fn parse_list(text: &str) -> Vec<Core> {
     ranges.flatten().map(Core).collect()
 }
 
-/// How many shards to start: one per core that the process may use at a time, if the operator does
-/// not say a number.
-pub fn shard_count(asked: Option<u8>) -> u8 {
-    let count = asked
-        .map_or_else(usable_at_once, usize::from)
-        .clamp(1, SHARDS_MAX);
-    u8::try_from(count).unwrap_or(1)
+/// How many shards to start. Unless the operator says a number, that is one for each core that the
+/// process may use at a time. If its memory allows fewer, there is also a line for the log.
+pub fn shard_count(asked: Option<u8>, memory_limit: Option<u64>) -> (u8, Option<String>) {
+    if let Some(count) = asked {
+        return (count, None);
+    }
+    let cores = u8::try_from(usable_at_once().clamp(1, SHARDS_MAX)).unwrap_or(1);
+    let budget = memory::budget(memory_limit);
+    let affordable = u8::try_from(budget.bytes / (MIB_FOR_A_SHARD << 20)).unwrap_or(u8::MAX);
+    let count = affordable.clamp(1, cores);
+    let why_fewer = (count < cores).then(|| {
+        format!(
+            "Using {count} of {cores} cores: one shard for each {MIB_FOR_A_SHARD} MB of the memory \
+             limit of {}. The option shards sets another number",
+            budget.described()
+        )
+    });
+    (count, why_fewer)
 }
 
 #[cfg(test)]

@@ -2,21 +2,15 @@
 //! `trunkline doctor`.*
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::thread::disable_transparent_huge_pages;
 
 /// The least `RLIMIT_MEMLOCK` that glommio accepts, however little is locked.
 pub const MIN: u64 = 512 * 1024;
 /// What is enough for each shard beyond that. Some shards need less (docs/operating/limits.md,
 /// sizing).
 const OF_SHARD: u64 = 768 * 1024;
-/// With such a limit there is no need to save.
-const PLENTY: u64 = 256 << 20;
 
 /// Raises the limit of locked memory: to the hard limit, and above it if the process may do that,
 /// as root may.
-///
-/// Where the limit is low, the process uses no huge pages. For every few KiB that glommio registers
-/// from a huge page, the kernel counts the whole page as locked, three times per shard.
 pub fn prepare(shards: u8) {
     let limit = getrlimit(Resource::Memlock);
     let wanted = MIN + u64::from(shards) * OF_SHARD;
@@ -24,10 +18,6 @@ pub fn prepare(shards: u8) {
     let _ = raise_to(limit.maximum);
     if limit.maximum.is_some_and(|maximum| maximum < wanted) {
         let _ = raise_to(Some(wanted));
-    }
-    if limit_bytes().is_some_and(|limit| limit < PLENTY) {
-        // Fails only where the kernel has no huge pages.
-        let _ = disable_transparent_huge_pages(true);
     }
 }
 

@@ -14,6 +14,12 @@ use trunkline_configuration::config::memory::{MemoryBudget, MemorySource};
 /// used: stacks, the allocator's arenas, and the spare capacity of buffers that grow by doubling.
 const ADDRESS_SPACE_PART: u64 = 2;
 
+/// The limit that holds: the option `memory_limit`, or else what is [`available`].
+pub fn budget(memory_limit: Option<u64>) -> MemoryBudget {
+    let configured = |bytes| MemoryBudget::new(bytes, MemorySource::Configuration);
+    memory_limit.map_or_else(available, configured)
+}
+
 /// The lowest of the limits of the machine, of the cgroups, and of the address space.
 pub fn available() -> MemoryBudget {
     let of_addresses = address_space_bytes().map(|bytes| bytes / ADDRESS_SPACE_PART);
@@ -25,6 +31,14 @@ pub fn available() -> MemoryBudget {
     let known = limits.into_iter();
     let known = known.filter_map(|(bytes, source)| Some(MemoryBudget::new(bytes?, source)));
     known.min_by_key(|budget| budget.bytes).unwrap_or_default()
+}
+
+/// Turns transparent huge pages off for the process. With them, each byte that a thread touches
+/// can take 2 MiB, which no budget counts, and an idle shard takes 10 MiB. Call it before the first
+/// allocation.
+pub fn refuse_huge_pages() {
+    // It fails where the kernel has none.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 /// Keeps the C library from reserving 64 MiB of a limited address space for each thread. The broker

@@ -45,9 +45,8 @@ pub(super) struct Epochs {
 struct Counters<const N: usize>(Box<[u64; N]>);
 
 impl<const N: usize> Counters<N> {
-    fn new() -> Counters<N> {
-        // They do not begin with 0, so that no stamp of an answer equals `Stamp::outdated`.
-        let counters: Box<[u64]> = vec![STEP; N].into();
+    fn new(start: u64) -> Counters<N> {
+        let counters: Box<[u64]> = vec![start; N].into();
         Counters(counters.try_into().expect("there are N"))
     }
 
@@ -88,9 +87,11 @@ impl Stamp {
 impl Epochs {
     pub(super) fn new(seed: u64) -> Epochs {
         Epochs {
-            accounts: Counters::new(),
-            first: Counters::new(),
-            second: Counters::new(),
+            // Zeros take no memory until they change.
+            accounts: Counters::new(0),
+            second: Counters::new(0),
+            // So no stamp of an answer equals `Stamp::outdated`.
+            first: Counters::new(STEP),
             hasher: Keyed::with_seed(seed),
         }
     }

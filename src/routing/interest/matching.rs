@@ -160,6 +160,7 @@ impl Interest {
     /// Makes the answer for a subject from the patterns that it matches. `hash` is that of the
     /// subject.
     pub(super) fn resolve(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> Answer {
+        debug_assert!(!self.is_incomplete, "a shard that stands by routes nothing");
         let Interest {
             patterns,
             own,

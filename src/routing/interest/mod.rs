@@ -138,6 +138,8 @@ pub struct Interest {
     scratch: Scratch,
     hasher: Keyed,
     pub watches: Watches,
+    /// The shard stands by, and lacks patterns of the other shards (`router::standby`).
+    pub(crate) is_incomplete: bool,
 }
 
 impl Interest {
@@ -164,6 +166,7 @@ impl Interest {
             scratch: Scratch::default(),
             hasher,
             watches: Watches::default(),
+            is_incomplete: false,
         }
     }
 

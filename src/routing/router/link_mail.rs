@@ -15,6 +15,8 @@ pub enum LinkMail {
     Closed(Slot),
     /// A link has come to the sender from another shard.
     Moved(Arc<LinkMove>),
+    /// The sender has its first session, so the receiver is likely to get the next work.
+    LeaveStandby,
     /// The sender has a link for the receiver, which is not prepared.
     Prepare,
     /// The sender is preparing, and wants all subscriptions by name.

@@ -12,7 +12,7 @@
 //!
 //! Invariant: a shard that is prepared stays so.
 
-use super::{LinkMail, Links, Router, link_mail, relay};
+use super::{LinkMail, Links, Router, link_mail, relay, standby};
 use crate::interest::Cursor;
 use crate::links::FIRST_LINK_SHARD;
 use trunkline_base::ids::{ShardId, ShardSet};
@@ -116,6 +116,7 @@ pub fn do_without_names(router: &mut Router) {
 
 /// Begins to prepare this shard, unless it has.
 pub fn prepare(router: &mut Router) {
+    standby::leave(router);
     let (own, preparation) = (router.links.shard, &mut router.links.preparation);
     if !matches!(preparation.stage, Stage::Unprepared) {
         return;

@@ -15,6 +15,7 @@
 //! | `queue_choice` | the shard or the link that gets a message for a queue group |
 //! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
 //! | `link_preparation` | a shard learns what it needs for its first link |
+//! | `standby` | shards without sessions share one table of subscriptions |
 //! | `remote_backpressure` | holds publishers for the streams of other servers |
 //! | `link_permissions` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
@@ -70,6 +71,7 @@ mod queue_choice;
 pub mod relay;
 mod remote_backpressure;
 mod send_batch;
+pub mod standby;
 
 #[cfg(test)]
 mod tests;
@@ -136,6 +138,7 @@ pub struct Router {
     places: Vec<Place>,
     pulls: ImportedPulls,
     orphans: WaitingOrphans,
+    standby: standby::Standby,
     /// How many messages at the end of the last uniform batch were not published, because the
     /// budget was spent.
     held_back: usize,
@@ -204,6 +207,7 @@ impl Router {
             places: Vec::new(),
             pulls: ImportedPulls::default(),
             orphans: WaitingOrphans::default(),
+            standby: standby::Standby::default(),
             held_back: 0,
         }
     }
@@ -362,6 +366,8 @@ impl Router {
     pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         if !wants.layer.has_patterns() {
             return self.note_special(peer, wants);
+        } else if standby::defers(self, peer, wants) {
+            return;
         }
         let before = announcer::weight_before(self, wants);
         self.interest.peer_wants(peer, wants);

@@ -46,7 +46,7 @@ pub(super) fn route(slot: Slot, pending_max: usize) -> OpenLink {
 /// A connection that subscribes.
 const OTHER: Slot = Slot(1);
 
-fn routers(shards: u8, pending: usize) -> Vec<Router> {
+pub(super) fn routers(shards: u8, pending: usize) -> Vec<Router> {
     let limits = OutboxLimits {
         pending,
         stall: false,
@@ -61,7 +61,7 @@ fn routers(shards: u8, pending: usize) -> Vec<Router> {
     lanes::build(shards, 4).into_iter().map(router).collect()
 }
 
-fn join(router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
+pub(super) fn join(router: &mut Router, subject: &str, queue: &str) -> SubscriptionId {
     join_as(OTHER, router, subject, queue)
 }
 

@@ -5,9 +5,10 @@ use super::Pump;
 use super::uncounted;
 use crate::acceptor::Acceptor;
 use crate::directive::{Directive, Reload, Report};
+use crate::doorbell::Directives;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::Sender;
 use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BUDGET_UNLIMITED;
 use trunkline_shards::shard::Shard;
@@ -18,7 +19,7 @@ const DIRECTIVES_MAX: usize = 16;
 /// The directives of a shard, and the reports that it owes for them.
 #[derive(Debug)]
 pub(super) struct Mailbox {
-    directives: Receiver<Directive>,
+    directives: Directives,
     /// There may be directives that no turn has looked at.
     has_more: bool,
     /// Reloads that the supervisor does not know to be done.
@@ -30,7 +31,7 @@ pub(super) struct Mailbox {
 }
 
 impl Mailbox {
-    pub(super) fn new(directives: Receiver<Directive>) -> Mailbox {
+    pub(super) fn new(directives: Directives) -> Mailbox {
         Mailbox {
             directives,
             has_more: false,
@@ -55,7 +56,7 @@ impl Pump {
         self.io.bells.clear_mail(id);
         self.mailbox.has_more = true;
         for _ in 0..DIRECTIVES_MAX {
-            let Ok(directive) = self.mailbox.directives.try_recv() else {
+            let Some(directive) = self.mailbox.directives.take() else {
                 self.mailbox.has_more = false;
                 break;
             };
@@ -68,6 +69,9 @@ impl Pump {
     }
 
     fn follow(&mut self, directive: Directive) {
+        if directive.has_socket() {
+            self.change_to_ring();
+        }
         let shard = &mut self.io.shard;
         match directive {
             Directive::Adopt(arrival) => self.newcomers.push_back(arrival),

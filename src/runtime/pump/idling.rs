@@ -31,11 +31,9 @@ impl Pump {
     /// task waits for something. A task that yields is run again at once.
     #[inline]
     pub(super) async fn make_way(&mut self) {
-        if self.io.now.since(self.made_way_at) >= MAKE_WAY_EVERY {
+        if self.io.now >= self.made_way_at.after(MAKE_WAY_EVERY) {
             self.made_way_at = self.io.now;
-            if self.io.driver.ring().is_some() {
-                Timer::new(Duration::ZERO).await;
-            }
+            Timer::new(Duration::ZERO).await;
         }
     }
 

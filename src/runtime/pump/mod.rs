@@ -32,7 +32,9 @@ mod uncounted;
 use super::acceptor::Acceptor;
 use super::account_changes::AccountChanges;
 use super::directive::{Arrival, Directive, LookupJob, Report, Reports, WaitingLogin};
+use super::doorbell::Directives;
 use super::driver::{Driver, Event};
+use super::driver_choice::DriverChoice;
 use super::environment::Environment;
 use super::idle::Idle;
 use super::password_worker::PasswordWorkers;
@@ -44,7 +46,6 @@ use socket_move::Moving;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use storing::Store;
 use tokio::sync::mpsc::UnboundedSender;
@@ -52,6 +53,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::{CHORE_STEPS, DRAIN_STEPS};
 use trunkline_base::log::{Level, Record};
+use trunkline_configuration::config::Io;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::listener::ListenerId;
@@ -88,23 +90,27 @@ pub(super) struct Pump {
     idle: Idle,
     trimming: Trimming,
     growth: Growth,
-    /// When glommio's own timers and files last had their turn.
+    /// Until a shard that stands by has asked for its ring.
+    ring_source: Option<DriverChoice>,
+    /// When glommio's own timers and files last had their turn. `Now::NEVER` without an executor.
     made_way_at: Now,
     /// When the log last said that the kernel has no memory for I/O.
     refusal_told_at: Option<Now>,
 }
 
 impl Pump {
+    /// It is boxed, because each copy on the stack would take its memory for as long as the thread
+    /// lives.
     pub(super) fn new(
         shard: Shard,
-        driver: Driver,
-        directives: Receiver<Directive>,
+        mut driver: Driver,
+        directives: Directives,
         acceptor: Option<Acceptor>,
         environment: Environment,
-    ) -> Pump {
+    ) -> Box<Pump> {
         let Environment {
             bells,
-            driver_choice: _,
+            driver_choice,
             reports,
             logger,
             passwords,
@@ -117,7 +123,8 @@ impl Pump {
             listener_policies,
             loads,
         } = environment;
-        Pump {
+        let has_ring = driver.ring().is_some();
+        Box::new(Pump {
             logger: logger.of_shard(shard.id()),
             store: store.map(|workers| Store::new(workers, shard.id())),
             io: ShardIo::new(shard, driver, bells, clock, listener_policies, loads),
@@ -135,16 +142,17 @@ impl Pump {
             idle: Idle::new(idle_policy),
             trimming: Trimming::default(),
             growth: Growth::default(),
-            made_way_at: Now::ZERO,
+            ring_source: Some(driver_choice).filter(|it| it.chosen() == Io::IoUring && !has_ring),
+            made_way_at: if has_ring { Now::ZERO } else { Now::NEVER },
             refusal_told_at: None,
-        }
+        })
     }
 
     /// Runs turns until the shard has shut down.
     ///
     /// # Errors
     /// When the driver fails.
-    pub(super) async fn run(mut self) -> io::Result<()> {
+    pub(super) async fn run(&mut self) -> io::Result<()> {
         self.io.listen_to_bell();
         // Streams announce their subjects before any shard has a client.
         self.turn()?;
@@ -154,6 +162,9 @@ impl Pump {
         let thread = ThreadId::current();
         self.reports.send(Report::Ready(self.io.id(), thread));
         loop {
+            if self.ring_source.is_some() && !self.io.shard.is_unused() {
+                self.change_to_ring();
+            }
             let messages_before = self.io.shard.messages();
             let has_more = self.turn()?;
             // Nothing would end a sleep after the last turn.
@@ -174,6 +185,16 @@ impl Pump {
         }
         self.report(Report::Stopped);
         Ok(())
+    }
+
+    /// A shard that has stood by calls this before it has a socket.
+    fn change_to_ring(&mut self) {
+        let source = self.ring_source.take();
+        if let Some(ring) = source.and_then(|it| it.later_ring(self.io.id())) {
+            assert!(self.io.sockets.are_all_closed(), "epoll has a socket");
+            self.io.driver = ring;
+            self.io.listen_to_bell();
+        }
     }
 
     fn is_over(&self) -> bool {

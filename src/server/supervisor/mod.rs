@@ -83,8 +83,6 @@ use trunkline_http::HttpServer;
 use trunkline_monitor as monitor;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
-use trunkline_os::machine::cores;
-use trunkline_os::machine::locked_memory;
 use trunkline_routing::account::Accounts;
 use trunkline_runtime::directive::{Directive, Report};
 use trunkline_runtime::doorbell::Doorbells;
@@ -110,8 +108,6 @@ pub fn run(
     };
     inbox.log_to(&logger);
     process::abort_on_panic();
-    // Before the shards lock memory.
-    locked_memory::prepare(cores::shard_count(options.shards));
     let code = match Broker::start(options, request, identity, &logger, inbox) {
         Ok(broker) => broker.watch(),
         Err(why) => {

@@ -36,6 +36,7 @@ use trunkline_monitor as monitor;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::{self, ThreadId};
+use trunkline_os::machine::locked_memory;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_protocols::wire::tls::Acceptor;
@@ -64,7 +65,11 @@ impl<'a> Broker<'a> {
             .server_name
             .clone()
             .unwrap_or_else(|| server_id.clone());
-        announce(logger, identity, &server_id, &server_name, options);
+        let (shard_count, why_fewer) = cores::shard_count(options.shards, options.memory_limit);
+        announce(logger, identity, &server_id, &server_name, shard_count);
+        if let Some(why) = why_fewer {
+            logger.log(Record::new(Level::Info, why));
+        }
         if let Some(file) = &options.config_file {
             let text = format!("Using configuration file: {} ({})", file.path, file.digest);
             logger.log(Record::new(Level::Info, text));
@@ -79,7 +84,7 @@ impl<'a> Broker<'a> {
         for warning in options.warnings() {
             logger.log(Record::new(Level::Warn, warning));
         }
-        let shard_count = cores::shard_count(options.shards);
+        locked_memory::prepare(shard_count);
         let driver_choice = DriverChoice::new(options.io, shard_count, logger)?;
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
@@ -417,20 +422,14 @@ impl<'a> Broker<'a> {
     }
 }
 
-fn announce(
-    logger: &Logger,
-    identity: &Identity,
-    server_id: &str,
-    server_name: &str,
-    options: &Options,
-) {
+fn announce(logger: &Logger, identity: &Identity, server_id: &str, server_name: &str, shards: u8) {
     let own = env!("CARGO_PKG_VERSION");
     let lines = [
         format!("Starting {}", identity.program),
         format!("  Version:  trunkline {own}, for clients nats-server {NATS_SERVER_VERSION}"),
         format!("  Name:     {server_name}"),
         format!("  ID:       {server_id}"),
-        format!("  Shards:   {}", cores::shard_count(options.shards)),
+        format!("  Shards:   {shards}"),
     ];
     for line in lines {
         logger.log(Record::new(Level::Info, line));

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::FoundStores;
-use trunkline_configuration::config::memory::{MemoryBudget, MemorySource, Part};
+use trunkline_configuration::config::memory::Part;
 use trunkline_configuration::config::{Jetstream, Options};
 use trunkline_configuration::model::{Account, JetstreamLimits};
 use trunkline_disk::directory::is_store;
@@ -22,10 +22,7 @@ const STORE: &str = "jetstream";
 /// # Errors
 /// nats-server's text, if the limits of the accounts promise more than there is.
 pub(super) fn find(options: &mut Options) -> Result<(), String> {
-    let configured = |bytes| MemoryBudget::new(bytes, MemorySource::Configuration);
-    let budget = options
-        .memory_limit
-        .map_or_else(memory::available, configured);
+    let budget = memory::budget(options.memory_limit);
     options.memory = budget;
     let Some(jetstream) = &mut options.jetstream else {
         return Ok(());

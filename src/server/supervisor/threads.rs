@@ -28,6 +28,7 @@ use trunkline_os::progress;
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::lanes;
 use trunkline_routing::links::LinkNews;
+use trunkline_routing::router::standby::{FIRST_STANDBY_SHARD, SharedInterest};
 use trunkline_runtime::acceptor::ListeningSockets;
 use trunkline_runtime::account_changes::AccountChanges;
 use trunkline_runtime::balance::Loads;
@@ -77,7 +78,7 @@ pub(super) fn spawn(
     for record in super::store_limits::memory_records(options) {
         logger.log(record);
     }
-    let count = cores::shard_count(options.shards);
+    let count = driver_choice.shards();
     let failed = |what: &str| {
         let what = what.to_owned();
         move |error: std::io::Error| format!("{what}: {error}")
@@ -146,6 +147,7 @@ pub(super) fn spawn(
         }
     };
     let events = Sequence::default();
+    let shared_interest = SharedInterest::new(FIRST_STANDBY_SHARD);
     let mut listening_sockets = Some(listening_sockets);
     let mut shards = Vec::new();
     for (index, (lanes, mailbox)) in lanes::build_for_server(count)
@@ -156,9 +158,9 @@ pub(super) fn spawn(
         let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
         let (id, events) = (lanes.shard(), events.clone());
         let (streams, found) = (std::mem::take(&mut streams[index]), for_coordinator.take());
-        let wal = wals.next();
+        let (wal, shared_interest) = (wals.next(), shared_interest.clone());
         let begin = move || {
-            let mut shard = Shard::new(settings, lanes, secrets);
+            let mut shard = Shard::new(settings, lanes, secrets).standing_by(shared_interest);
             shard.set_wall_clock(clock.wall());
             shard.set_now(clock.now());
             shard.number_events(events);
@@ -183,7 +185,9 @@ pub(super) fn spawn(
             listening_sockets.take(),
             environment.clone(),
         );
-        shards.push(spawned.map_err(failed("Could not start a shard"))?);
+        let advice = "raise the limit of processes, or run fewer shards";
+        shards
+            .push(spawned.map_err(|error| format!("Could not start a shard: {error}; {advice}"))?);
     }
     Ok(Spawned {
         bells,

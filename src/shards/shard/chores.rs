@@ -14,6 +14,7 @@
 //! | servers that join or leave the cluster | telling all clients |
 //! | a step of the system's clock | telling all sessions |
 //! | subscriptions that have ended on other shards | telling other servers |
+//! | the end of a shard's standby | learning the subscriptions of all other shards |
 //! | a shard's first link | announcing all subscriptions again (`link_mail`) |
 //!
 //! Invariants
@@ -27,7 +28,7 @@ use super::reload::Reloading;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
 use trunkline_base::budget::price;
-use trunkline_routing::router::announcer;
+use trunkline_routing::router::{announcer, standby};
 
 /// Long work for all sessions, as far as any is unfinished.
 #[derive(Debug, Default)]
@@ -51,6 +52,7 @@ impl Chores {
             || sessions.router.has_spent()
             || sessions.router.links.has_fading()
             || sessions.has_work_for_links()
+            || standby::is_replaying(&sessions.router)
             || self.informing.is_some()
             || self.following_clock.is_some()
             || self.are_reloading()
@@ -74,6 +76,7 @@ impl Chores {
         sessions.end_subscriptions();
         announcer::take_back_faded(&mut sessions.router);
         sessions.work_for_links();
+        standby::replay_some(&mut sessions.router);
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.following_clock = (self.following_clock).and_then(|from| follow_clock(sessions, from));
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));

@@ -49,6 +49,7 @@ use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{NewSubscription, SubscriptionId};
 use trunkline_routing::lanes::Move;
+use trunkline_routing::router::standby;
 use trunkline_routing::router::{
     Asked, Delivery, LinkRest, MovedLink, MovedOutbox, link_preparation,
 };
@@ -393,6 +394,7 @@ impl Sessions {
         } = *moved;
         let mut session = Session::from(session);
         let this_shard = self.router.lanes.shard();
+        standby::leave(&mut self.router);
         let id = self.slots.next_id();
         self.router.outboxes.enter(id, outbox, this_shard);
         let subscriptions: Vec<_> = subscriptions
@@ -512,6 +514,9 @@ fn subscriptions_that_move(session: &Session) -> Result<Vec<SubscriptionId>, Imm
 }
 
 impl Transit {
+    pub(super) fn has_rests(&self) -> bool {
+        !self.rests.is_empty()
+    }
     /// Keeps the session of a link that has ended before its move is over. Gives back any other.
     pub(super) fn keep_ended(&mut self, session: Session) -> Option<Session> {
         let is_it = |one: &&mut Arrived| session.as_route().is_some() && one.id == session.id();

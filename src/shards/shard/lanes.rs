@@ -22,7 +22,7 @@ use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
 use trunkline_routing::router::relay::message_origin;
-use trunkline_routing::router::{HoldNotice, LinkMail};
+use trunkline_routing::router::{HoldNotice, LinkMail, standby};
 use trunkline_routing::services::Requester;
 
 /// A parcel that is being taken in.
@@ -39,6 +39,7 @@ impl Unpacking {
     /// The next noted parcel.
     fn next(sessions: &mut Sessions, lane_times: &mut Histogram) -> Option<Unpacking> {
         let (from, parcel) = sessions.router.lanes.next_arrival()?;
+        standby::note_parcel(&mut sessions.router, from, &parcel);
         sessions.history.tally.parcels += 1;
         let began = sessions.router.lanes.drain_began();
         // An unused shard may sleep through announcements. That delays no client.

@@ -13,7 +13,7 @@ use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
 use trunkline_routing::interest::LinkPlace;
 use trunkline_routing::links::{Family, LinkOrder};
 use trunkline_routing::router::{
-    LinkMail, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation,
+    LinkMail, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation, standby,
 };
 
 /// Patterns that one slice of an introduction looks at.
@@ -75,6 +75,7 @@ impl Sessions {
                 link_directory::note_closed_link(router, LinkPlace { shard, slot })
             }
             LinkMail::Moved(news) => self.note_link_move(&news),
+            LinkMail::LeaveStandby => standby::begin_replay(router),
             LinkMail::Prepare => link_preparation::prepare(router),
             LinkMail::Introduce => {
                 router.links.note_reader(shard);

@@ -108,6 +108,7 @@ use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
 use trunkline_routing::links::LinkNews;
 use trunkline_routing::router::relay::reply_routes;
+use trunkline_routing::router::standby::{self, SharedInterest};
 use trunkline_routing::router::{Counters, Outboxes, Router, link_preparation};
 use trunkline_routing::services::{ServiceCounters, Services};
 
@@ -227,6 +228,16 @@ impl Shard {
             chores: Chores::default(),
             rng,
         }
+    }
+
+    /// Lets a new shard do without an index of the other shards' subscriptions until it has work.
+    #[must_use]
+    pub fn standing_by(mut self, shared: SharedInterest) -> Shard {
+        standby::begin(&mut self.sessions.router, shared);
+        if !self.is_unused() {
+            standby::leave(&mut self.sessions.router);
+        }
+        self
     }
 
     pub fn id(&self) -> ShardId {

@@ -32,6 +32,7 @@ use trunkline_base::log::Log;
 use trunkline_routing::auth::{Check, Purpose};
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::lanes::{Carried, Lanes, Report, Ticket};
+use trunkline_routing::router::standby;
 use trunkline_routing::router::{Router, Sender};
 use trunkline_routing::services::Services;
 use trunkline_routing::tracing::{Connection, Traces};
@@ -111,6 +112,7 @@ impl Sessions {
         &mut self,
         begin: impl FnOnce(ConnectionId, &mut Context<'_>) -> Session,
     ) -> ConnectionId {
+        standby::leave(&mut self.router);
         let id = self.slots.next_id();
         self.router.outboxes.open(id.slot);
         let session = begin(id, &mut self.context());
@@ -496,8 +498,16 @@ impl Sessions {
     }
 
     /// Everything that was packed has found room on the lanes.
+    #[inline]
     pub(super) fn all_pushed(&mut self) {
         self.pushes += 1;
+        if !self.held.is_empty() || self.waiting.transit.has_rests() {
+            self.release_held();
+        }
+    }
+
+    #[inline(never)]
+    fn release_held(&mut self) {
         for slot in self.held.drain(..) {
             self.router.outboxes.put_back(slot);
         }

@@ -3,6 +3,7 @@
 mod drivers;
 mod helm;
 mod image;
+mod many_shards;
 mod memory;
 mod replicas;
 mod startup;

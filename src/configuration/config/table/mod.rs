@@ -675,9 +675,8 @@ options! {
     }
 
     Shards {
-        // `None` is one per core of the affinity mask.
         shards: Option<u8> = integer(1..=SHARDS_MAX as i64, Zero::Itself) {
-            help: "Shards to run, each on a core of its own (default: one per core)",
+            help: "Shards to run (default: one per core, and at most one per 64 MB of memory)",
             flags: &["shards"], operand: "<number>", keys: &["shards"],
             reload: Refused("Shards"),
             shown: Some(|options| options.shards.map_or_else(|| "auto".to_owned(), |count| count.to_string())),

@@ -1,0 +1,300 @@
+//! Shards that have never had a session share one table of the other shards' subscriptions
+//! (docs/decisions/0052). *For each parcel of announcements, on those shards only.*
+//!
+//! ```text
+//!           the shard before it gets its first session              a chore replays it
+//! Sharing ──────────────────────────────────────────────► Replaying ──────────────────► Ready
+//!                 it takes a snapshot of the table
+//! ```
+//!
+//! A shard that gets a session or a link before it is ready does the rest at once.
+//!
+//! Gain: with 64 shards, a subscription takes four times the memory without it.
+//!
+//! Invariants
+//! - A shard is ready before it looks up a subject, and it stays so.
+//! - Each announcement reaches a shard's index once: through its snapshot or from its lane. All
+//!   shards get the same parcels from a peer, so a parcel's stamp says which of the two it is.
+#![allow(
+    clippy::disallowed_types,
+    reason = "only shards without sessions take the lock, so no client waits for it"
+)]
+
+use super::{LinkMail, Router, link_mail};
+use crate::interest::{InterestUpdate, Layer};
+use crate::lanes::{Item, Parcel};
+use hashbrown::HashTable;
+use std::collections::VecDeque;
+use std::hash::BuildHasher;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::SHARDS_MAX;
+
+/// A server's first shard that stands by. For fewer shards, the table would cost more than it
+/// saves.
+pub const FIRST_STANDBY_SHARD: ShardId = ShardId(4);
+
+/// A part of the table is copied in one step, when it changes while a snapshot has it.
+const PARTS: usize = 1024;
+/// Updates that one slice of the chore replays.
+const REPLAYED_AT_ONCE: usize = 64;
+
+/// The table of one server. It is freed when the last shard has left it.
+#[derive(Clone, Debug)]
+pub struct SharedInterest {
+    first: ShardId,
+    table: Arc<Mutex<Table>>,
+}
+
+/// The latest update for each shard, pattern and queue group that has a weight.
+#[derive(Clone, Debug)]
+struct Table {
+    parts: Vec<Arc<HashTable<Update>>>,
+    /// By shard: the stamp of its last parcel that is in the table.
+    stamps: Vec<Now>,
+    hasher: Keyed,
+}
+
+/// An [`InterestUpdate`] that owns its text.
+#[derive(Clone, Debug)]
+struct Update {
+    /// The pattern, and then the queue group.
+    text: Box<[u8]>,
+    pattern_len: u32,
+    layer: Layer,
+    weight: u32,
+    from: ShardId,
+    is_first: bool,
+}
+
+/// How far one shard is from an index of its own.
+#[derive(Debug, Default)]
+pub(super) struct Standby {
+    stage: Stage,
+    /// The stamps of the shard's snapshot. Empty without one.
+    stamps: Vec<Now>,
+    /// The table or the snapshot has the parcel that is being taken in.
+    is_parcel_known: bool,
+    /// The next shard, if it stands by and this one has had no session.
+    successor: Option<ShardId>,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    Sharing(SharedInterest),
+    Replaying(Replay),
+    #[default]
+    Ready,
+}
+
+/// A snapshot of the table, and then the updates that have come since.
+#[derive(Debug)]
+struct Replay {
+    parts: Vec<Arc<HashTable<Update>>>,
+    current_part: Vec<Update>,
+    later: VecDeque<Update>,
+}
+
+impl SharedInterest {
+    /// For the shards from `first` on.
+    pub fn new(first: ShardId) -> SharedInterest {
+        assert_ne!(
+            first,
+            crate::links::FIRST_LINK_SHARD,
+            "it takes links at once"
+        );
+        let table = Table {
+            parts: std::iter::repeat_n(Arc::default(), PARTS).collect(),
+            stamps: vec![Now::ZERO; SHARDS_MAX],
+            hasher: Keyed::default(),
+        };
+        let table = Arc::new(Mutex::new(table));
+        SharedInterest { first, table }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Takes in a parcel of announcements, unless another shard has brought it.
+    fn add(&mut self, from: ShardId, parcel: &Parcel) {
+        if parcel.sealed_at() <= self.stamps[from.index()] {
+            return;
+        }
+        self.stamps[from.index()] = parcel.sealed_at();
+        for item in parcel.items() {
+            match item {
+                Item::InterestUpdate(wants) if is_shared(&wants) => self.set(from, &wants),
+                _ => {}
+            }
+        }
+    }
+
+    fn set(&mut self, from: ShardId, wants: &InterestUpdate<'_>) {
+        let key = key_of(from, wants);
+        let hash = self.hasher.hash_one(key);
+        let rehash = |it: &Update| self.hasher.hash_one(key_of(it.from, &it.borrowed()));
+        // The table of a part uses the lowest and the highest bits.
+        let part = Arc::make_mut(&mut self.parts[(hash >> 32) as usize % PARTS]);
+        if let Ok(old) = part.find_entry(hash, |it| key_of(it.from, &it.borrowed()) == key) {
+            old.remove();
+        }
+        if wants.weight > 0 {
+            let first = InterestUpdate {
+                is_first: true,
+                ..*wants
+            };
+            part.insert_unique(hash, Update::new(from, &first), rehash);
+        } else if part.len() < part.capacity() / 4 {
+            part.shrink_to(2 * part.len(), rehash);
+        }
+    }
+}
+
+fn key_of<'a>(from: ShardId, wants: &InterestUpdate<'a>) -> (u8, u32, &'a [u8], &'a [u8]) {
+    (from.0, wants.layer.number(), wants.pattern, wants.queue)
+}
+
+/// The move of a link changes its queue groups without announcements, so each shard keeps those.
+fn is_shared(wants: &InterestUpdate<'_>) -> bool {
+    wants.layer.has_patterns() && (wants.queue.is_empty() || !wants.layer.is_links())
+}
+
+impl Update {
+    fn new(from: ShardId, wants: &InterestUpdate<'_>) -> Update {
+        Update {
+            text: [wants.pattern, wants.queue].concat().into(),
+            pattern_len: u32::try_from(wants.pattern.len()).expect("it has fitted on a lane"),
+            layer: wants.layer,
+            weight: wants.weight,
+            from,
+            is_first: wants.is_first,
+        }
+    }
+
+    fn borrowed(&self) -> InterestUpdate<'_> {
+        let (pattern, queue) = self.text.split_at(self.pattern_len as usize);
+        InterestUpdate {
+            is_first: self.is_first,
+            ..InterestUpdate::new(self.layer, pattern, queue, self.weight)
+        }
+    }
+}
+
+impl Iterator for Replay {
+    type Item = Update;
+
+    fn next(&mut self) -> Option<Update> {
+        while self.current_part.is_empty()
+            && let Some(part) = self.parts.pop()
+        {
+            self.current_part.extend(Arc::unwrap_or_clone(part));
+        }
+        self.current_part.pop().or_else(|| self.later.pop_front())
+    }
+}
+
+/// Each new shard calls this before its first drain. The first ones only learn their successor.
+pub fn begin(router: &mut Router, shared: SharedInterest) {
+    let own = router.lanes.shard();
+    let next = router.lanes.peers().find(|peer| *peer > own);
+    router.standby.successor = next.filter(|next| *next >= shared.first);
+    if own >= shared.first {
+        router.standby.stage = Stage::Sharing(shared);
+        router.interest.is_incomplete = true;
+    }
+}
+
+/// Comes before the items of each parcel.
+#[inline]
+pub fn note_parcel(router: &mut Router, from: ShardId, parcel: &Parcel) {
+    let standby = &mut router.standby;
+    if let Stage::Sharing(shared) = &standby.stage {
+        share(shared, from, parcel);
+        standby.is_parcel_known = true;
+    } else if let Some(stamp) = standby.stamps.get(from.index()) {
+        standby.is_parcel_known = parcel.sealed_at() <= *stamp;
+    }
+}
+
+#[inline(never)]
+fn share(shared: &SharedInterest, from: ShardId, parcel: &Parcel) {
+    if parcel.announces() {
+        shared.lock().add(from, parcel);
+    }
+}
+
+/// Returns whether the update reaches the shard's index through a replay, and not now.
+#[inline]
+pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<'_>) -> bool {
+    if router.standby.is_parcel_known {
+        return is_shared(wants);
+    }
+    let Stage::Replaying(rest) = &mut router.standby.stage else {
+        return false;
+    };
+    is_shared(wants) && {
+        rest.later.push_back(Update::new(from, wants));
+        // So the replay ends, however fast updates come.
+        replay(router, 2);
+        true
+    }
+}
+
+/// Follows [`LinkMail::LeaveStandby`].
+pub fn begin_replay(router: &mut Router) {
+    if let Stage::Sharing(shared) = &router.standby.stage {
+        let Table { parts, stamps, .. } = shared.lock().clone();
+        router.standby.stamps = stamps;
+        router.standby.stage = Stage::Replaying(Replay {
+            parts,
+            current_part: Vec::new(),
+            later: VecDeque::new(),
+        });
+    }
+}
+
+/// Whether [`replay_some`] has something to do.
+#[inline]
+pub fn is_replaying(router: &Router) -> bool {
+    matches!(router.standby.stage, Stage::Replaying(_))
+}
+
+#[inline]
+pub fn replay_some(router: &mut Router) {
+    if is_replaying(router) {
+        replay(router, REPLAYED_AT_ONCE);
+    }
+}
+
+/// Makes the shard ready for a session or a link, and has the next shard get ready meanwhile.
+pub fn leave(router: &mut Router) {
+    begin_replay(router);
+    replay(router, usize::MAX);
+    if let Some(next) = router.standby.successor.take() {
+        link_mail::mail(router, next, LinkMail::LeaveStandby);
+    }
+}
+
+fn replay(router: &mut Router, updates_max: usize) {
+    let Stage::Replaying(rest) = &mut router.standby.stage else {
+        return;
+    };
+    for _ in 0..updates_max {
+        let Some(update) = rest.next() else {
+            router.standby.stage = Stage::Ready;
+            router.interest.is_incomplete = false;
+            return;
+        };
+        router.interest.budget.charge(price::OPERATION);
+        router.interest.peer_wants(update.from, &update.borrowed());
+    }
+}
+
+#[cfg(test)]
+mod tests;
