@@ -11,20 +11,18 @@
 //! only when that is healthy, so servers that needed each other for their health would never meet.
 
 use super::output::show_line;
-use crate::signal;
+use crate::running_servers::{self, ServerSurroundings};
 use clap::{Arg, ArgAction, Command};
-use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 use trunkline_configuration::config::tls::HandshakeFirst;
-use trunkline_configuration::config::{Action, Identity, Options, host_port, parse_command_line};
+use trunkline_configuration::config::{Action, Identity, Options, host_port};
 use trunkline_configuration::model::ResolverTls;
 use trunkline_net::https;
-use trunkline_server::supervisor::config_file::{self, ProcessSurroundings};
+use trunkline_server::supervisor::config_file;
 
 /// The time for an answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -84,17 +82,17 @@ fn page_url(given: &str) -> String {
 
 fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
     let names = [&*identity.program, "trunkline", "nats-server"];
-    let pids = signal::running(&names);
-    let pids = pids.map_err(|error| format!("cannot list processes: {error}; name a URL"))?;
-    let mut servers = pids
+    let found = running_servers::find(&names);
+    let found = found.map_err(|error| format!("cannot list processes: {error}; name a URL"))?;
+    let mut servers = found
         .into_iter()
-        .filter_map(|pid| Some((pid, server_action(pid)?)));
+        .filter_map(|it| Some((it.pid, it.action?)));
     match (servers.next(), servers.next()) {
         (Some((_, Action::Run(options))), None) => Ok(*options),
         (Some((pid, Action::Configure(request))), None) => {
             // Relative paths are those of the server. Only its user may follow this link.
             let _ = std::env::set_current_dir(format!("/proc/{pid}/cwd"));
-            match request.configure(&ProcessSurroundings) {
+            match request.configure(&ServerSurroundings(pid)) {
                 Ok(configured) => Ok(configured.options),
                 Err(faults) => Err(format!(
                     "cannot find the ports of the server: {}",
@@ -104,20 +102,6 @@ fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
         }
         (Some(_), Some(_)) => Err("several servers are running; name a URL".to_owned()),
         _ => Err("no server is running".to_owned()),
-    }
-}
-
-/// What the command line of a process asks for, if that is to run a server.
-fn server_action(pid: i32) -> Option<Action> {
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
-    let words: Vec<OsString> = words.map(|word| OsStr::from_bytes(word).into()).collect();
-    let (identity, arguments) = Identity::from_command_line(&words);
-    let action = parse_command_line(&identity, arguments, &ProcessSurroundings).ok()?;
-    match &action {
-        Action::Run(_) => Some(action),
-        Action::Configure(request) if !request.check_only => Some(action),
-        _ => None,
     }
 }
 

@@ -5,7 +5,8 @@
 //! |---|---|
 //! | [`top`] | `trunkline top`: a live view of a server in the terminal |
 //! | [`health`] | `trunkline health`: asks a running server |
-//! | [`signal`] | `--signal`: finds running servers and sends them a signal |
+//! | [`signal`] | `--signal`: sends a signal to running servers |
+//! | `running_servers` | how those two find a server |
 //! | [`doctor`] | `trunkline doctor`: whether this machine can run the broker |
 //! | [`store`] | `trunkline store`: checks, repairs and converts the store of a stopped server |
 //! | [`migrate`] | `trunkline migrate`: converts the store of another server in its place |
@@ -22,6 +23,7 @@ pub mod health;
 pub mod jwt;
 pub mod migrate;
 pub mod output;
+mod running_servers;
 pub mod signal;
 pub mod store;
 pub mod top;

@@ -10,9 +10,9 @@
     reason = "start, exit and --signal may wait for the file system: no shard runs here"
 )]
 
+use crate::running_servers;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
-use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
 use trunkline_base::go_text::{go_error, go_quote};
@@ -27,7 +27,10 @@ use trunkline_os::regular_file;
 pub fn send_signal(identity: &Identity, request: &SignalRequest) -> Result<(), SignalError> {
     let program = &identity.program;
     let target = Target::read(request.target.as_deref().unwrap_or_default());
-    let pids = choose(program, &target, || servers(program))?;
+    let pids = choose(program, &target, || {
+        let servers = running_servers::find(&[program])?;
+        Ok(servers.iter().map(|server| server.pid).collect())
+    })?;
     let mut failures = Vec::new();
     for pid in pids {
         let delivered = match Pid::from_raw(pid) {
@@ -120,60 +123,6 @@ impl Target {
     }
 }
 
-/// The processes with the name `program`, or else pid 1 if it runs the same file: in a container,
-/// the server and this command may have been started by different links.
-fn servers(program: &str) -> io::Result<Vec<i32>> {
-    let mut pids = running(&[program])?;
-    let file = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
-    let is_first = std::process::id() == 1;
-    if pids.is_empty() && !is_first && file("1").is_some_and(|first| Some(first) == file("self")) {
-        pids.push(1);
-    }
-    Ok(pids)
-}
-
-/// The pids of other processes with one of these names, in rising order.
-///
-/// nats-server asks `pgrep`, which also finds processes whose name only contains this one.
-pub(crate) fn running(names: &[&str]) -> io::Result<Vec<i32>> {
-    let own = i32::try_from(std::process::id()).ok();
-    let mut pids = Vec::new();
-    for entry in fs::read_dir("/proc")? {
-        let name = entry?.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else {
-            continue;
-        };
-        // A process may end meanwhile. Then its files cannot be read.
-        let has_name = |name: &&str| is_named(pid, name).unwrap_or(false);
-        if Some(pid) != own && names.iter().any(has_name) {
-            pids.push(pid);
-        }
-    }
-    pids.sort_unstable();
-    Ok(pids)
-}
-
-fn is_named(pid: i32, program: &str) -> io::Result<bool> {
-    let command_line = fs::read(format!("/proc/{pid}/cmdline"))?;
-    let Some(first) = command_line
-        .split(|byte| *byte == 0)
-        .next()
-        .filter(|first| !first.is_empty())
-    else {
-        return Ok(false); // A kernel thread or a zombie.
-    };
-    let file_name = first.rsplit(|byte| *byte == b'/').next().unwrap_or(first);
-    if file_name == program.as_bytes() {
-        return Ok(true);
-    }
-    let name = fs::read(format!("/proc/{pid}/comm"))?;
-    let known = program
-        .as_bytes()
-        .get(..COMM_BYTES_MAX)
-        .unwrap_or(program.as_bytes());
-    Ok(name.trim_ascii_end() == known)
-}
-
 fn signal(command: SignalCommand) -> Signal {
     match command {
         SignalCommand::Stop => Signal::KILL,
@@ -187,8 +136,6 @@ fn signal(command: SignalCommand) -> Signal {
 
 /// Longer than any pid with a line end.
 const PID_FILE_BYTES_MAX: u64 = 64;
-/// The kernel cuts the names of processes to this length.
-const COMM_BYTES_MAX: usize = 15;
 
 #[cfg(test)]
 mod tests {
@@ -248,15 +195,5 @@ mod tests {
             error.to_string(),
             "signal \"reload\" 2147483647: no such process"
         );
-    }
-
-    #[test]
-    fn processes_are_found_by_their_name() {
-        let own = i32::try_from(std::process::id()).unwrap();
-        let name = std::env::current_exe().unwrap();
-        let name = name.file_name().unwrap().to_str().unwrap().to_owned();
-        assert!(is_named(own, &name).unwrap());
-        assert!(!is_named(own, "no-such-name").unwrap());
-        assert!(!running(&[&name]).unwrap().contains(&own));
     }
 }

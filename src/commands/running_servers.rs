@@ -1,0 +1,105 @@
+//! Finds the servers among the processes, for `--signal` and `health`. *Control path*, in a process
+//! that is no broker.
+//!
+//! nats-server asks `pgrep`, which also finds processes whose name only contains its own. This
+//! program's name does not suffice either, because `top` and the other commands have it too.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::{fs, io};
+use trunkline_configuration::config::language::Surroundings;
+use trunkline_configuration::config::{Action, Identity, parse_command_line};
+use trunkline_server::supervisor::config_file::ProcessSurroundings;
+
+/// These stand for each other. Operators give the program other names to tell servers apart.
+const USUAL_NAMES: [&str; 2] = ["trunkline", "nats-server"];
+/// The kernel cuts the names of processes to this length.
+const COMM_BYTES_MAX: usize = 15;
+
+pub(crate) struct RunningServer {
+    pub(crate) pid: i32,
+    /// `None` if this version does not understand its command line.
+    pub(crate) action: Option<Action>,
+}
+
+/// The files of this process, and the environment of the server with this pid, which a script may
+/// have set. Only the server's user may read that, so others get their own.
+pub(crate) struct ServerSurroundings(pub(crate) i32);
+
+impl Surroundings for ServerSurroundings {
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        ProcessSurroundings.read(path)
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        let Ok(all) = fs::read(format!("/proc/{}/environ", self.0)) else {
+            return ProcessSurroundings.variable(name);
+        };
+        let mut entries = all.split(|byte| *byte == 0);
+        let value = entries.find_map(|it| it.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+        String::from_utf8(value.to_vec()).ok()
+    }
+}
+
+/// The servers with one of these names, by rising pids. If there is none, those that run the file
+/// of this process: the two may have been started by different links.
+pub(crate) fn find(names: &[&str]) -> io::Result<Vec<RunningServer>> {
+    let named = servers(|pid| names.iter().any(|name| is_named(pid, name)))?;
+    let Some(own_file) = file_of("self").filter(|_| named.is_empty()) else {
+        return Ok(named);
+    };
+    let is_usual = names.iter().any(|name| USUAL_NAMES.contains(name));
+    let is_meant = |pid| pid == 1 || is_usual && USUAL_NAMES.iter().any(|it| is_named(pid, it));
+    servers(|pid| is_meant(pid) && file_of(&pid.to_string()).as_ref() == Some(&own_file))
+}
+
+fn servers(is_candidate: impl Fn(i32) -> bool) -> io::Result<Vec<RunningServer>> {
+    let mut pids = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        pids.extend(
+            entry?
+                .file_name()
+                .to_str()
+                .and_then(|it| it.parse::<i32>().ok()),
+        );
+    }
+    pids.sort_unstable();
+    Ok(pids
+        .into_iter()
+        .filter(|pid| is_candidate(*pid))
+        .filter_map(as_server)
+        .collect())
+}
+
+fn as_server(pid: i32) -> Option<RunningServer> {
+    let words = command_line(pid)?;
+    let (identity, arguments) = Identity::from_command_line(&words);
+    let action = parse_command_line(&identity, arguments, &ServerSurroundings(pid)).ok();
+    let is_server = match &action {
+        Some(Action::Run(_)) | None => true,
+        Some(Action::Configure(request)) => !request.check_only,
+        Some(_) => false,
+    };
+    is_server.then_some(RunningServer { pid, action })
+}
+
+/// `None` for a thread of the kernel, and for a process that has ended.
+fn command_line(pid: i32) -> Option<Vec<OsString>> {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
+    Some(words.map(|word| OsStr::from_bytes(word).into()).collect())
+}
+
+fn is_named(pid: i32, name: &str) -> bool {
+    let cut = &name.as_bytes()[..name.len().min(COMM_BYTES_MAX)];
+    command_line(pid).is_some_and(|words| Path::new(&words[0]).ends_with(name))
+        || fs::read(format!("/proc/{pid}/comm")).is_ok_and(|it| it.trim_ascii_end() == cut)
+}
+
+/// The path of a process's program, also after an upgrade has replaced the file.
+fn file_of(process: &str) -> Option<Vec<u8>> {
+    let path = fs::read_link(format!("/proc/{process}/exe")).ok()?;
+    let path = path.as_os_str().as_bytes();
+    Some(path.strip_suffix(b" (deleted)").unwrap_or(path).to_vec())
+}
