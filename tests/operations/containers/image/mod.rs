@@ -95,6 +95,51 @@ fn a_user_that_the_platform_chooses_can_store() {
 
 #[test]
 #[ignore = "needs root"]
+fn any_user_can_store_without_a_volume() {
+    let network = Network::enter();
+    let mut image = Image::build(&network);
+    image.user = "1000:1000".to_owned();
+    keeps_streams(&image, &["-js"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_file_at_either_path_finds_its_includes_beside_it() {
+    let network = Network::enter();
+    for folder in ["/", "/etc/nats"] {
+        let image = Image::build(&network);
+        let file = image.path(folder).join("nats-server.conf");
+        assert!(!file.is_symlink(), "a mount would go to the link's target");
+        fs::write(&file, "include ./name.conf").expect("a file");
+        fs::write(file.with_file_name("name.conf"), "server_name: beside").expect("a file");
+        image.run(&[]).await_log("Name:     beside");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_signal_finds_the_server_among_other_commands() {
+    let network = Network::enter();
+    let mut image = Image::build(&network);
+    image.is_in_pod = true;
+    for name in ["trunkline", "nats-server"] {
+        let container = image.run(&[]).ready();
+        let silent = std::net::TcpListener::bind(local(9000)).expect("a port");
+        std::thread::scope(|scope| {
+            scope.spawn(|| container.exec(&[name, "health", "127.0.0.1:9000"]));
+            let _waiting = silent.accept().expect("the other command runs");
+            assert_eq!(
+                container.exec(&[name, "--signal", "reload"]),
+                (0, String::new())
+            );
+        });
+        let has_reloaded = || container.log().contains("Reloaded server configuration");
+        assert!(wait_until(PATIENCE, has_reloaded), "{name}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_directory_of_another_owner_gets_advice() {
     let network = Network::enter();
     let mut image = Image::build(&network);
@@ -172,6 +217,26 @@ fn the_health_check_finds_the_ports_of_the_server() {
         let container = image.run(&["--config", "nats-server.conf"]).ready();
         container.await_health();
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_health_check_takes_variables_from_the_server() {
+    let network = Network::enter();
+    let mut image = Image::build(&network);
+    image.variables.push("PORT=4333".to_owned());
+    fs::write(image.path("/nats-server.conf"), "port: $PORT").expect("a file");
+    let container = image.run(&[]).ready();
+    let mut health = container.beside();
+    health.args(["env", "-i", "/usr/sbin/chroot", "--userspec", &image.user]);
+    let output = health
+        .arg(image.path(""))
+        .args(["/usr/bin/trunkline", "health"])
+        .output();
+    assert!(
+        output.as_ref().is_ok_and(|it| it.status.success()),
+        "{output:?}"
+    );
 }
 
 #[test]
