@@ -93,8 +93,9 @@ spec:
             - { name: clients, containerPort: 4222 }
             - { name: routes, containerPort: 6222 }
             - { name: monitor, containerPort: 8222 }
-          # The limit decides the number of shards.
+          # The limits decide the number of shards. Raise the requests to what your load needs.
           resources:
+            requests: { cpu: 250m, memory: 256Mi }
             limits: { cpu: "2", memory: 1Gi }
           # Without `mesh=true`: one lost server would make the probes of all others fail.
           readinessProbe:
