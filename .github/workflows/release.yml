@@ -43,7 +43,7 @@ jobs:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    # The compiler and the C library of the Dockerfile.
+    # The compiler of the Dockerfile.
     container:
       image: rust:1.95-bookworm
       # The loads for the profile need io_uring.
@@ -53,10 +53,11 @@ jobs:
       NAME: trunkline-${{ needs.version.outputs.version }}-linux-${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
-      - name: Debian package
+      - uses: mamba-org/setup-micromamba@v2
+- name: Debian package
         run: |
           mkdir dist
-          scripts/packaging/build-deb --output dist/
+          scripts/packaging/with-old-glibc scripts/packaging/build-deb --output dist/
       # The step before has built both programs.
       - name: Archive of the programs
         run: |
