@@ -50,7 +50,24 @@ jobs:
       - name: The broker under AddressSanitizer
         run: scripts/sanitize
 
-  # The README names the oldest Rust that builds the broker.
+  platforms:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, checks: --here docker }
+          - { runner: ubuntu-24.04-arm, checks: --here docker arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Docker and ARM without emulation
+        run: |
+          scripts/debian-packages golang-github-containers-common # It has a seccomp profile.
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/platforms ${{ matrix.checks }}
+
+# The README names the oldest Rust that builds the broker.
   oldest-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
