@@ -70,7 +70,7 @@ impl CommitDelay {
         self.messages > MESSAGES_MAX || self.held.len() > STREAMS_MAX
     }
 
-/// Whether the changes of a stream wait for the next round.
+    /// Whether the changes of a stream wait for the next round.
     #[inline]
     pub(super) fn holds(&self, stream: StreamId) -> bool {
         self.held.contains(&stream)

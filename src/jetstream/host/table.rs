@@ -49,7 +49,7 @@ impl StreamTable {
         let (id, name) = (slot.id, slot.name.clone());
         let key = self.slots.insert(slot);
         self.hashed_ids.insert(id, key);
-let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
+        let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
         assert_eq!(before, (None, None), "two streams have one name or number");
         let mut view = self.view(key, context);
         view.subscribe_alone(subjects);
