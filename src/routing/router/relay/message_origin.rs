@@ -104,7 +104,7 @@ pub fn set_api_turn(router: &mut Router, turn: ApiTurn) {
     );
 }
 
-/// Follows an [`Item::MessageOrigin`](crate::lanes::Item::MessageOrigin).
+/// Follows an [`Item::Passing`](crate::lanes::Item::Passing).
 #[inline(never)]
 pub fn note_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
     if let Some(relay) = &mut router.links.relay {

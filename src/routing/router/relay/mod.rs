@@ -1,5 +1,5 @@
 //! Interest and messages from link to link, on a server with leaf nodes or gateways. Each of its
-//! shards has a [`Relay`], and those that are prepared for links have the interest tables too
+//! shards has a `Relay`, and those that are prepared for links have the interest tables too
 //! (docs/decisions/0026).
 //!
 //! | file | what |
