@@ -104,20 +104,6 @@ fn any_user_can_store_without_a_volume() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_file_at_either_path_finds_its_includes_beside_it() {
-    let network = Network::enter();
-    for folder in ["/", "/etc/nats"] {
-        let image = Image::build(&network);
-        let file = image.path(folder).join("nats-server.conf");
-        assert!(!file.is_symlink(), "a mount would go to the link's target");
-        fs::write(&file, "include ./name.conf").expect("a file");
-        fs::write(file.with_file_name("name.conf"), "server_name: beside").expect("a file");
-        image.run(&[]).await_log("Name:     beside");
-    }
-}
-
-#[test]
-#[ignore = "needs root"]
 fn a_signal_finds_the_server_among_other_commands() {
     let network = Network::enter();
     let mut image = Image::build(&network);
@@ -225,7 +211,7 @@ fn the_health_check_takes_variables_from_the_server() {
     let network = Network::enter();
     let mut image = Image::build(&network);
     image.variables.push("PORT=4333".to_owned());
-    fs::write(image.path("/nats-server.conf"), "port: $PORT").expect("a file");
+    fs::write(image.path("/etc/nats/nats-server.conf"), "port: $PORT").expect("a file");
     let container = image.run(&[]).ready();
     let mut health = container.beside();
     health.args(["env", "-i", "/usr/sbin/chroot", "--userspec", &image.user]);
