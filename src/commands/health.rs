@@ -81,7 +81,7 @@ fn page_url(given: &str) -> String {
 }
 
 fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
-    let names = [&*identity.program, "trunkline", "nats-server"];
+    let names = [&[&*identity.program], &running_servers::USUAL_NAMES[..]].concat();
     let found = running_servers::find(&names);
     let found = found.map_err(|error| format!("cannot list processes: {error}; name a URL"))?;
     let mut servers = found

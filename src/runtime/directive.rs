@@ -83,11 +83,32 @@ pub enum Directive {
 
 impl Directive {
     pub(super) fn has_socket(&self) -> bool {
-        use Directive::{Adopt, Host, Link, Place, ReplicaLink, TakeOver};
-        matches!(
-            self,
-            Adopt(_) | Place(_) | Host(..) | Link(_) | ReplicaLink(_) | TakeOver(_)
-        )
+        match self {
+            Self::Adopt(_)
+            | Self::Place(_)
+            | Self::Host(..)
+            | Self::Link(_)
+            | Self::ReplicaLink(_)
+            | Self::TakeOver(_) => true,
+            Self::Checked(..)
+            | Self::Stored(_)
+            | Self::Reload(_)
+            | Self::KeepAtMost(_)
+            | Self::Accept
+            | Self::StopAccepting
+            | Self::LameDuck
+            | Self::Order(..)
+            | Self::Run(_)
+            | Self::Move(_)
+            | Self::Complete(_)
+            | Self::Answer(_)
+            | Self::SignOfLife
+            | Self::PurgeAccount(..)
+            | Self::Inherit(..)
+            | Self::HandOver(_)
+            | Self::StopStreams(_)
+            | Self::ShutDown => false,
+        }
     }
 }
 

@@ -392,9 +392,11 @@ mod tests {
         let workers = PasswordWorkers::start(2, &bells).expect("threads");
         let (right, _waits) = check("secret");
         assert!(workers.submit(ShardId(1), connection(7), right));
-        while !bells.has_mail(ShardId(1)) {
-            std::thread::yield_now();
-        }
+        let has_come = (0..3000).any(|_| {
+            std::thread::park_timeout(Duration::from_millis(10));
+            bells.has_mail(ShardId(1))
+        });
+        assert!(has_come, "no answer within 30 s");
         assert!(matches!(
             mailboxes[1].take(),
             Some(Directive::Checked(
