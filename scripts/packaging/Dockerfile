@@ -31,7 +31,7 @@ EXPOSE 4222 8222 6222
 # A start may read a large store. The first success ends the start period.
 HEALTHCHECK --interval=10s --timeout=10s --start-period=15m CMD ["/usr/bin/trunkline", "health"]
 ENTRYPOINT ["/usr/bin/trunkline"]
-CMD ["-c", "/etc/nats/nats-server.conf"]
+CMD ["-c", "/nats-server.conf"]
 
 FROM root
 # By its number, so that `runAsNonRoot` can tell.

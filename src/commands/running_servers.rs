@@ -13,7 +13,7 @@ use trunkline_configuration::config::{Action, Identity, parse_command_line};
 use trunkline_server::supervisor::config_file::ProcessSurroundings;
 
 /// These stand for each other. Operators give the program other names to tell servers apart.
-const USUAL_NAMES: [&str; 2] = ["trunkline", "nats-server"];
+pub(crate) const USUAL_NAMES: [&str; 2] = ["trunkline", "nats-server"];
 /// The kernel cuts the names of processes to this length.
 const COMM_BYTES_MAX: usize = 15;
 
@@ -30,6 +30,10 @@ pub(crate) struct ServerSurroundings(pub(crate) i32);
 impl Surroundings for ServerSurroundings {
     fn read(&self, path: &str) -> Result<Vec<u8>, String> {
         ProcessSurroundings.read(path)
+    }
+
+    fn link_target(&self, path: &str) -> Option<String> {
+        ProcessSurroundings.link_target(path)
     }
 
     fn variable(&self, name: &str) -> Option<String> {
@@ -102,4 +106,21 @@ fn file_of(process: &str) -> Option<Vec<u8>> {
     let path = fs::read_link(format!("/proc/{process}/exe")).ok()?;
     let path = path.as_os_str().as_bytes();
     Some(path.strip_suffix(b" (deleted)").unwrap_or(path).to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn processes_are_found_by_their_name() {
+        let own = i32::try_from(std::process::id()).unwrap();
+        let program = std::env::current_exe().unwrap();
+        assert!(is_named(
+            own,
+            program.file_name().unwrap().to_str().unwrap()
+        ));
+        assert!(!is_named(own, "no-such-name"));
+        assert!(find(&["no-such-name"]).unwrap().is_empty());
+    }
 }

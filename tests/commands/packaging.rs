@@ -201,7 +201,7 @@ fn the_image_suits_the_sources_and_its_users() {
         .map(|number| number.parse().expect("a number"));
     assert!(toolchain.collect::<Vec<u32>>() >= oldest, "{dockerfile}");
     assert_eq!(line("EXPOSE "), ["4222 8222 6222"]);
-    assert_eq!(line("CMD "), ["[\"-c\", \"/etc/nats/nats-server.conf\"]"]);
+    assert_eq!(line("CMD "), ["[\"-c\", \"/nats-server.conf\"]"]);
     let user = line("USER ")[0].split_once(':').expect("user and group").0;
     assert!(user.parse::<u32>().expect("a number") > 0);
     let config = fs::read_to_string(packaged("image.conf")).expect("a file");

@@ -25,6 +25,12 @@ impl Surroundings for ProcessSurroundings {
         Ok(bytes)
     }
 
+    fn link_target(&self, path: &str) -> Option<String> {
+        std::fs::read_link(path).ok()?;
+        let target = std::fs::canonicalize(path).ok()?;
+        target.into_os_string().into_string().ok()
+    }
+
     fn variable(&self, name: &str) -> Option<String> {
         // `std` would panic on these names, and the environment cannot contain them.
         if name.is_empty() || name.contains(['=', '\0']) {

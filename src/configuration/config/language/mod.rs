@@ -34,6 +34,11 @@ pub trait Surroundings {
     /// The reason in Go's words, such as `open x.conf: no such file or directory`.
     fn read(&self, path: &str) -> Result<Vec<u8>, String>;
 
+    /// The file to which `path` leads, if it is a symbolic link.
+    fn link_target(&self, _path: &str) -> Option<String> {
+        None
+    }
+
     /// The value of an environment variable.
     fn variable(&self, name: &str) -> Option<String>;
 }

@@ -104,6 +104,20 @@ fn any_user_can_store_without_a_volume() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_file_at_either_path_finds_its_includes_beside_it() {
+    let network = Network::enter();
+    for folder in ["/", "/etc/nats"] {
+        let image = Image::build(&network);
+        // A mount at either path ends here.
+        let file = image.path("/etc/nats/nats-server.conf");
+        fs::write(&file, "include ./name.conf").expect("a file");
+        fs::write(image.path(folder).join("name.conf"), "server_name: beside").expect("a file");
+        image.run(&[]).await_log("Name:     beside");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_signal_finds_the_server_among_other_commands() {
     let network = Network::enter();
     let mut image = Image::build(&network);

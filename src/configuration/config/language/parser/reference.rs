@@ -96,10 +96,7 @@ impl Parser<'_, '_> {
                 "a variable of the environment must not include files",
             ));
         }
-        let path = join(
-            self.reading.open_files.last().map_or("", String::as_str),
-            &name,
-        );
+        let path = self.locate_include(&name);
         if self.reading.open_files.contains(&path) {
             return Err(failed("it includes itself"));
         }
@@ -132,6 +129,24 @@ impl Parser<'_, '_> {
         }
         Ok(Next::EndOfItem)
     }
+
+    /// An include lies beside the file that names it. If that file is a link, and nothing lies
+    /// beside the link, it may lie beside the target. A container engine puts a file that is mounted
+    /// at a link in the place of the target, so the server cannot tell which path its user meant.
+    fn locate_include(&self, name: &str) -> String {
+        let surroundings = self.reading.surroundings;
+        let from = self.reading.open_files.last().map_or("", String::as_str);
+        let is_absent = |path: &str| {
+            surroundings
+                .read(path)
+                .is_err_and(|why| why.ends_with(ABSENT))
+        };
+        let beside = join(from, name);
+        match surroundings.link_target(from).map(|it| join(&it, name)) {
+            Some(other) if is_absent(&beside) && !is_absent(&other) => other,
+            _ => beside,
+        }
+    }
 }
 
 /// The path relative to the folder of the file `from`, cleaned like Go's `filepath.Join`. An
@@ -154,6 +169,8 @@ fn join(from: &str, path: &str) -> String {
     format!("{}{}", if is_absolute { "/" } else { "" }, parts.join("/"))
 }
 
+/// How Go words the error for a file that does not exist.
+const ABSENT: &str = "no such file or directory";
 /// Stands before a value that may be a secret.
 const UNSHOWN_KEY: &str = "secret:";
 /// The key under which an environment variable is read.
