@@ -277,7 +277,10 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         run.log.upkeep().mark_end();
         run.write_batch(&mut [0; 3]);
         run.disk.kill();
-        let newest = run.log.segments.back().expect("a segment");
+        // A segment that the last batch has begun gets its file with its first record.
+        let mut segments = run.log.segments.iter().rev();
+        let newest = segments.find(|it| it.alive() > 0 || run.disk.content(it.number()).is_some());
+        let newest = newest.expect("a segment");
         let (file, length, last) = (newest.number(), newest.content.end(), run.model.last);
         let (is_cut, at) = (run.rng.below(2) == 0, run.rng.below(length) as usize);
         let is_harmless = !is_cut && is_erased_at(run.disk.content(file).expect("a file"), at);
