@@ -103,6 +103,11 @@ groups:
         for: 1h
         annotations:
           summary: "{{ or $labels.about $labels.consumer_name }}: {{ $labels.kind }} for an hour"
+      - alert: TrunklineMigrationUnfinished
+        expr: max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"filling"}[2m]))
+        for: 7d
+        annotations:
+          summary: "{{ $labels.stream_name }} has waited a week for its cut-over"
       - alert: TrunklineNoLeader
         expr: trunkline_trouble{kind=~"no_leader"}
         for: 1m

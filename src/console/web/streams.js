@@ -128,6 +128,7 @@ export function Stream({ place }) {
   const { config, state, cluster, mirror, sources = [] } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
   const origins = mirror ? [mirror] : sources;
+  const isFilling = Boolean(config.metadata?.["trunkline.filling"]);
   return html`
     <section aria-label="Stream">
       <div class="row">
@@ -159,9 +160,9 @@ export function Stream({ place }) {
       <${Table} columns=${ORIGINS} rows=${origins} />
       <${Table} columns=${REPLICAS} rows=${replicas} />
     </section>
-    ${session && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
+    ${session && !isFilling && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
     <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}
       tools=${session && html`<${NewConsumer} session=${session} stream=${row} />`} />
-    ${session && html`<${Messages} session=${session} stream=${row} first=${Number(place.from) || 0} />`}`;
+    ${session && !isFilling && html`<${Messages} session=${session} stream=${row} first=${Number(place.from) || 0} />`}`;
 }

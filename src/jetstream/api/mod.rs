@@ -5,6 +5,7 @@
 
 mod backups;
 mod consumers;
+mod fill;
 mod messages;
 mod streams;
 
@@ -26,6 +27,7 @@ pub use consumers::{
     Action, ConsumerInfo, ConsumerList, ConsumerRequest, PauseRequest, Paused, Reset, ResetRequest,
     UnpinRequest,
 };
+pub use fill::{FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
 pub use streams::{
     AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,
@@ -88,6 +90,8 @@ pub enum Kind {
     OfCluster,
     Snapshot,
     Restore,
+    /// Only Trunkline has this one.
+    Fill,
 }
 
 /// The part of the server that answers a request.
@@ -181,6 +185,7 @@ const CALLS: &[(&str, Kind, &str)] = &[
     ),
     call!("STREAM.SNAPSHOT.*", Snapshot, "stream_snapshot_response"),
     call!("STREAM.RESTORE.*", Restore, "stream_restore_response"),
+    call!("STREAM.FILL.*", Fill, "stream_fill_response"),
     call!(
         "STREAM.PEER.REMOVE.*",
         OfCluster,

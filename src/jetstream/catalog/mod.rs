@@ -225,8 +225,8 @@ impl Catalog {
             return Err(error);
         }
         let entry = Entry {
+            created: (config.original_created()).unwrap_or_else(|| Time::since_epoch(now)),
             config,
-            created: Time::since_epoch(now),
         };
         self.streams.insert(name.to_owned(), entry.clone());
         Ok(Decision::Order(Order::Create(Box::new(entry))))
@@ -465,6 +465,7 @@ pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamC
     if name.contains(['/', '\\']) {
         return Err(errors::STREAM_NAME_CONTAINS_PATH_SEPARATORS);
     }
+    config::filling::check_new(&config)?;
     if is_restore {
         return Ok(config);
     }

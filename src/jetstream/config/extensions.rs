@@ -4,6 +4,7 @@
 //! Applications often do not know of a key that an operator has added. So a create request need not
 //! repeat it, and the server tells of an update that drops it.
 
+use super::filling::FILLING_KEY;
 use std::collections::BTreeMap;
 
 pub type Metadata = BTreeMap<String, String>;
@@ -122,7 +123,7 @@ impl Extensions {
             start.is_some_and(|it| it.eq_ignore_ascii_case(prefix))
         };
         !self.keys.contains(&key)
-            && key != OWNER_KEY
+            && ![OWNER_KEY, FILLING_KEY].contains(&key)
             && (begins_with("trunkline.") || begins_with("tr") && self.nearest(key).is_some())
     }
 

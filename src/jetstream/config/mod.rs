@@ -15,6 +15,7 @@
 //! | `metadata` | the metadata that the server itself keeps, under `_nats.*` |
 //! | `channel` | the mark of a stream that is a channel of NATS Streaming |
 //! | `extensions` | Trunkline's own settings in the metadata, under `trunkline.*` |
+//! | `filling` | the mark of a stream that a live migration fills |
 //! | `consistent_reads` | the setting in the metadata that makes direct gets consistent |
 //! | `memory` | the memory that a configuration takes |
 
@@ -23,6 +24,7 @@ mod checks;
 mod consistent_reads;
 mod defaults;
 pub mod extensions;
+pub mod filling;
 mod limits;
 mod memory;
 mod metadata;

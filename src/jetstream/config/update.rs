@@ -1,7 +1,7 @@
 //! What may change later, and when two configurations are the same.
 
 use super::extensions::{DURABILITY_KEY, OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
-use super::{Discard, Retention, StreamConfig, metadata};
+use super::{Discard, Retention, StreamConfig, filling, metadata};
 use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 use trunkline_configuration::model::Durability;
@@ -54,6 +54,7 @@ const RULES: &[Rule] = &[
 
 /// The configuration after an update from `old` to `new`, which is checked.
 pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig, ApiError> {
+    filling::update(old, &mut new)?;
     if let Some((_, text)) = RULES
         .iter()
         .find(|(is_forbidden, _)| is_forbidden(old, &new))
@@ -105,6 +106,8 @@ pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<
 pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
     let mut requested = as_asked_for(requested);
     OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
+    // nats-py asks for this with each bucket, and nats-server 2.10 has ignored it.
+    requested.allow_msg_ttl &= existing.allow_msg_ttl || !existing.name.starts_with("KV_");
     as_asked_for(existing) == requested
 }
 

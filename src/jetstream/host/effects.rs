@@ -158,8 +158,8 @@ impl StreamView<'_> {
                 }
                 // In a cluster these two do nothing: the stream's replica tells the catalog.
                 StreamEffect::Open => {
-                    let subjects = slot.config().map_or(Vec::new(), |it| it.subjects.clone());
-                    self.subscribe_alone(&subjects);
+                    let subjects = slot.config().map(|it| it.served_subjects().to_vec());
+                    self.subscribe_alone(&subjects.unwrap_or_default());
                 }
                 StreamEffect::GiveUp => self
                     .context

@@ -124,7 +124,7 @@ impl StreamHost {
             unreachable!("a stream under a wrong name does not open");
         };
 
-        let subjects = &entry.config.subjects;
+        let subjects = entry.config.served_subjects();
         self.context.interests.set((key, Role::Messages), subjects);
         closed.entry = entry;
         self.view(key).follow_state();

@@ -237,7 +237,10 @@ impl StreamTable {
             }
             Restored::Unlisted => unreachable!("the front takes that"),
         };
-        let (name, subjects) = (entry.config.name.clone(), entry.config.subjects.clone());
+        let (name, subjects) = (
+            entry.config.name.clone(),
+            entry.config.served_subjects().to_vec(),
+        );
         self.check_free(id, &name)?;
         let closed = Box::new(Closed {
             directory,
@@ -280,7 +283,7 @@ impl StreamTable {
         let stream = stream.ok_or("its configuration cannot be read")?;
         let (name, subjects) = (
             stream.config().name.clone(),
-            stream.config().subjects.clone(),
+            stream.config().served_subjects().to_vec(),
         );
         self.check_free(id, &name)?;
         let mut slot = StreamSlot::new(

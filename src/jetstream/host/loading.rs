@@ -124,7 +124,7 @@ impl StreamView<'_> {
             let what = "has damaged files: stop the server and check them";
             self.context.responder.report(&name, what);
         }
-        self.subscribe_alone(&stream.config().subjects);
+        self.subscribe_alone(stream.config().served_subjects());
         let slot = &mut *self.slot;
         let counted = slot.closed().map_or(0, |closed: &Closed| closed.bytes);
         self.context.usage.storage_changes(counted, 0);

@@ -4,7 +4,7 @@
 use crate::consumer::{Interest, Moment};
 use crate::host::late_flush::{self, QuiescentFlushes};
 use crate::room::Claim;
-use crate::stream::{Quota, Rest, Role, Stream};
+use crate::stream::{Quota, Rest, Stream};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp};
@@ -119,9 +119,9 @@ impl OpenStream {
             .stream
             .next_time()
             .map_or(Now::NEVER, |date| time.when(date));
-        let consumers = match self.stream.role() {
-            Role::Leading => self.stream.consumers().next_time(),
-            Role::Leaving | Role::Following => Now::NEVER,
+        let consumers = match self.stream.is_active() {
+            true => self.stream.consumers().next_time(),
+            false => Now::NEVER,
         };
         let log = self.flush_at.min(self.retry_at);
         let earliest = match self.stream.log().files().has_failed_reads() {

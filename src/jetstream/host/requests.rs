@@ -150,7 +150,7 @@ impl StreamHost {
         open.stream
             .allow_memory(self.context.usage.assets.allowance());
         open.stream.update(config)?;
-        let subjects = &open.stream.config().subjects;
+        let subjects = open.stream.config().served_subjects();
         self.context.interests.set((key, Role::Messages), subjects);
         Ok(key)
     }
@@ -334,7 +334,7 @@ impl StreamTable {
                 log
             }
         };
-        let (name, subjects) = (config.name.clone(), config.subjects.clone());
+        let (name, subjects) = (config.name.clone(), config.served_subjects().to_vec());
         let (server, seed) = (
             Arc::clone(&context.responder.server),
             context.rng.next_u64(),

@@ -4,12 +4,13 @@
 use super::consumer_api::ConsumerRequests;
 use super::jobs::Job;
 use super::readers::{DirectGet, Get, Show, stream_info};
-use super::request::{TOO_MANY_REQUESTS, direct_request, refusal};
+use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, direct_request, refusal};
 use super::retention::{Delete, purge_for};
 use super::saved::{Created, config_of, consumer_of, progress, read};
 use super::sourcing::refusal_of_mirror;
 use super::{Request, Stream};
 use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
+use crate::config::filling;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
@@ -25,6 +26,8 @@ impl Stream {
             .is_too_busy_for(self.jobs.len(), request.reply.len() + request.body.len());
         if !request.call.is_of_asset() {
             self.core.log.confirm_lead();
+        } else if self.core.is_filling {
+            return self.core.inform(request.reply, NO_RESPONDERS, b"");
         }
         if self.core.has_consistent_reads
             && matches!(kind, Kind::ConsumerCreate | Kind::ConsumerReset)
@@ -38,6 +41,8 @@ impl Stream {
                     return self.core.inform(request.reply, TOO_MANY_REQUESTS, b"");
                 }
                 Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
+                Kind::Fill => self.transfers().begin_fill(request),
+                _ if self.core.is_filling && !is_survey(kind) => Err(filling::not_open()),
                 _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
                 _ if saves_state(kind) && self.core.is_disk_behind(false) => {
                     Err(errors::STREAM_TOO_MANY_REQUESTS)
@@ -172,6 +177,15 @@ impl Stream {
         });
         infos.collect()
     }
+}
+
+/// Whether a request shows a stream or its consumers, and no message.
+fn is_survey(kind: Kind) -> bool {
+    use Kind::{ConsumerInfo, ConsumerList, ConsumerNames, StreamInfo};
+    matches!(
+        kind,
+        StreamInfo | ConsumerInfo | ConsumerList | ConsumerNames
+    )
 }
 
 /// Whether a request adds a whole state of a consumer to the log, which may be large.

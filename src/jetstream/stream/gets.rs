@@ -32,7 +32,7 @@ impl Stream {
         rest: &mut impl MessageBatch<'m>,
         time: Moment,
     ) -> Option<usize> {
-        if !self.core.config.allow_direct || self.core.is_restoring {
+        if !self.core.config.allow_direct || self.core.is_restoring || self.core.is_filling {
             return None;
         }
         let prefix = self.prefix_of(first.subject.as_bytes())?;

@@ -22,8 +22,8 @@
 //! | `intake`, `follower` | stores publishes; applies the changes of a leader |
 //! | `recovery` | learns the ids and timers again after a restart |
 //! | `sourcing`, `readers` | copies other streams; answers gets and shows the stream |
-//! | `retention`, `backup` | removes by age and by request; sends and takes archives |
 //! | `consumer_api`, `dispatcher` | creates, changes and shows consumers; runs them |
+//! | `retention`, `backup` | removes by age and by request; backups and live migrations |
 //! | [`service`], `offline` | the interface for other crates; a stream that does not run |
 //!
 //! [`Stream`] owns the parts, and does the work that spans them in `api`, `gets`, `jobs`,
@@ -259,6 +259,12 @@ impl Stream {
         (info.cluster).filter(|it| is_replicated && !it.replicas.is_empty())
     }
 
+    /// Whether it applies its limits, and runs its timers and consumers.
+    #[inline]
+    pub fn is_active(&self) -> bool {
+        self.core.is_active()
+    }
+
     pub fn config(&self) -> &StreamConfig {
         &self.core.config
     }
@@ -372,7 +378,7 @@ impl Stream {
             // Which messages never end, and when others are due, is not known yet.
             return changes.or(self.run_jobs());
         }
-        if self.core.role != Role::Leading || self.core.is_restoring {
+        if !self.core.is_active() {
             // A takeover reads the schedules again.
             self.core.timers.schedules = Schedules::default();
             return changes.or(self.run_jobs());
@@ -404,7 +410,7 @@ impl Stream {
         if !self.core.is_ready() {
             return None;
         }
-        if self.core.role != Role::Leading || self.core.is_restoring {
+        if !self.core.is_active() {
             return self.admission.next_time(&self.core.config, self.core.time);
         }
         let times = [

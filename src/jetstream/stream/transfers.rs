@@ -1,6 +1,6 @@
-//! Drives the snapshots and the restore of a stream. *Off the hot path.*
+//! Drives the snapshots, the restore and the filling of a stream. *Off the hot path.*
 
-use super::backup::RestoreProgress;
+use super::backup::{FillTarget, RestoreProgress};
 use super::follower::Follower;
 use super::{Quota, Rest, Stream};
 use crate::consumer::{Interest, Moment};
@@ -8,7 +8,7 @@ use crate::errors::ApiError;
 use trunkline_base::clock::Now;
 
 impl Stream {
-    /// Whether a snapshot or its restore is under way.
+    /// Whether a snapshot, its restore or its filling is under way.
     #[inline]
     pub fn has_transfers(&self) -> bool {
         self.backups.is_some()
@@ -28,8 +28,13 @@ impl Stream {
             return Rest::Idle;
         };
         let rest = own.run_snapshots(&mut self.core, quota, clients);
-        let follower = &mut Follower::new(&mut self.core, &mut self.admission);
-        match own.run_restore(follower, quota, is_serving) {
+        let target = &mut FillTarget {
+            follower: Follower::new(&mut self.core, &mut self.admission),
+            watch: &mut self.watch,
+            sourcing: &mut self.sourcing,
+        };
+        let rest = rest.or(own.run_fill(target, quota));
+        match own.run_restore(&mut target.follower, quota, is_serving) {
             RestoreProgress::Slice(of_restore) => return rest.or(of_restore),
             RestoreProgress::Whole(positions) => {
                 self.feeds().begin_feeds_at(positions);

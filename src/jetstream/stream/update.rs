@@ -52,8 +52,8 @@ impl Stream {
 
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
     pub(super) fn follow_update(&mut self, old: &StreamConfig) {
-        self.core.pin_index();
         self.core.review_settings();
+        self.core.pin_index();
         if !self.core.keeps_last || self.core.config.max_age != old.max_age {
             self.ageing.restart(&mut self.core);
         }

@@ -42,6 +42,16 @@ pub(crate) fn of_stream(
     if let Some(trouble) = leaderless(info).or(offline) {
         return [trouble].into_iter().chain(lost(info)).collect();
     }
+    if info.config.is_filling() {
+        let text = "is being filled by a migration, and serves no client until the cut-over";
+        let found = [
+            unhealthy,
+            lost(info),
+            degraded(info),
+            Some(Trouble::warning("filling", text)),
+        ];
+        return found.into_iter().flatten().collect();
+    }
     let durable = consumers.iter().filter(|one| one.config.is_durable());
     let by_age = durable.filter_map(|one| overtaking_by_age(info, one));
     let found = [

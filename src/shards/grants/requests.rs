@@ -38,7 +38,8 @@ pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
         | Kind::MessageDelete
         | Kind::OfCluster
         | Kind::Snapshot
-        | Kind::Restore => &[Manage],
+        | Kind::Restore
+        | Kind::Fill => &[Manage],
     }
 }
 
@@ -76,6 +77,9 @@ impl Judge<'_> {
             Kind::Snapshot => self.snapshot(stream, body),
             Kind::Restore => Err(refuse(
                 "a user with grants cannot restore a backup, whose settings cannot be checked",
+            )),
+            Kind::Fill => Err(refuse(
+                "a user with grants cannot fill a stream, whose headers cannot be checked",
             )),
         }
     }

@@ -438,7 +438,8 @@ impl StreamReplica {
             if !stream.log().is_replicated() {
                 stream.log_mut().flush();
             }
-            let (subjects, has_acks) = (stream.config().subjects.clone(), !stream.config().no_ack);
+            let config = stream.config();
+            let (subjects, has_acks) = (config.served_subjects().to_vec(), !config.no_ack);
             if view.slot.is_serving {
                 view.subscribe_as_leader(&subjects, has_acks);
             }
@@ -612,7 +613,7 @@ impl StreamReplica {
         }
         let stream = &self.assignment;
         let config = view.slot.config().unwrap_or(&stream.config);
-        let (mut subjects, has_acks) = (config.subjects.clone(), !config.no_ack);
+        let (mut subjects, has_acks) = (config.served_subjects().to_vec(), !config.no_ack);
         let mut requests = vec![subjects::leader(
             view.context.known_peers().cluster,
             &stream.account,

@@ -260,7 +260,7 @@ impl Moves {
                     .as_ref()
                     .map_or(context.limits, |_| AccountLimits::default());
                 context.usage.join(&limits, &capacity);
-                let (name, subjects) = (config.name.clone(), config.subjects.clone());
+                let (name, subjects) = (config.name.clone(), config.served_subjects().to_vec());
                 if replica.is_some() {
                     // A stream of this name that is still here is about to go.
                     streams.free_name(&name);

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `snapshot` | sends the archive of a stream in chunks |
 //! | `restore` | fills a new stream from the chunks of an archive |
+//! | `fill` | takes the records of a live migration |
 //! | `older` | restores the archives of nats-server 2.10 to 2.14 |
 //! | `patience` | decides how long a transfer waits for its client |
 //!
@@ -14,6 +15,7 @@
 //! - A stream that is restored takes and shows nothing until it is whole. Its saved configuration
 //!   says so meanwhile, and a start that finds it deletes the stream.
 
+mod fill;
 mod older;
 mod patience;
 mod restore;
@@ -24,6 +26,8 @@ use super::{Publication, StreamEffect, StreamSubscription};
 use crate::advisory::Transfer;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ArchivedProgress, Moment};
+use crate::errors::CLUSTER_NOT_AVAILABLE;
+use fill::Fill;
 use restore::Restore;
 use serde::{Deserialize, Serialize};
 use snapshot::Snapshot;
@@ -31,13 +35,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use trunkline_base::clock::Now;
 
+pub(super) use fill::FillTarget;
 pub(super) use restore::RestoreProgress;
 
-/// What a stream has while a snapshot or its restore is under way.
+/// What a stream has while a snapshot, its restore or its filling is under way.
 #[derive(Debug, Default)]
 pub(super) struct Backups {
     snapshots: BTreeMap<u8, Snapshot>,
     restore: Option<Box<Restore>>,
+    fill: Option<Box<Fill>>,
     pub(super) effects: VecDeque<StreamEffect>,
     events: VecDeque<Transfer>,
 }
@@ -59,6 +65,7 @@ impl Backups {
     pub(super) fn next_time(&self) -> Now {
         let restore = self.restore.as_ref().map(|it| it.next_time());
         let all = self.snapshots.values().map(|it| it.wake).chain(restore);
+        let all = all.chain(self.fill.as_ref().map(|it| it.next_time()));
         all.min().unwrap_or(Now::NEVER)
     }
 }
@@ -89,6 +96,7 @@ impl<'a> Transfers<'a> {
         };
         match subscription {
             StreamSubscription::Snapshot(number) => own.take_ack(number, time.now),
+            _ if own.restore.is_none() => own.take_fill_chunk(self.core, message),
             _ => own.take_chunk(self.core, message),
         }
     }
@@ -98,6 +106,7 @@ impl<'a> Transfers<'a> {
         if let Some(own) = self.backups {
             own.stop_snapshots(self.core);
             own.stop_restore(self.core);
+            own.end_fill(self.core, &CLUSTER_NOT_AVAILABLE);
         }
     }
 
@@ -107,6 +116,7 @@ impl<'a> Transfers<'a> {
         self.backups.take_if(|own| {
             own.snapshots.is_empty()
                 && own.restore.is_none()
+                && own.fill.is_none()
                 && own.effects.is_empty()
                 && own.events.is_empty()
         });

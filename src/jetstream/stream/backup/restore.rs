@@ -12,14 +12,16 @@ use crate::advisory::Transfer;
 use crate::api::{self, ArchivedState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
 use crate::archive::{Entry, Next, Reader};
 use crate::config::{Storage, is_asset_name, memory_of};
-use crate::consumer::{Consumer, Moment, OWN_BYTES, config};
+use crate::consumer::config::{self, ConsumerConfig};
+use crate::consumer::{Moment, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
 use crate::stream::admission::STORED_TOKENS_MAX;
+use crate::stream::consumer_api::Definitions;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
 use crate::stream::readers::Show;
-use crate::stream::saved::{STREAM, config_of};
+use crate::stream::saved::STREAM;
 use crate::stream::sourcing::Learned;
 use crate::stream::{OutboundMessage, Publication, Quota, Rest, StreamEffect, StreamSubscription};
 use std::collections::BTreeMap;
@@ -304,10 +306,7 @@ impl Restore {
         if follower.core.log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
             return Ok(Rest::Reading);
         }
-        let mut room = quota.account.min(quota.server);
-        if follower.core.config.storage == Storage::File {
-            room = room.min(follower.core.server.capacity.disk.room());
-        }
+        let room = room_in(follower.core, quota);
         let mut rest = Rest::More;
         while rest == Rest::More && !follower.core.log.meter.has_reached(slice) {
             if let Some(older) = self.older.as_mut().filter(|it| it.has_records()) {
@@ -367,24 +366,12 @@ impl Restore {
     /// Adds some of the consumers. After the last one, the stream is whole.
     fn add_consumers(&mut self, stream: &mut Core) -> Result<Rest, ApiError> {
         let (slice, time) = (stream.log.slice(), stream.time);
-        while let Some((name, own)) = self.content.consumers.pop_first() {
+        while let Some((_, own)) = self.content.consumers.pop_first() {
             stream.check_key_order(&own.config)?;
-            let (parent, log) = (stream.parent(), &stream.log);
-            let consumer =
-                match own
-                    .state
-                    .within(log.state().last, &own.config, time.wall / 1_000_000_000)
-                {
-                    Some(state) => {
-                        Consumer::restored(&name, own.config, &parent, &state, log, time)
-                    }
-                    None => Consumer::new(&name, own.config, &parent, log, time),
-                };
-            stream
-                .consumers
-                .insert(consumer, Time::since_epoch(time.wall));
-            stream.save(&config_of(&name));
-            stream.save(name.as_bytes());
+            let seconds = time.wall / 1_000_000_000;
+            let state = own.state.within(stream.state().last, &own.config, seconds);
+            let created = Time::since_epoch(time.wall);
+            Definitions::new(stream, &mut None).add_restored(own.config, created, state.as_ref());
             if stream.log.meter.has_reached(slice) {
                 return Ok(Rest::More);
             }
@@ -408,7 +395,48 @@ pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
     failure(format_args!("failed to add consumer {consumer:?}: {why}"))
 }
 
-fn lack_of_room(stream: &Core) -> ApiError {
+/// Names a consumer of another server, and fills in its defaults. `other_bytes` is memory that it
+/// needs beside its own.
+pub(super) fn check_consumer(
+    stream: &Core,
+    name: &str,
+    own: &mut ConsumerConfig,
+    other_bytes: usize,
+) -> Result<(), ApiError> {
+    if !is_asset_name(name) || name.len() > 255 {
+        return Err(refusal(name, &"that is no name of a consumer"));
+    }
+    name.clone_into(&mut own.name);
+    let around = stream.surroundings();
+    config::fill_in(own, &around, false)
+        .and_then(|()| config::check(own, &around))
+        .and_then(|()| stream.check_growth(0, OWN_BYTES + memory_of(own) + other_bytes))
+        .map_err(|error| refusal(name, &error.description))
+}
+
+#[inline]
+pub(super) fn check_subject(name: &[u8], sequence: u64) -> Result<Subject<'_>, ApiError> {
+    let is_short = |it: &Subject<'_>| {
+        name.len() <= STORED_TOKENS_MAX || it.tokens().nth(STORED_TOKENS_MAX).is_none()
+    };
+    let subject = Subject::new(name).filter(|it| !has_white_space(name) && is_short(it));
+    subject.ok_or_else(|| {
+        failure(format_args!(
+            "message sequence {sequence} has no valid subject"
+        ))
+    })
+}
+
+/// The bytes that the stream may grow by.
+pub(super) fn room_in(stream: &Core, quota: &Quota) -> u64 {
+    let room = quota.account.min(quota.server);
+    match stream.config.storage {
+        Storage::File => room.min(stream.server.capacity.disk.room()),
+        Storage::Memory => room,
+    }
+}
+
+pub(super) fn lack_of_room(stream: &Core) -> ApiError {
     match stream.config.storage {
         Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
         Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
@@ -469,23 +497,15 @@ impl Content {
         mut own: ArchivedConsumer,
         bytes: usize,
     ) -> Result<(), ApiError> {
-        let refuse = |why: &dyn std::fmt::Display| refusal(name, why);
-        if !is_asset_name(name) || name.len() > 255 {
-            return Err(refuse(&"that is no name of a consumer"));
-        }
-        name.clone_into(&mut own.config.name);
         // The stream may have fewer replicas than it had.
         if own.config.num_replicas != stream.config.num_replicas {
             own.config.num_replicas = 0;
         }
-        let around = stream.surroundings();
-        self.consumers_bytes += OWN_BYTES + memory_of(&own.config) + bytes;
-        config::fill_in(&mut own.config, &around, false)
-            .and_then(|()| config::check(&own.config, &around))
-            .and_then(|()| stream.check_growth(0, self.consumers_bytes))
-            .map_err(|error| refuse(&error.description))?;
+        self.consumers_bytes += bytes;
+        check_consumer(stream, name, &mut own.config, self.consumers_bytes)?;
+        self.consumers_bytes += OWN_BYTES + memory_of(&own.config);
         match self.consumers.insert(name.to_owned(), own) {
-            Some(_) => Err(refuse(&"it is in the archive twice")),
+            Some(_) => Err(refusal(name, &"it is in the archive twice")),
             None => Ok(()),
         }
     }
@@ -506,16 +526,7 @@ impl Content {
                 "message sequence {sequence} out of order"
             )));
         }
-        let is_short = |it: &Subject<'_>| {
-            entry.name.len() <= STORED_TOKENS_MAX || it.tokens().nth(STORED_TOKENS_MAX).is_none()
-        };
-        let subject =
-            Subject::new(entry.name).filter(|it| !has_white_space(entry.name) && is_short(it));
-        let subject = subject.ok_or_else(|| {
-            failure(format_args!(
-                "message sequence {sequence} has no valid subject"
-            ))
-        })?;
+        let subject = check_subject(entry.name, sequence)?;
         let (headers, payload) = (entry.headers, entry.payload);
         let time = u64::try_from(entry.time)
             .unwrap_or(0)

@@ -9,7 +9,7 @@
 use super::feeding::without_start;
 use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{Consumer, Event, Moment};
+use crate::consumer::{Consumer, ConsumerState, Event, Moment};
 use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::Core;
 use crate::stream::replies::{error_in_place_of, outcome_unknown};
@@ -99,6 +99,26 @@ impl Definitions<'_> {
         self.forget_offline_consumer(name);
         self.core.save(&config_of(name));
         self.note_redefined(name);
+    }
+
+    /// Adds a consumer of another server, which goes on from `state`. Its configuration is checked
+    /// and complete. It delivers nothing before `Consumers::start`.
+    pub(in crate::stream) fn add_restored(
+        &mut self,
+        config: ConsumerConfig,
+        created: Time,
+        state: Option<&ConsumerState>,
+    ) {
+        let (name, parent) = (config.name.clone(), self.core.parent());
+        let (log, time) = (&self.core.log, self.core.time);
+        let consumer = match state {
+            Some(state) => Consumer::restored(&name, config, &parent, state, log, time),
+            None => Consumer::new(&name, config, &parent, log, time),
+        };
+        self.core.consumers.insert(consumer, created);
+        self.core.save(&config_of(&name));
+        self.core.save(name.as_bytes());
+        self.note_redefined(&name);
     }
 
     /// Replaces the configuration of a consumer. The new one is complete and allowed.

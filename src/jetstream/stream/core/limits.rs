@@ -1,6 +1,7 @@
 //! What the limits of a stream allow. *Hot path.*
 //!
-//! While damage leaves its configuration unconfirmed, they refuse messages but remove none.
+//! While damage leaves its configuration unconfirmed, they refuse messages but remove none. Nor do
+//! they remove any while a migration fills the stream.
 
 use crate::config::{Discard, StreamConfig};
 use crate::json::Nanos;
@@ -27,6 +28,13 @@ impl<'a> Limits<'a> {
             config,
             may_remove: !damage.is_unconfirmed,
         }
+    }
+
+    /// The same limits, which remove nothing if `is_suspended`.
+    #[inline]
+    pub(super) fn suspended(mut self, is_suspended: bool) -> Limits<'a> {
+        self.may_remove &= !is_suspended;
+        self
     }
 
     /// The messages of one subject that stay.

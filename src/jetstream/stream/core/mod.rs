@@ -109,6 +109,8 @@ pub(super) struct Core {
     pub(super) consumers: Consumers,
     /// It is filled from an archive, and not whole yet.
     pub(super) is_restoring: bool,
+    /// The configuration says that a live migration fills it.
+    pub(super) is_filling: bool,
     pub(super) replies: Replies,
     /// Whether a job still reads what was there before a restart.
     pub(super) is_recovering: bool,
@@ -158,6 +160,7 @@ impl Core {
             is_recovering: false,
             consumers: Consumers::default(),
             is_restoring: false,
+            is_filling: false,
             damage: Damage::default(),
             time: Moment {
                 now: Now::ZERO,
@@ -165,8 +168,8 @@ impl Core {
             },
             shortages: Shortages::default(),
         };
-        core.pin_index();
         core.review_settings();
+        core.pin_index();
         core
     }
 
@@ -174,6 +177,7 @@ impl Core {
     pub(super) fn review_settings(&mut self) {
         let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
         self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
+        self.is_filling = self.config.is_filling();
         self.review_durability();
         self.keeps_last = is_on(&self.config.metadata, KEEP_LAST_KEY);
         self.renews_ttl = is_on(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
@@ -212,6 +216,12 @@ impl Core {
     #[inline]
     pub(super) fn state(&self) -> LogState {
         self.log.state()
+    }
+
+    /// Whether it acts by itself: it applies its limits, and runs its timers and consumers.
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        self.role == Role::Leading && !self.is_restoring && !self.is_filling
     }
 
     /// Whether it knows its ids, lifetimes and schedules again.

@@ -72,6 +72,14 @@ impl Purge {
         }
     }
 
+    /// Removes all messages from the first to the last one, as the original of a copy has.
+    pub(in crate::stream) fn between(first: Sequence, last: Sequence) -> Purge {
+        Purge {
+            next: first,
+            ..Purge::before(last.saturating_add(1), Filter::all())
+        }
+    }
+
     pub(in crate::stream) fn is_rollup(&self) -> bool {
         self.to.is_none()
     }
@@ -85,10 +93,11 @@ impl Purge {
             true => Why::Rollup,
             false => Why::Purge,
         };
-        if self.filter.is_all() && self.end > stream.state().last {
+        let takes_oldest = self.filter.is_all() && self.next <= stream.state().first;
+        if takes_oldest && self.end > stream.state().last {
             self.purged += stream.drop_all(why);
         }
-        if self.filter.is_all() {
+        if takes_oldest {
             let dropped = stream.drop_segments(why, |_, segment| segment.last < self.end);
             if dropped > 0 {
                 self.purged += dropped;

@@ -131,7 +131,7 @@ impl Core {
 
     #[inline]
     pub(in crate::stream) fn limits(&self) -> Limits<'_> {
-        Limits::of(&self.config, &self.damage)
+        Limits::of(&self.config, &self.damage).suspended(self.is_filling)
     }
 
     /// Tells the log which part of its index the limits need with each publish.
@@ -216,6 +216,6 @@ impl Core {
     /// Whether it is not known which messages consumers want.
     #[inline]
     pub(super) fn has_unknown_interest(&self) -> bool {
-        self.config.retention == Retention::Interest && self.damage.needs_user()
+        self.config.retention == Retention::Interest && self.damage.needs_user() || self.is_filling
     }
 }

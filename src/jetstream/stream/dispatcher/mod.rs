@@ -4,7 +4,7 @@ mod dead_letters;
 
 use super::consumer_api::{Definitions, Watch};
 use super::core::Core;
-use super::{Request, Rest, Role};
+use super::{Request, Rest};
 use crate::api::needs_higher_level;
 use crate::consumer::{ClientAck, Consumer, Interest, Moment, Output, PlainAck, Status};
 use std::fmt::Debug;
@@ -36,7 +36,7 @@ impl<'a> Dispatcher<'a> {
 
     /// Does one slice of the consumers' work.
     pub fn run_consumers(&mut self, time: Moment, interest: &mut dyn Interest) -> Rest {
-        if self.core.role != Role::Leading {
+        if !self.core.is_active() {
             return Rest::Idle;
         }
         self.core.time = time;

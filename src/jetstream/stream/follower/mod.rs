@@ -102,7 +102,7 @@ impl<'a> Follower<'a> {
         self.core.config_bytes = memory_of(&self.core.config);
         self.admission.update(&old, &self.core.config);
         self.core.timers.follow_update(&old, &self.core.config);
-        self.core.pin_index();
         self.core.review_settings();
+        self.core.pin_index();
     }
 }

@@ -3,7 +3,7 @@
 use super::{Service, ServiceContext, ServiceLog, ServiceSubscription};
 use crate::consumer::{Interest, Moment};
 use crate::stream::core::Core;
-use crate::stream::{Publication, Quota, Rest, Role};
+use crate::stream::{Publication, Quota, Rest};
 use std::fmt::Debug;
 use trunkline_log::Log;
 
@@ -31,8 +31,7 @@ impl<'a> ServiceRunner<'a> {
         time: Moment,
         clients: &mut dyn Interest,
     ) -> Rest {
-        let can_run =
-            self.core.is_ready() && self.core.role == Role::Leading && !self.core.is_restoring;
+        let can_run = self.core.is_ready() && self.core.is_active();
         if self.service.is_none() || !can_run {
             return Rest::Idle;
         }

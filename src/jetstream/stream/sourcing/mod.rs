@@ -117,8 +117,8 @@ impl Sourcing {
 
     fn follow(&mut self, stream: &mut Core) {
         let config = &stream.config;
-        // A sealed stream takes nothing.
-        let origins = || config.origins().filter(|_| !config.sealed);
+        let takes_messages = !config.sealed && !config.is_filling();
+        let origins = || config.origins().filter(|_| takes_messages);
         let mut counts = BTreeMap::<&str, usize>::new();
         origins().for_each(|it| *counts.entry(&it.name).or_default() += 1);
         let new = |it: &StreamSource| Feed::new(it, config.mirror.is_some(), counts[&*it.name] > 1);

@@ -186,6 +186,24 @@ impl Sourcing {
         value
     }
 
+    /// Takes the position that a message of a migration has in its headers.
+    pub(in crate::stream) fn learn_position(&mut self, block: &[u8]) {
+        if let Some((key, sequence, _)) = source_of(block) {
+            self.set_position(key, sequence);
+        }
+    }
+
+    /// Sets where a source begins when its stream opens.
+    pub(in crate::stream) fn set_position(&mut self, key: String, position: Sequence) {
+        let own = &mut self.positions;
+        if own.retired.len() < LEARNED_MAX || own.retired.contains_key(&key) {
+            own.retired.insert(key, (position, String::new(), None));
+            if std::mem::replace(&mut own.has_value, false) || own.unnoted.is_empty() {
+                own.unnoted.push(FeedId(0));
+            }
+        }
+    }
+
     /// Does one slice of the search for a message that a source has copied before it was removed.
     pub(super) fn search_earlier_messages(
         &mut self,

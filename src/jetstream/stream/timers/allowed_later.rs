@@ -20,17 +20,21 @@ pub(in crate::stream) struct Unknown {
     schedules: Option<Sequence>,
 }
 
+fn keeps_schedules(config: &StreamConfig) -> bool {
+    config.allow_msg_schedules && !config.is_filling()
+}
+
 impl Timers {
     /// Follows a configuration that has replaced `old`.
     pub(in crate::stream) fn follow_update(&mut self, old: &StreamConfig, new: &StreamConfig) {
-        self.resume([!old.allow_msg_ttl, !old.allow_msg_schedules], new);
+        self.resume([!old.allow_msg_ttl, !keeps_schedules(old)], new);
     }
 
     /// Whether it may lack lifetimes, and schedules, that stored messages have.
     pub(in crate::stream) fn lacks(&self, config: &StreamConfig) -> [bool; 2] {
         [
             !config.allow_msg_ttl || self.unknown.lifetimes.is_some(),
-            !config.allow_msg_schedules || self.unknown.schedules.is_some(),
+            !keeps_schedules(config) || self.unknown.schedules.is_some(),
         ]
     }
 

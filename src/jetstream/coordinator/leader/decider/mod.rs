@@ -201,10 +201,11 @@ impl Decider<'_> {
         )?;
         // Half of all numbers are those of Raft logs.
         let number = (self.round.context.rng.next_u64() >> 1).max(2);
+        let now = Time::since_epoch(self.round.context.time.wall);
         draft.put(Assignment {
             account: asked.account.clone(),
             number,
-            created: Time::since_epoch(self.round.context.time.wall),
+            created: config.original_created().unwrap_or(now),
             revision: 1,
             group: u64::from(wanted.len() > 1),
             ordinal: (wanted.len() > 1).then(|| free_ordinal(self.round.catalog)),

@@ -1,0 +1,418 @@
+//! A session of `STREAM.FILL`: takes the records of a live migration. *Hot path* of a migration.
+//!
+//! Unlike a restore, it works on a stream that has its replicas, so each change goes the way of a
+//! leader's. A session keeps nothing that matters: after any failure, its client begins another one
+//! and goes on behind the stream's last sequence.
+//!
+//! Invariants
+//! - Records take effect in their order. A chunk that is missing or refused ends the session.
+//! - The stream has no consumer while its messages change.
+
+use super::restore::{check_consumer, check_subject, failure, lack_of_room, room_in};
+use super::{Backups, Transfers};
+use crate::api::{self, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
+use crate::config::Retention;
+use crate::consumer::config::{self, ConsumerConfig, DeliverPolicy};
+use crate::consumer::{ArchivedProgress, ConsumerState, PortableProgress, Removal as Why};
+use crate::errors::{self, ApiError};
+use crate::json::Time;
+use crate::stream::consumer_api::{Definitions, Watch};
+use crate::stream::core::{Core, Purge};
+use crate::stream::follower::Follower;
+use crate::stream::scan::Unread;
+use crate::stream::sourcing::Sourcing;
+use crate::stream::{Publication, Quota, Request, Rest, Role, StreamEffect, StreamSubscription};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::Pattern;
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, Filter, Found, NewMessage, Removal, Sequence};
+
+#[derive(Debug)]
+pub(super) struct Fill {
+    subject: String,
+    next_chunk: u64,
+    /// The bytes of records. Those before `done` have taken effect.
+    records: Vec<u8>,
+    done: usize,
+    /// The reply subject of each chunk that is not answered, and where it ends in `records`.
+    owed: VecDeque<(Vec<u8>, usize)>,
+    /// The consumers of an earlier session are not all removed yet.
+    is_clearing: bool,
+    /// Of the record at `done`, if that takes several slices.
+    removal: Option<Purge>,
+    found: Option<FoundMessages>,
+    ends_at: Now,
+}
+
+/// The parts of a stream that records change.
+#[derive(Debug)]
+pub(in crate::stream) struct FillTarget<'a> {
+    pub(in crate::stream) follower: Follower<'a>,
+    pub(in crate::stream) watch: &'a mut Option<Box<Watch>>,
+    pub(in crate::stream) sourcing: &'a mut Option<Box<Sourcing>>,
+}
+
+/// The largest message, and a client's window behind it.
+const RECORDS_BYTES_MAX: usize = 96 << 20;
+const OWED_MAX: usize = 4096;
+/// An idle session ends after this time.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Ranges in one answer.
+const FOUND_MAX: usize = 4096;
+
+impl Transfers<'_> {
+    /// Begins a session, and tells its client where to send the chunks.
+    pub(in crate::stream) fn begin_fill(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
+        if !self.core.config.is_filling() {
+            return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
+        }
+        let own = self.backups.get_or_insert_default();
+        own.end_fill(self.core, &failure("another session has begun"));
+        let (name, token) = (&self.core.config.name, self.core.random.name());
+        let subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{token}");
+        let listen = StreamEffect::Listen(StreamSubscription::Restore, Some(subject.clone()));
+        own.effects.push_back(listen);
+        let shown = FillShown {
+            deliver_subject: subject.clone(),
+            ..FillShown::of(&self.core.state())
+        };
+        own.fill = Some(Box::new(Fill {
+            subject,
+            next_chunk: 0,
+            records: Vec::new(),
+            done: 0,
+            owed: VecDeque::new(),
+            is_clearing: true,
+            removal: None,
+            found: None,
+            ends_at: self.core.time.now.after(IDLE_MAX),
+        }));
+        (self.core).answer(request.reply, b"", &api::answer(FILL_ANSWER, Ok(shown)));
+        Ok(())
+    }
+}
+
+impl Backups {
+    pub(super) fn take_fill_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
+        let is_current = |own: &&mut Box<Fill>| own.subject.as_bytes() == chunk.subject.as_bytes();
+        let Some(own) = self.fill.as_mut().filter(is_current) else {
+            return refuse(stream, chunk.reply, &failure("the session has ended"));
+        };
+        if let Err(why) = own.take(chunk, stream.time.now) {
+            refuse(stream, chunk.reply, &failure(why));
+            self.end_fill(stream, &failure(why));
+        }
+    }
+
+    /// Does one slice of the records that have come.
+    pub(in crate::stream) fn run_fill(
+        &mut self,
+        target: &mut FillTarget<'_>,
+        quota: &Quota,
+    ) -> Rest {
+        let Some(own) = &mut self.fill else {
+            return Rest::Idle;
+        };
+        let stream = &target.follower.core;
+        let is_idle = own.ends_at <= stream.time.now && own.owed.is_empty();
+        let result = match stream.config.is_filling() && stream.role == Role::Leading && !is_idle {
+            true => own.run(target, quota),
+            false => Err(errors::CLUSTER_NOT_AVAILABLE),
+        };
+        result.unwrap_or_else(|error| {
+            self.end_fill(target.follower.core, &error);
+            Rest::Idle
+        })
+    }
+
+    /// Ends the session, if there is one. The chunks that are not answered get `error`.
+    pub(super) fn end_fill(&mut self, stream: &mut Core, error: &ApiError) {
+        if let Some(own) = self.fill.take() {
+            (own.owed.iter()).for_each(|(to, _)| refuse(stream, to, error));
+            let end = StreamEffect::Listen(StreamSubscription::Restore, None);
+            self.effects.push_back(end);
+        }
+    }
+}
+
+impl Fill {
+    pub(super) fn next_time(&self) -> Now {
+        match self.owed.is_empty() {
+            true => self.ends_at,
+            false => Now::NEVER,
+        }
+    }
+
+    fn take(&mut self, chunk: &Publication<'_>, now: Now) -> Result<(), &'static str> {
+        let numbered = chunk.payload.split_first_chunk();
+        let (_, bytes) = numbered
+            .filter(|(number, _)| u64::from_le_bytes(**number) == self.next_chunk)
+            .ok_or("a chunk is missing")?;
+        if self.done >= self.records.len() / 2 {
+            let done = std::mem::take(&mut self.done);
+            self.records.drain(..done);
+            (self.owed.iter_mut()).for_each(|(_, end)| *end = end.saturating_sub(done));
+        }
+        let unread = self.records.len() - self.done + bytes.len();
+        if unread > RECORDS_BYTES_MAX || self.owed.len() >= OWED_MAX {
+            return Err("chunks come without waiting for their answers");
+        }
+        self.records.extend_from_slice(bytes);
+        (self.owed).push_back((chunk.reply.to_vec(), self.records.len()));
+        (self.next_chunk, self.ends_at) = (self.next_chunk + 1, now.after(IDLE_MAX));
+        Ok(())
+    }
+
+    fn run(&mut self, target: &mut FillTarget<'_>, quota: &Quota) -> Result<Rest, ApiError> {
+        let stream = &*target.follower.core;
+        if stream.log.fault().is_some() && !self.owed.is_empty() {
+            return Err(failure("the files cannot be written"));
+        }
+        let slice = stream.log.slice();
+        let room = room_in(stream, quota) * u64::from(quota.has_index);
+        let bytes_max = stream.log.bytes().saturating_add(room);
+        while !target.follower.core.log.meter.has_reached(slice) {
+            if self.is_clearing {
+                self.is_clearing = target.remove_a_consumer();
+                continue;
+            }
+            let length = FillRecord::length(&self.records[self.done..]);
+            let end = length.map_or(usize::MAX, |length| self.done + length);
+            self.answer_chunks_before(end, room, target.follower.core);
+            let Some(record) = self.records.get(self.done..end) else {
+                if self.done == self.records.len() {
+                    (self.records, self.done) = (Vec::new(), 0);
+                }
+                return Ok(Rest::Idle);
+            };
+            let stream = &mut *target.follower.core;
+            let rest = match FillRecord::read(record) {
+                Some(FillRecord::Order(order)) => {
+                    stream.log.meter.count(record.len() * price::JSON_BYTE);
+                    self.found = target.obey(*order, record.len())?;
+                    Ok(Rest::Idle)
+                }
+                Some(_) if !stream.consumers.is_empty() => {
+                    return Err(failure("messages must come before consumers"));
+                }
+                Some(FillRecord::Change(Change::Append(sequence, message))) => {
+                    target.append(sequence, message, bytes_max)?;
+                    Ok(Rest::Idle)
+                }
+                Some(FillRecord::Replacement(sequence, message)) => {
+                    let rest = remove_subject(stream, message.subject.as_bytes());
+                    if let Ok(Rest::Idle) = rest {
+                        target.append(sequence, message, bytes_max)?;
+                    }
+                    rest
+                }
+                Some(FillRecord::Change(Change::SkipTo(next, time))) => {
+                    skip_to(stream, next, time).map(|()| Ok(Rest::Idle))?
+                }
+                Some(FillRecord::Change(Change::Remove(first, last))) => {
+                    let new = || Purge::between(first, last);
+                    self.removal.get_or_insert_with(new).run(stream)
+                }
+                _ => return Err(failure("a record cannot be read")),
+            };
+            target.follower.core.log.meter.count(price::OPERATION);
+            match rest.unwrap_or(Rest::Reading) {
+                Rest::Idle => (self.done, self.removal) = (end, None),
+                rest => return Ok(rest),
+            }
+        }
+        Ok(Rest::More)
+    }
+
+    /// Answers the chunks that have no part of a record left but of the one that ends at `end`.
+    fn answer_chunks_before(&mut self, end: usize, room: u64, stream: &mut Core) {
+        while self.owed.front().is_some_and(|(_, own)| *own < end) {
+            let (to, _) = self.owed.pop_front().expect("it was there");
+            let shown = FillShown {
+                found: self.found.take(),
+                room,
+                ..FillShown::of(&stream.state())
+            };
+            stream.answer(&to, b"", &api::answer(FILL_ANSWER, Ok(shown)));
+        }
+    }
+}
+
+impl FillTarget<'_> {
+    /// Returns whether there was one.
+    fn remove_a_consumer(&mut self) -> bool {
+        let stream = &mut *self.follower.core;
+        stream.log.meter.count(price::STREAM_REQUEST);
+        let name = stream.consumers.names_after("").next().map(str::to_owned);
+        name.is_some_and(|name| Definitions::new(stream, self.watch).remove_consumer(&name))
+    }
+
+    #[inline]
+    fn append(
+        &mut self,
+        sequence: Sequence,
+        mut message: NewMessage<'_>,
+        bytes_max: u64,
+    ) -> Result<(), ApiError> {
+        let stream = &mut *self.follower.core;
+        if !(stream.log.next_sequence()..CHOSEN_SEQUENCE_MAX).contains(&sequence) {
+            return Err(out_of_order(sequence));
+        }
+        check_subject(message.subject.as_bytes(), sequence)?;
+        let bytes = message.headers.len() + message.payload.len();
+        if stream.log.bytes() + bytes as u64 >= bytes_max {
+            return Err(lack_of_room(stream));
+        }
+        message.time = message.time.clamp(stream.log.last_time(), TIME_MAX);
+        stream
+            .log
+            .meter
+            .count(price::STORED + bytes / price::COPIED);
+        if !stream.config.sources.is_empty() {
+            let sourcing = self.sourcing.get_or_insert_default();
+            sourcing.learn_position(message.headers);
+        }
+        self.follower.apply(&Change::Append(sequence, message));
+        Ok(())
+    }
+
+    /// `bytes` is the length of the order's record.
+    fn obey(&mut self, order: FillOrder, bytes: usize) -> Result<Option<FoundMessages>, ApiError> {
+        match order {
+            FillOrder::Consumer {
+                config,
+                created,
+                progress,
+            } => self.add_consumer(*config, created, &progress, bytes)?,
+            FillOrder::Source { key, position } => {
+                let mut sources = self.follower.core.config.sources.iter();
+                if !sources.any(|it| it.key() == key) || position >= CHOSEN_SEQUENCE_MAX {
+                    return Err(failure("the stream has no such source"));
+                }
+                (self.sourcing.get_or_insert_default()).set_position(key, position);
+            }
+            FillOrder::Find {
+                first,
+                last,
+                filters,
+            } => return find(self.follower.core, first, last, &filters).map(Some),
+        }
+        Ok(None)
+    }
+
+    fn add_consumer(
+        &mut self,
+        mut config: ConsumerConfig,
+        created: Time,
+        progress: &ArchivedProgress,
+        bytes: usize,
+    ) -> Result<(), ApiError> {
+        let stream = &mut *self.follower.core;
+        let name = config.name.clone();
+        if stream.consumers.get(&name).is_some() {
+            return Err(failure(format_args!("consumer {name:?} comes twice")));
+        }
+        if config.num_replicas > stream.config.num_replicas {
+            config.num_replicas = 0;
+        }
+        check_consumer(stream, &name, &mut config, bytes)?;
+        stream.check_key_order(&config)?;
+        if stream.config.retention == Retention::WorkQueue {
+            let others = stream.consumers.iter().map(|it| it.config());
+            let workers = others.filter(|it| it.is_worker());
+            config::check_work_queue(&config, workers, &stream.log.meter)?;
+        }
+        let seconds = stream.time.wall / 1_000_000_000;
+        let state = progress.within(stream.state().last, &config, seconds);
+        // Such a consumer was created on an empty stream. To find its start now would skip messages.
+        let is_at_start = !matches!(
+            config.deliver_policy,
+            DeliverPolicy::ByStartSequence | DeliverPolicy::ByStartTime
+        );
+        let state = state.or_else(|| {
+            let start = PortableProgress::default().to_state(&config, seconds);
+            ConsumerState::read(&start).ok().filter(|_| is_at_start)
+        });
+        Definitions::new(stream, self.watch).add_restored(config, created, state.as_ref());
+        stream.consumers.start(&name);
+        Ok(())
+    }
+}
+
+/// Later times do not fit the API's numbers.
+const TIME_MAX: u64 = i64::MAX.cast_unsigned();
+
+fn refuse(stream: &mut Core, to: &[u8], error: &ApiError) {
+    let refusal = api::answer(FILL_ANSWER, Err::<api::Success, _>(error.clone()));
+    stream.inform(to, b"", &refusal);
+}
+
+fn out_of_order(sequence: Sequence) -> ApiError {
+    failure(format_args!("message sequence {sequence} out of order"))
+}
+
+/// The original has removed its last messages before they were copied.
+fn skip_to(stream: &mut Core, next: Sequence, time: u64) -> Result<(), ApiError> {
+    if !(stream.log.next_sequence() + 1..=CHOSEN_SEQUENCE_MAX).contains(&next) {
+        return Err(out_of_order(next));
+    }
+    stream.log.skip_to(next - 1);
+    (stream.log).skip_at(time.clamp(stream.log.last_time(), TIME_MAX));
+    Ok(())
+}
+
+/// Does one slice of removing all messages of a subject.
+fn remove_subject(stream: &mut Core, subject: &[u8]) -> Result<Rest, Unread> {
+    let mut slice = stream.slice_of_removals();
+    while let Some((_, state)) = stream.log.subject(subject) {
+        if !slice.goes_on(&stream.log) {
+            return Ok(Rest::More);
+        }
+        stream.remove(state.first, Removal::Plain, Why::Displaced)?;
+    }
+    Ok(Rest::Idle)
+}
+
+/// Searches for one slice.
+fn find(
+    stream: &Core,
+    first: Sequence,
+    last: Sequence,
+    filters: &[String],
+) -> Result<FoundMessages, ApiError> {
+    let patterns = filters.iter().map(|it| Pattern::new(it.as_bytes()));
+    let filter = match patterns.collect::<Option<Vec<_>>>() {
+        Some(patterns) if patterns.is_empty() => Filter::all(),
+        Some(patterns) => Filter::new(patterns),
+        None => return Err(failure("a filter is no valid subject")),
+    };
+    let (mut ranges, mut next) = (Vec::<(Sequence, Sequence)>::new(), first);
+    let slice = stream.log.slice();
+    while next <= last && ranges.len() < FOUND_MAX && !stream.log.meter.has_reached(slice) {
+        stream.log.meter.count(price::OPERATION);
+        match stream.log.next(next, &filter) {
+            Found::Message(sequence) if sequence <= last => {
+                match ranges.last_mut() {
+                    Some((_, end)) if *end + 1 == sequence => *end = sequence,
+                    _ => ranges.push((sequence, sequence)),
+                }
+                next = sequence + 1;
+            }
+            Found::More(further) => {
+                return Ok(FoundMessages {
+                    ranges,
+                    next: further,
+                });
+            }
+            _ => {
+                return Ok(FoundMessages {
+                    ranges,
+                    next: last.saturating_add(1),
+                });
+            }
+        }
+    }
+    Ok(FoundMessages { ranges, next })
+}
