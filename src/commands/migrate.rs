@@ -2,7 +2,9 @@
 //! converts that of nats-streaming-server. *Control path*, in a process that is no broker.
 //!
 //! It takes the flags of a server, so that it finds the store and the port as that server does.
+//! With `--from`, the crate `live_migration` does the work.
 
+use crate::output::show_line;
 use crate::store::{asks_for_help, exit_code};
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -15,6 +17,9 @@ use trunkline_server::supervisor::config_file::{self, ProcessSurroundings};
 
 /// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
 pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
+    if trunkline_live_migration::is_live(words) {
+        return trunkline_live_migration::run(&identity.program, words, |line| show_line(line));
+    }
     if asks_for_help(words) {
         say(&usage(identity));
         return 0;
@@ -106,8 +111,9 @@ pub fn configure(identity: &Identity, words: &[String]) -> Result<Options, Strin
 
 fn usage(identity: &Identity) -> String {
     format!(
-        "Usage: {} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
-         Other flags of the server, such as -js and -sd DIR, work as well",
+        "Usage: {0} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+         Other flags of the server, such as -js and -sd DIR, work as well\n\
+         To move from servers that keep running: {0} migrate --from URL --to URL --help",
         identity.program
     )
 }

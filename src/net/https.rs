@@ -39,7 +39,11 @@ pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent,
     ))
 }
 
-fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
+/// How to speak TLS with a server.
+///
+/// # Errors
+/// If a file cannot be used.
+pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let authorities = Authorities::of_readable(match &tls.ca_file {
         Some(path) => certificates(path, read)?,

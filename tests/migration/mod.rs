@@ -3,6 +3,7 @@
 mod bad_input;
 mod content;
 mod key_order;
+mod live;
 mod mqtt;
 mod streaming;
 mod ways;

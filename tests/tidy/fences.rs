@@ -24,6 +24,7 @@ const CRATES_WITH_IO: &[&str] = &[
     "console/",
     "http/",
     "server/",
+    "live_migration/",
     "commands/",
     "main.rs",
 ];

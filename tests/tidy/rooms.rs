@@ -57,6 +57,16 @@ const ORDERS: &[(&str, &[&str])] = &[
         "migration",
         &["report", "nats_server own", "nats_mqtt streaming_server"],
     ),
+    (
+        "live_migration",
+        &[
+            "failure",
+            "report tasks",
+            "client",
+            "arguments copy",
+            "steps",
+        ],
+    ),
     ("server", &["lookup peering", "system", "supervisor"]),
 ];
 

@@ -1,0 +1,199 @@
+//! The command line of a live migration.
+
+use crate::client::{Endpoint, Settings};
+use crate::failure::{Failure, Result};
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_configuration::config::duration::parse_duration;
+use trunkline_configuration::config::size::parse_size;
+use trunkline_jetstream::config::is_asset_name;
+
+#[derive(Debug)]
+pub(crate) struct Arguments {
+    pub(crate) from: Endpoint,
+    /// Only `--abort` can do without.
+    pub(crate) to: Option<Endpoint>,
+    pub(crate) choices: Choices,
+}
+
+#[derive(Debug)]
+pub(crate) struct Choices {
+    pub(crate) mode: Mode,
+    /// Empty: all streams.
+    pub(crate) streams: BTreeSet<String>,
+    pub(crate) skipped: BTreeSet<String>,
+    /// Bytes a second.
+    pub(crate) rate: Option<u64>,
+    pub(crate) keeps_placement: bool,
+    pub(crate) ack_wait: Duration,
+    pub(crate) switch: Option<String>,
+    pub(crate) watch: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    DryRun,
+    Follow,
+    CutOver,
+    Abort,
+}
+
+/// The flags that each side has behind `--from-` and `--to-`, as the `nats` tool names them.
+const LOGIN_FLAGS: [(&str, &str, &str); 8] = [
+    ("context", "NAME", "A context of the nats tool, or its file"),
+    ("creds", "FILE", "User credentials"),
+    ("nkey", "FILE", "The seed of a user's nkey"),
+    ("tlsca", "FILE", "The authorities of the servers"),
+    ("tlscert", "FILE", "The client's certificate"),
+    ("tlskey", "FILE", "The key of that certificate"),
+    ("js-domain", "NAME", "The JetStream domain"),
+    ("inbox-prefix", "PREFIX", "The beginning of reply subjects"),
+];
+
+/// Whether these words of `migrate` ask for a live migration, and not for a conversion.
+pub fn is_live(words: &[String]) -> bool {
+    let flags = ["--from", "--to", "--cut-over", "--abort"];
+    let is_own = |word: &String| flags.iter().any(|flag| word.starts_with(flag));
+    words.iter().any(is_own)
+}
+
+impl Arguments {
+    /// The inner error is the help that the user has asked for.
+    pub(crate) fn read(
+        program: &str,
+        words: &[String],
+    ) -> Result<std::result::Result<Arguments, String>> {
+        let matches = match command(program).try_get_matches_from(words) {
+            Ok(matches) => matches,
+            Err(error) if error.kind() == ErrorKind::DisplayHelp => {
+                return Ok(Err(error.to_string()));
+            }
+            Err(error) => return Err(mistake(&error)),
+        };
+        let modes = [
+            ("dry-run", Mode::DryRun),
+            ("cut-over", Mode::CutOver),
+            ("abort", Mode::Abort),
+        ];
+        let chosen = modes.iter().find(|(flag, _)| matches.get_flag(flag));
+        let mode = chosen.map_or(Mode::Follow, |(_, mode)| *mode);
+        let lacks = |side| Failure::lasting(format!("give --{side} URL or --{side}-context NAME"));
+        let from = endpoint(&matches, "from")?.ok_or_else(|| lacks("from"))?;
+        let to = endpoint(&matches, "to")?;
+        if to.is_none() && mode != Mode::Abort {
+            return Err(lacks("to"));
+        }
+        let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
+        let duration = |flag| *matches.get_one(flag).expect("it has a default");
+        let choices = Choices {
+            mode,
+            streams: names("stream").collect(),
+            skipped: names("skip").collect(),
+            rate: matches.get_one("rate").copied(),
+            keeps_placement: !matches.get_flag("no-placement"),
+            ack_wait: duration("ack-wait"),
+            switch: matches.get_one("switch").cloned(),
+            watch: duration("watch"),
+        };
+        Ok(Ok(Arguments { from, to, choices }))
+    }
+}
+
+/// A stray word may be a URL with a password, so it is not repeated.
+fn mistake(error: &clap::Error) -> Failure {
+    let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    if error.kind() == ErrorKind::UnknownArgument && word.is_none_or(|it| !it.starts_with('-')) {
+        return Failure::lasting("an argument has no flag before it; see --help");
+    }
+    let text = error.to_string();
+    let sentences = text.split("Usage:").next().unwrap_or_default();
+    let words: Vec<_> = sentences.split_whitespace().skip(1).collect();
+    Failure::lasting(words.join(" "))
+}
+
+fn endpoint(matches: &ArgMatches, side: &str) -> Result<Option<Endpoint>> {
+    let value = |flag: &str| matches.get_one::<String>(&format!("{side}{flag}"));
+    let mut settings = match value("-context") {
+        Some(name) => Settings::of_context(name)?,
+        None if value("").is_none() => return Ok(None),
+        None => Settings::default(),
+    };
+    for (flag, setting) in [
+        ("", &mut settings.url),
+        ("-creds", &mut settings.creds),
+        ("-nkey", &mut settings.nkey),
+        ("-tlsca", &mut settings.ca),
+        ("-tlscert", &mut settings.cert),
+        ("-tlskey", &mut settings.key),
+        ("-js-domain", &mut settings.jetstream_domain),
+        ("-inbox-prefix", &mut settings.inbox_prefix),
+    ] {
+        value(flag).inspect(|value| setting.clone_from(value));
+    }
+    settings.tls_first |= matches.get_flag(&format!("{side}-tlsfirst"));
+    let endpoint = Endpoint::new(settings).map_err(|it| it.at(format_args!("--{side}")))?;
+    Ok(Some(endpoint))
+}
+
+fn command(program: &str) -> Command {
+    let valued = |name: &str, value: &'static str, help: &'static str| {
+        let flag = Arg::new(name.to_owned()).long(name.to_owned());
+        flag.value_name(value).help(help)
+    };
+    let switch = |name: &str, help: &'static str| {
+        let flag = Arg::new(name.to_owned()).long(name.to_owned());
+        flag.action(ArgAction::SetTrue).help(help)
+    };
+    let name = |text: &str| match is_asset_name(text) {
+        true => Ok(text.to_owned()),
+        false => Err("that is no name of a stream"),
+    };
+    let names = |flag: Arg| {
+        let flag = flag.action(ArgAction::Append).value_delimiter(',');
+        flag.value_parser(name)
+    };
+    let duration = |text: &str| parse_duration(text).ok_or("give a duration such as 30s");
+    let rate = |text: &str| {
+        let bytes = parse_size(text).and_then(|it| u64::try_from(it).ok());
+        bytes.filter(|it| *it > 0).ok_or("give a size such as 20MB")
+    };
+    let mut command = Command::new(format!("{program} migrate"))
+        .no_binary_name(true)
+        .about("Moves streams and consumers from running nats-servers. Without a step, it copies and follows.")
+        .after_help(format!(
+            "Example:\n  {program} migrate --from nats://old:4222 --to nats://new:4222 --dry-run"
+        ))
+        .args([
+            valued("from", "URL", "The old servers, with USER:PASSWORD@ or TOKEN@ if needed"),
+            valued("to", "URL", "The Trunkline servers"),
+            switch("dry-run", "Say what would move, and what stands in the way").group("step"),
+            switch("cut-over", "Fence the old streams, and open the new ones").group("step"),
+            switch("abort", "Give the old side its subjects back, and delete the copies").group("step"),
+            names(valued("stream", "NAME", "Move only these streams")),
+            names(valued("skip", "NAME", "Leave these streams out")),
+            valued("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
+            switch("no-placement", "Drop the placement of streams"),
+            valued("ack-wait", "DURATION", "How long the cut-over waits for outstanding acks")
+                .value_parser(duration)
+                .default_value("2s"),
+            valued("switch", "COMMAND", "A shell command that sends the clients to the new side")
+                .requires("cut-over"),
+            valued("watch", "DURATION", "How long the old streams are watched afterwards")
+                .value_parser(duration)
+                .default_value("1m"),
+            switch("json", "Print one JSON object a line"),
+        ]);
+    for (side, heading) in [("from", "The old side"), ("to", "The new side")] {
+        let flags = LOGIN_FLAGS.iter();
+        command = command
+            .next_help_heading(heading)
+            .args(flags.map(|(flag, value, help)| valued(&format!("{side}-{flag}"), value, help)))
+            .arg(switch(
+                &format!("{side}-tlsfirst"),
+                "Begin with the TLS handshake",
+            ));
+    }
+    command
+}

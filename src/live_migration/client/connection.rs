@@ -1,0 +1,367 @@
+//! Requests and subscriptions on one connection. *Hot path* of a migration.
+//!
+//! A subscription is a function that the reading task calls, so no message waits in a queue.
+//!
+//! Invariant: a request counts as lost only some time after a `PING` has gone the same way and come
+//! back. So a narrow link makes nothing time out.
+
+use super::endpoint::{Address, Endpoint};
+use super::handshake::{ServerInfo, Socket, log_in};
+use crate::failure::{Failure, Result};
+use crate::tasks::first;
+use rustix::rand::{GetRandomFlags, getrandom};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::Write;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use trunkline_protocols::protocol::dialect::client::read_line;
+use trunkline_protocols::protocol::message::write_tail;
+
+pub(crate) struct Connection {
+    pub(crate) info: ServerInfo,
+    /// What its reply subjects begin with.
+    inbox: String,
+    next_number: Cell<u64>,
+    outgoing: RefCell<Vec<u8>>,
+    has_outgoing: Notify,
+    handlers: RefCell<BTreeMap<u64, Handler>>,
+    /// Each with its subject.
+    requests: RefCell<BTreeMap<u64, (String, oneshot::Sender<Result<Vec<u8>>>)>>,
+    pings: RefCell<VecDeque<oneshot::Sender<()>>>,
+    /// The text of the last `-ERR`.
+    pub(crate) refusal: RefCell<String>,
+    progress_at: Cell<Instant>,
+    /// Why it has ended.
+    end: RefCell<Option<Failure>>,
+    has_ended: Notify,
+}
+
+/// It may publish, but must neither subscribe nor drop a [`Subscription`].
+type Handler = Box<dyn FnMut(&Connection, &Delivery<'_>)>;
+
+#[derive(Debug)]
+pub(crate) struct Delivery<'a> {
+    pub(crate) subject: &'a [u8],
+    pub(crate) reply: &'a [u8],
+    pub(crate) headers: &'a [u8],
+    pub(crate) payload: &'a [u8],
+}
+
+/// It ends when it is dropped.
+pub(crate) struct Subscription {
+    pub(crate) connection: Rc<Connection>,
+    sid: u64,
+}
+
+/// A request that is on its way.
+pub(crate) struct PendingReply {
+    connection: Rc<Connection>,
+    number: u64,
+    receiver: oneshot::Receiver<Result<Vec<u8>>>,
+}
+
+const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// A connection on which nothing moves for so long is dead.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// How long a server may take for an answer. A cluster of nats-servers waits 4 s for a list.
+pub(super) const ANSWER_MAX: Duration = Duration::from_secs(6);
+const READ_BYTES: usize = 256 << 10;
+/// Above the largest `max_pending` that servers have in practice.
+const MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// The subscription for replies.
+const INBOX_SID: u64 = 0;
+
+impl Connection {
+    pub(super) async fn open(endpoint: &Endpoint, address: &Address) -> Result<Rc<Connection>> {
+        let is_late = |_| Failure::passing("the server does not answer");
+        let greeted = timeout(HANDSHAKE_MAX, log_in(endpoint, address)).await;
+        let (socket, info) = greeted.map_err(is_late)??;
+        let inbox = format!("{}.{}", endpoint.inbox_prefix, random_token()?);
+        let own = Rc::new(Connection {
+            info,
+            outgoing: RefCell::new(format!("SUB {inbox}.* {INBOX_SID}\r\n").into_bytes()),
+            inbox,
+            next_number: Cell::new(1),
+            has_outgoing: Notify::new(),
+            handlers: RefCell::default(),
+            requests: RefCell::default(),
+            pings: RefCell::default(),
+            refusal: RefCell::default(),
+            progress_at: Cell::new(Instant::now()),
+            end: RefCell::default(),
+            has_ended: Notify::new(),
+        });
+        tokio::task::spawn_local(Rc::clone(&own).serve(socket));
+        own.flush().await?;
+        let refusal = own.refusal.take();
+        if !refusal.is_empty() {
+            own.close(Failure::lasting(&refusal));
+        }
+        own.check().map(|()| own)
+    }
+
+    /// The reason for which it has ended, if it has.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.end.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn close(&self, why: Failure) {
+        self.end.borrow_mut().get_or_insert(why);
+        self.requests.take();
+        self.pings.take();
+        self.has_ended.notify_waiters();
+    }
+
+    /// A subject that nothing else uses. It is no reply subject of a request.
+    pub(crate) fn new_inbox(&self) -> String {
+        format!("{}.own.{}", self.inbox, self.take_number())
+    }
+
+    /// A name that no other client uses.
+    pub(crate) fn new_name(&self) -> String {
+        let token = self.inbox.rsplit('.').next().unwrap_or_default();
+        format!("{token}_{}", self.take_number())
+    }
+
+    pub(crate) fn publish(&self, subject: &str, reply: &str, headers: &[u8], payload: &[u8]) {
+        let verb = if headers.is_empty() { "PUB" } else { "HPUB" };
+        self.send(|out| {
+            let _ = write!(out, "{verb} {subject} ");
+            write_tail(out, reply.as_bytes(), headers, payload);
+        });
+    }
+
+    pub(crate) fn request(
+        self: &Rc<Self>,
+        subject: &str,
+        headers: &[u8],
+        payload: &[u8],
+    ) -> PendingReply {
+        let (number, (sender, receiver)) = (self.take_number(), oneshot::channel());
+        if self.check().is_ok() {
+            (self.requests.borrow_mut()).insert(number, (subject.to_owned(), sender));
+        }
+        self.publish(
+            subject,
+            &format!("{}.{number}", self.inbox),
+            headers,
+            payload,
+        );
+        PendingReply {
+            connection: Rc::clone(self),
+            number,
+            receiver,
+        }
+    }
+
+    /// With `max`, the server ends it after so many messages.
+    pub(crate) fn subscribe(
+        self: &Rc<Self>,
+        subject: &str,
+        max: Option<u64>,
+        handler: impl FnMut(&Connection, &Delivery<'_>) + 'static,
+    ) -> Subscription {
+        let sid = self.take_number();
+        self.handlers.borrow_mut().insert(sid, Box::new(handler));
+        self.send(|out| {
+            let _ = write!(out, "SUB {subject} {sid}\r\n");
+            let _ = max.map(|max| write!(out, "UNSUB {sid} {max}\r\n"));
+        });
+        Subscription {
+            connection: Rc::clone(self),
+            sid,
+        }
+    }
+
+    /// Waits until the server has handled all that was sent, and this side all that it had sent.
+    pub(crate) async fn flush(&self) -> Result<()> {
+        self.check()?;
+        let (sender, mut pong) = oneshot::channel();
+        self.pings.borrow_mut().push_back(sender);
+        self.send(|out| out.extend_from_slice(b"PING\r\n"));
+        let asked_at = Instant::now();
+        while timeout(Duration::from_secs(1), &mut pong).await.is_err() {
+            if self.progress_at.get().max(asked_at).elapsed() > SILENCE_MAX {
+                self.close(Failure::passing("the server does not answer"));
+            }
+        }
+        self.check()
+    }
+
+    /// Waits for something that the server owes, until it has had `within` for that.
+    pub(crate) async fn expect<T>(
+        &self,
+        within: Duration,
+        owed: impl Future<Output = T>,
+    ) -> Result<T> {
+        let given_up = async {
+            let has_ended = pin!(self.has_ended.notified());
+            self.check()?;
+            let is_late = async {
+                sleep(within / 2).await;
+                let _ = self.flush().await;
+                sleep(within / 2).await;
+            };
+            first(has_ended, is_late).await;
+            self.check()?;
+            Err(Failure::passing("no answer has come"))
+        };
+        first(async { Ok(owed.await) }, given_up).await
+    }
+
+    fn take_number(&self) -> u64 {
+        self.next_number.replace(self.next_number.get() + 1)
+    }
+
+    fn send(&self, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.end.borrow().is_none() {
+            write(&mut self.outgoing.borrow_mut());
+            self.has_outgoing.notify_one();
+        }
+    }
+
+    async fn serve(self: Rc<Self>, socket: Box<dyn Socket>) {
+        let (reader, writer) = tokio::io::split(socket);
+        let has_ended = async {
+            self.has_ended.notified().await;
+            Ok(())
+        };
+        let work = first(self.write_all(writer), self.read_all(reader));
+        if let Err(failure) = first(has_ended, work).await {
+            let refusal = self.refusal.take();
+            self.close(match refusal.is_empty() {
+                true => failure,
+                false => Failure::passing(format!("{failure}, after the error {refusal:?}")),
+            });
+        }
+    }
+
+    async fn write_all(&self, mut socket: WriteHalf<Box<dyn Socket>>) -> Result<()> {
+        loop {
+            self.has_outgoing.notified().await;
+            for piece in self.outgoing.take().chunks(READ_BYTES) {
+                socket.write_all(piece).await?;
+                // The kernel takes a short write also for a dead peer.
+                if piece.len() == READ_BYTES {
+                    self.progress_at.set(Instant::now());
+                }
+            }
+            socket.flush().await?;
+        }
+    }
+
+    async fn read_all(&self, mut socket: ReadHalf<Box<dyn Socket>>) -> Result<()> {
+        let mut incoming = Vec::new();
+        loop {
+            incoming.reserve(READ_BYTES);
+            if socket.read_buf(&mut incoming).await? == 0 {
+                return Err(Failure::passing("the server has closed the connection"));
+            }
+            self.progress_at.set(Instant::now());
+            let mut done = 0;
+            while let Some(length) = self.handle(&incoming[done..]) {
+                done += length;
+            }
+            incoming.drain(..done);
+            if incoming.len() > MESSAGE_BYTES_MAX {
+                return Err(Failure::lasting("the server has sent too large a message"));
+            }
+        }
+    }
+
+    /// Handles the first operation if it is whole, and returns its length.
+    fn handle(&self, bytes: &[u8]) -> Option<usize> {
+        let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes)? + 1);
+        let Some(announced) = read_line(line) else {
+            self.handle_control(line.trim_ascii_end());
+            return Some(line.len());
+        };
+        let body = &rest.get(..announced.size.checked_add(2)?)?[..announced.size];
+        let (headers, payload) = body.split_at(announced.header_len);
+        let delivery = Delivery {
+            subject: announced.subject,
+            reply: announced.reply,
+            headers,
+            payload,
+        };
+        match number_in(announced.sid) {
+            Some(INBOX_SID) => self.handle_reply(&delivery),
+            sid => {
+                let mut handlers = self.handlers.borrow_mut();
+                if let Some(handler) = sid.and_then(|sid| handlers.get_mut(&sid)) {
+                    handler(self, &delivery);
+                }
+            }
+        }
+        Some(line.len() + announced.size + 2)
+    }
+
+    fn handle_reply(&self, reply: &Delivery<'_>) {
+        let number = reply.subject.rsplit(|byte| *byte == b'.').next();
+        let number = number.and_then(number_in).unwrap_or(0);
+        if let Some((subject, sender)) = self.requests.borrow_mut().remove(&number) {
+            let _ = sender.send(match reply.headers.starts_with(b"NATS/1.0 503") {
+                true => Err(Failure::passing(format!("no responders for {subject}"))),
+                false => Ok(reply.payload.to_vec()),
+            });
+        }
+    }
+
+    fn handle_control(&self, line: &[u8]) {
+        if line == b"PING" {
+            self.send(|out| out.extend_from_slice(b"PONG\r\n"));
+        } else if line == b"PONG" {
+            let waiting = self.pings.borrow_mut().pop_front();
+            waiting.map(|sender| sender.send(()));
+        } else if let Some(text) = line.strip_prefix(b"-ERR ") {
+            let text = String::from_utf8_lossy(text).trim_matches('\'').to_owned();
+            let mut requests = self.requests.borrow_mut();
+            for (number, (subject, sender)) in std::mem::take(&mut *requests) {
+                match text.contains(&format!("Publish to {subject:?}")) {
+                    true => drop(sender.send(Err(Failure::lasting(&text)))),
+                    false => drop(requests.insert(number, (subject, sender))),
+                }
+            }
+            self.refusal.replace(text);
+        }
+    }
+}
+
+impl PendingReply {
+    pub(crate) async fn payload(self) -> Result<Vec<u8>> {
+        self.payload_within(ANSWER_MAX).await
+    }
+
+    pub(crate) async fn payload_within(mut self, within: Duration) -> Result<Vec<u8>> {
+        let reply = self.connection.expect(within, &mut self.receiver).await?;
+        reply.unwrap_or_else(|_| self.connection.check().map(|()| Vec::new()))
+    }
+}
+
+impl Drop for PendingReply {
+    fn drop(&mut self) {
+        self.connection.requests.borrow_mut().remove(&self.number);
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.connection.handlers.borrow_mut().remove(&self.sid);
+        (self.connection).send(|out| drop(write!(out, "UNSUB {}\r\n", self.sid)));
+    }
+}
+
+fn number_in(digits: &[u8]) -> Option<u64> {
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+fn random_token() -> Result<String> {
+    let mut random = [0; 12];
+    getrandom(&mut random, GetRandomFlags::empty()).map_err(Failure::lasting)?;
+    Ok(data_encoding::HEXLOWER.encode(&random))
+}

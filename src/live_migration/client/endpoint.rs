@@ -1,0 +1,281 @@
+//! The addresses and the login of one side, from flags or from a context of the `nats` tool.
+//!
+//! Invariant: no error and no `Debug` shows a password, a token or a seed.
+
+use crate::failure::{Failure, Result};
+use data_encoding::BASE64URL_NOPAD;
+use nkeys::KeyPair;
+use percent_encoding::percent_decode_str;
+use rustls::ClientConfig;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use trunkline_base::subject::is_publishable;
+use trunkline_configuration::claims::{seed_in, token_in};
+use trunkline_configuration::model::ResolverTls;
+use trunkline_net::tls_files::ThisMachine;
+use trunkline_protocols::wire::tls::acceptor::World;
+
+/// The fields of a context's file. An empty one is not set.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Settings {
+    pub(crate) url: String,
+    token: String,
+    user: String,
+    password: String,
+    pub(crate) creds: String,
+    pub(crate) nkey: String,
+    user_jwt: String,
+    user_seed: String,
+    pub(crate) cert: String,
+    pub(crate) key: String,
+    pub(crate) ca: String,
+    pub(crate) tls_first: bool,
+    pub(crate) jetstream_domain: String,
+    jetstream_api_prefix: String,
+    pub(crate) inbox_prefix: String,
+    nsc: String,
+    socks_proxy: String,
+}
+
+pub(crate) struct Endpoint {
+    pub(super) addresses: Vec<Address>,
+    /// Without its last dot, as the next one.
+    pub(super) api_prefix: String,
+    pub(super) inbox_prefix: String,
+    /// The user has asked for TLS, so a server without it is refused.
+    pub(super) needs_tls: bool,
+    settings: Settings,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// The name that its certificate must have.
+    pub(super) name: String,
+}
+
+impl Settings {
+    /// `name` is that of a context, or the path of its file.
+    pub(crate) fn of_context(name: &str) -> Result<Settings> {
+        let folder = std::env::var("XDG_CONFIG_HOME").unwrap_or_default();
+        let folder = if folder.is_empty() {
+            "~/.config"
+        } else {
+            &folder
+        };
+        let path = match name.contains('/') || name.ends_with(".json") {
+            true => name.to_owned(),
+            false => format!("{folder}/nats/context/{name}.json"),
+        };
+        let settings: Settings = serde_json::from_str(&read(&path)?).map_err(|error| {
+            let line = error.line();
+            Failure::lasting(format!(
+                "{path}:{line}: that is no context of the nats tool"
+            ))
+        })?;
+        for (field, value) in [
+            ("nsc", &settings.nsc),
+            ("socks_proxy", &settings.socks_proxy),
+        ] {
+            if !value.is_empty() {
+                let text = format!("the context {name:?} has {field}, which is not supported");
+                return Err(Failure::lasting(text));
+            }
+        }
+        Ok(settings)
+    }
+}
+
+impl Endpoint {
+    pub(crate) fn new(mut settings: Settings) -> Result<Endpoint> {
+        let mut needs_tls =
+            settings.tls_first || !(settings.ca.clone() + &settings.cert).is_empty();
+        let mut addresses = Vec::new();
+        for url in std::mem::take(&mut settings.url).split(',').map(str::trim) {
+            let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
+            if !["nats", "tls"].contains(&scheme) {
+                return Err(Failure::lasting("a URL must begin with nats:// or tls://"));
+            }
+            needs_tls |= scheme == "tls";
+            let (login, place) = rest.rsplit_once('@').unwrap_or(("", rest));
+            let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+            match login.split_once(':') {
+                Some((user, password)) => {
+                    (settings.user, settings.password) = (decoded(user), decoded(password));
+                }
+                None if login.is_empty() => {}
+                None => settings.token = decoded(login),
+            }
+            let address = Address::read(place.trim_end_matches('/'));
+            addresses
+                .push(address.ok_or_else(|| Failure::lasting("a URL needs HOST or HOST:PORT"))?);
+        }
+        if settings.cert.is_empty() != settings.key.is_empty() {
+            return Err(Failure::lasting("give both a certificate and its key"));
+        }
+        let api_prefix = match (&*settings.jetstream_domain, &*settings.jetstream_api_prefix) {
+            ("", "") => "$JS.API".to_owned(),
+            ("", prefix) => prefix.trim_end_matches('.').to_owned(),
+            (domain, _) => format!("$JS.{domain}.API"),
+        };
+        let inbox_prefix = match settings.inbox_prefix.trim_end_matches('.') {
+            "" => "_INBOX".to_owned(),
+            prefix => prefix.to_owned(),
+        };
+        for prefix in [&api_prefix, &inbox_prefix] {
+            if !is_publishable(prefix.as_bytes()) {
+                return Err(Failure::lasting(format!("{prefix:?} is no valid subject")));
+            }
+        }
+        Ok(Endpoint {
+            addresses,
+            api_prefix,
+            inbox_prefix,
+            needs_tls,
+            settings,
+        })
+    }
+
+    pub(super) fn is_tls_first(&self) -> bool {
+        self.settings.tls_first
+    }
+
+    /// Reads the files anew, as they may have been renewed.
+    pub(super) fn tls(&self) -> Result<Arc<ClientConfig>> {
+        let file = |path: &str| (!path.is_empty()).then(|| expanded(path));
+        let tls = ResolverTls {
+            ca_file: file(&self.settings.ca),
+            identity: file(&self.settings.cert).zip(file(&self.settings.key)),
+            insecure: false,
+        };
+        let config = trunkline_net::https::client_config(&tls, |path| ThisMachine.read(path));
+        config.map(Arc::new).map_err(Failure::lasting)
+    }
+
+    /// The fields of `CONNECT` that log in.
+    pub(super) fn login(&self, nonce: &str) -> Result<Value> {
+        let own = &self.settings;
+        let mut fields = json!({});
+        let (mut jwt, mut seed) = (own.user_jwt.clone(), own.user_seed.clone());
+        if !own.creds.is_empty() {
+            let text = read(&own.creds)?;
+            (jwt, seed) = (token_in(&text).into(), seed_in(&text).unwrap_or("?").into());
+        } else if !own.nkey.is_empty() {
+            let text = read(&own.nkey)?;
+            let line = text.lines().map(str::trim).find(|it| it.starts_with("SU"));
+            seed = line.unwrap_or("?").into();
+        }
+        if !seed.is_empty() {
+            let file = if own.creds.is_empty() {
+                &own.nkey
+            } else {
+                &own.creds
+            };
+            let is_wrong = |_| Failure::lasting(format!("{file:?} has no seed of a user"));
+            let key = KeyPair::from_seed(&seed).map_err(is_wrong)?;
+            let signature = key.sign(nonce.as_bytes()).map_err(is_wrong)?;
+            fields["sig"] = BASE64URL_NOPAD.encode(&signature).into();
+            if jwt.is_empty() {
+                fields["nkey"] = key.public_key().into();
+            }
+        }
+        // The `nats` tool takes a user without a password for a token.
+        let (user, token) = match own.password.is_empty() && own.token.is_empty() {
+            true => ("", &own.user),
+            false => (&*own.user, &own.token),
+        };
+        let texts = [
+            ("jwt", &*jwt),
+            ("user", user),
+            ("pass", &own.password),
+            ("auth_token", token),
+        ];
+        for (field, value) in texts.into_iter().filter(|(_, value)| !value.is_empty()) {
+            fields[field] = value.into();
+        }
+        Ok(fields)
+    }
+}
+
+impl Address {
+    /// Reads `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
+    pub(super) fn read(text: &str) -> Option<Address> {
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if !text.ends_with(']') => (host, port.parse().ok()?),
+            _ => (text, 4222),
+        };
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let name = host.clone();
+        (!host.is_empty()).then_some(Address { host, port, name })
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.addresses).finish()
+    }
+}
+
+/// A context may name its files from the home directory.
+fn expanded(path: &str) -> PathBuf {
+    match path.strip_prefix("~/").zip(std::env::var_os("HOME")) {
+        Some((rest, home)) => Path::new(&home).join(rest),
+        None => path.into(),
+    }
+}
+
+fn read(path: &str) -> Result<String> {
+    let bytes = ThisMachine
+        .read(&expanded(path))
+        .map_err(Failure::lasting)?;
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn endpoint(url: &str) -> Result<Endpoint> {
+        Endpoint::new(Settings {
+            url: url.to_owned(),
+            ..Settings::default()
+        })
+    }
+
+    #[test]
+    fn urls_have_addresses_and_a_login() {
+        let own = endpoint("nats://me:p%40ss@a:1/, tls://[::1]").unwrap();
+        let shown: Vec<_> = own.addresses.iter().map(ToString::to_string).collect();
+        assert_eq!(shown, ["a:1", "[::1]:4222"]);
+        assert!(own.needs_tls);
+        assert_eq!(
+            own.login("").unwrap(),
+            json!({"user": "me", "pass": "p@ss"})
+        );
+        let login = endpoint("secret@a").unwrap().login("").unwrap();
+        assert_eq!(login, json!({"auth_token": "secret"}));
+    }
+
+    #[test]
+    fn a_wrong_url_is_not_repeated() {
+        for url in ["nats://me:secret", "secret://a", "nats://me:secret@", ""] {
+            let text = endpoint(url).unwrap_err().to_string();
+            assert!(!text.contains("secret"), "{text}");
+        }
+    }
+}

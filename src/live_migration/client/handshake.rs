@@ -1,0 +1,108 @@
+//! From an address to a socket that is logged in.
+
+use super::endpoint::{Address, Endpoint};
+use crate::failure::{Failure, Result};
+use rustls::pki_types::ServerName;
+use serde::Deserialize;
+use std::io;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use trunkline_base::go_text::go_error;
+
+pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
+
+/// What a server says of itself in its first `INFO`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServerInfo {
+    pub(crate) version: String,
+    /// The release of a Trunkline. Empty for nats-server.
+    pub(crate) trunkline: String,
+    pub(crate) cluster: String,
+    pub(crate) max_payload: usize,
+    pub(super) connect_urls: Vec<String>,
+    nonce: String,
+    tls_required: bool,
+    tls_available: bool,
+}
+
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+pub(super) async fn log_in(
+    endpoint: &Endpoint,
+    address: &Address,
+) -> Result<(Box<dyn Socket>, ServerInfo)> {
+    let plain = TcpStream::connect((&*address.host, address.port)).await?;
+    plain.set_nodelay(true)?;
+    let mut socket: Box<dyn Socket> = Box::new(plain);
+    if endpoint.is_tls_first() {
+        socket = secure(socket, endpoint, address).await?;
+    }
+    let line = read_line(&mut socket).await?;
+    let info = line.strip_prefix("INFO ").map(serde_json::from_str);
+    let info: ServerInfo = (info.and_then(std::result::Result::ok))
+        .ok_or_else(|| Failure::lasting("that is no NATS server's port for clients"))?;
+    let is_secure = endpoint.needs_tls || info.tls_required;
+    if is_secure && !endpoint.is_tls_first() {
+        if !info.tls_required && !info.tls_available {
+            return Err(Failure::lasting("the server does not offer TLS"));
+        }
+        socket = secure(socket, endpoint, address).await?;
+    }
+    let mut connect = endpoint.login(&info.nonce)?;
+    for flag in ["headers", "no_responders"] {
+        connect[flag] = true.into();
+    }
+    for flag in ["verbose", "pedantic", "echo"] {
+        connect[flag] = false.into();
+    }
+    (connect["name"], connect["lang"]) = ("trunkline migrate".into(), "rust".into());
+    (connect["protocol"], connect["tls_required"]) = (1.into(), is_secure.into());
+    let greeting = format!("CONNECT {connect}\r\nPING\r\n");
+    socket.write_all(greeting.as_bytes()).await?;
+    socket.flush().await?;
+    loop {
+        let line = read_line(&mut socket).await?;
+        if let Some(refusal) = line.strip_prefix("-ERR ") {
+            let mut failure = Failure::lasting(refusal.trim_matches('\''));
+            failure.is_passing = !refusal.contains("Authorization Violation");
+            return Err(failure);
+        } else if line == "PONG" {
+            return Ok((socket, info));
+        }
+    }
+}
+
+async fn secure(
+    socket: Box<dyn Socket>,
+    endpoint: &Endpoint,
+    address: &Address,
+) -> Result<Box<dyn Socket>> {
+    let name = ServerName::try_from(address.name.clone()).map_err(Failure::lasting)?;
+    let connector = TlsConnector::from(endpoint.tls()?);
+    Ok(Box::new(connector.connect(name, socket).await?))
+}
+
+/// Byte by byte, so that nothing behind the line is taken.
+async fn read_line(socket: &mut Box<dyn Socket>) -> Result<String> {
+    let mut line = Vec::new();
+    while !line.ends_with(b"\n") && line.len() < LINE_BYTES_MAX {
+        line.push(socket.read_u8().await?);
+    }
+    Ok(String::from_utf8_lossy(line.trim_ascii_end()).into_owned())
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => {
+                Failure::passing("the server has closed the connection")
+            }
+            // A certificate is not trusted, by either side.
+            io::ErrorKind::InvalidData => Failure::lasting(format!("TLS: {error}")),
+            _ => Failure::passing(go_error(&error)),
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The answers of the JetStream API that a migration reads, from any version of either server.
+
+use data_encoding::BASE64;
+use serde::de::{DeserializeOwned, Error};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use trunkline_jetstream::config::{External, StreamConfig, SubjectTransform};
+use trunkline_jetstream::consumer::config::ConsumerConfig;
+use trunkline_jetstream::json::{self, Time, UnknownFields};
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StreamInfo {
+    pub(crate) config: Config<StreamConfig>,
+    pub(crate) created: Time,
+    pub(crate) state: StreamState,
+    pub(super) cluster: Option<Cluster>,
+    pub(crate) mirror: Option<SourceInfo>,
+    pub(crate) sources: Vec<SourceInfo>,
+    /// Of the subjects that match the request's filter.
+    pub(crate) total: usize,
+}
+
+/// A configuration as the server has written it, and as Trunkline understands it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Config<T> {
+    /// An update of that server's asset must begin with this, so that it changes nothing else.
+    pub(crate) raw: Value,
+    pub(crate) known: T,
+    /// Why `known` is not all of it.
+    pub(crate) unknown: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StreamState {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+    pub(crate) first_seq: u64,
+    pub(crate) first_ts: Time,
+    pub(crate) last_seq: u64,
+    pub(crate) last_ts: Time,
+    pub(crate) num_deleted: u64,
+    pub(crate) deleted: Vec<u64>,
+    pub(crate) subjects: BTreeMap<String, u64>,
+    pub(crate) consumer_count: usize,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Cluster {
+    pub(super) leader: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct SourceInfo {
+    pub(crate) name: String,
+    pub(crate) external: Option<External>,
+    pub(crate) filter_subject: String,
+    pub(crate) subject_transforms: Vec<SubjectTransform>,
+    pub(crate) lag: u64,
+    /// The last sequence of the origin that it is done with. Before 2.15 it is 0.
+    pub(crate) seq: u64,
+    /// Nanoseconds since the origin was heard of. Negative: never.
+    pub(crate) active: i64,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConsumerInfo {
+    pub(crate) name: String,
+    pub(crate) created: Time,
+    pub(crate) config: Config<ConsumerConfig>,
+    pub(crate) delivered: Sequences,
+    pub(crate) ack_floor: Sequences,
+    pub(crate) num_ack_pending: u64,
+    pub(crate) paused: bool,
+    /// The server's time of day.
+    pub(crate) ts: Time,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct Sequences {
+    pub(crate) consumer_seq: u64,
+    pub(crate) stream_seq: u64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct StoredMessage {
+    pub(crate) subject: String,
+    pub(crate) seq: u64,
+    #[serde(deserialize_with = "base64")]
+    pub(crate) hdrs: Vec<u8>,
+    #[serde(deserialize_with = "base64")]
+    pub(crate) data: Vec<u8>,
+    pub(crate) time: Time,
+}
+
+impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Config<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Config<T>, D::Error> {
+        let raw = Value::deserialize(from)?;
+        let text = raw.to_string();
+        let (known, unknown) = match json::read(text.as_bytes(), UnknownFields::Refuse) {
+            Ok(known) => (known, None),
+            Err(why) => {
+                let known = json::read(text.as_bytes(), UnknownFields::Ignore);
+                (known.unwrap_or_default(), Some(why))
+            }
+        };
+        Ok(Config {
+            raw,
+            known,
+            unknown,
+        })
+    }
+}
+
+impl StreamInfo {
+    pub(crate) fn name(&self) -> &str {
+        self.config.raw["name"].as_str().unwrap_or_default()
+    }
+}
+
+fn base64<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+    let text = String::deserialize(from)?;
+    BASE64.decode(text.as_bytes()).map_err(D::Error::custom)
+}

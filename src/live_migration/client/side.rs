@@ -1,0 +1,239 @@
+//! The JetStream API of one side, over connections that come and go.
+//!
+//! Invariants
+//! - All connections of a side lead to the same kind of server in the same cluster. The switch of
+//!   the clients may give the old side's name to the new side, whose streams must not be fenced.
+//! - An answer of a stream without a leader may be stale, so it counts as a passing failure.
+
+use super::connection::Connection;
+use super::endpoint::{Address, Endpoint};
+use super::handshake::ServerInfo;
+use super::infos::{ConsumerInfo, StoredMessage, StreamInfo};
+use crate::failure::{Failure, Result, unless_absent};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use tokio::sync::Mutex;
+use trunkline_jetstream::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+
+pub(crate) struct Side {
+    /// "the old side" or "the new side".
+    name: &'static str,
+    endpoint: Endpoint,
+    /// Of the first server.
+    pub(crate) server: ServerInfo,
+    /// The endpoint's, and those that servers have announced. The next one to try is first.
+    addresses: RefCell<Vec<Address>>,
+    current: Mutex<Rc<Connection>>,
+}
+
+/// One page of any list.
+#[derive(Deserialize)]
+struct Page<T> {
+    total: usize,
+    #[serde(alias = "streams", alias = "consumers")]
+    items: Option<Vec<T>>,
+    missing: Option<Vec<String>>,
+}
+
+impl Side {
+    pub(crate) async fn connect(name: &'static str, endpoint: Endpoint) -> Result<Side> {
+        let addresses = RefCell::new(endpoint.addresses.clone());
+        let first = dial(&endpoint, &addresses, None).await;
+        let first = first.map_err(|failure| failure.at(name))?;
+        Ok(Side {
+            name,
+            server: first.info.clone(),
+            endpoint,
+            addresses,
+            current: Mutex::new(first),
+        })
+    }
+
+    /// The connection that the requests use.
+    pub(crate) async fn connection(&self) -> Result<Rc<Connection>> {
+        let mut current = self.current.lock().await;
+        if current.check().is_err() {
+            *current = self.further_connection().await?;
+        }
+        Ok(Rc::clone(&current))
+    }
+
+    pub(crate) async fn further_connection(&self) -> Result<Rc<Connection>> {
+        let dialled = dial(&self.endpoint, &self.addresses, Some(&self.server)).await;
+        dialled.map_err(|failure| failure.at(self.name))
+    }
+
+    pub(crate) fn api_subject(&self, request: &str) -> String {
+        format!("{}.{request}", self.endpoint.api_prefix)
+    }
+
+    /// A body of `null` is sent as none.
+    pub(crate) async fn ask<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T> {
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        let connection = self.connection().await?;
+        let reply = connection.request(&self.api_subject(request), b"", body.as_bytes());
+        let answer = reply.payload().await.and_then(|it| read_answer(&it));
+        answer.map_err(|failure| failure.at(self.name))
+    }
+
+    /// A request whose answer says only that it has succeeded.
+    pub(crate) async fn order(&self, request: &str, body: &Value) -> Result<()> {
+        let answer = self.ask::<serde::de::IgnoredAny>(request, body).await;
+        answer.map(drop)
+    }
+
+    pub(crate) async fn stream_names(&self) -> Result<BTreeSet<String>> {
+        Ok(self.list("STREAM.NAMES").await?.0.into_iter().collect())
+    }
+
+    /// It lacks those that have no leader at the moment.
+    pub(crate) async fn streams(&self) -> Result<Vec<StreamInfo>> {
+        let (mut streams, _) = self.list("STREAM.LIST").await?;
+        streams.retain(has_leader);
+        Ok(streams)
+    }
+
+    pub(crate) async fn stream(&self, name: &str) -> Result<Option<StreamInfo>> {
+        unless_absent(
+            self.stream_with(name, &Value::Null).await,
+            &STREAM_NOT_FOUND,
+        )
+    }
+
+    pub(crate) async fn stream_with(&self, name: &str, options: &Value) -> Result<StreamInfo> {
+        let info = self.ask(&format!("STREAM.INFO.{name}"), options).await?;
+        match has_leader(&info) {
+            true => Ok(info),
+            false => Err(Failure::passing("the stream has no leader").at(self.name)),
+        }
+    }
+
+    /// All consumers of a stream, by their names.
+    pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>> {
+        let request = format!("CONSUMER.LIST.{stream}");
+        let (mut all, missing) = self.list::<ConsumerInfo>(&request).await?;
+        if let Some(name) = missing.first() {
+            let text = format!("the consumer {name:?} does not answer");
+            return Err(Failure::passing(text).at(self.name));
+        }
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all.dedup_by(|one, other| one.name == other.name);
+        Ok(all)
+    }
+
+    /// The message with this sequence or, if `or_later`, the next one.
+    pub(crate) async fn message(
+        &self,
+        stream: &str,
+        sequence: u64,
+        or_later: bool,
+    ) -> Result<Option<StoredMessage>> {
+        #[derive(Deserialize)]
+        struct Answer {
+            message: StoredMessage,
+        }
+        let body = match or_later {
+            true => json!({ "seq": sequence, "next_by_subj": ">" }),
+            false => json!({ "seq": sequence }),
+        };
+        let answer = self.ask(&format!("STREAM.MSG.GET.{stream}"), &body).await;
+        Ok(unless_absent(answer, &NO_MESSAGE_FOUND)?.map(|it: Answer| it.message))
+    }
+
+    /// The items of all pages, and the names of those that have not answered.
+    async fn list<T: DeserializeOwned>(&self, request: &str) -> Result<(Vec<T>, Vec<String>)> {
+        let (mut items, mut missing, mut total) = (Vec::new(), Vec::new(), None);
+        loop {
+            let offset = items.len() + missing.len();
+            let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
+            // An item that has gone from an earlier page would hide one of this page.
+            if total.replace(page.total) > Some(page.total) {
+                return Err(Failure::passing("a list has changed while it was read"));
+            }
+            items.extend(page.items.into_iter().flatten());
+            missing.extend(page.missing.into_iter().flatten());
+            let known = items.len() + missing.len();
+            if known >= page.total {
+                return Ok((items, missing));
+            } else if known == offset {
+                return Err(Failure::passing("a list is not complete").at(self.name));
+            }
+        }
+    }
+}
+
+fn has_leader(stream: &StreamInfo) -> bool {
+    (stream.cluster.as_ref()).is_none_or(|it| !it.leader.is_empty())
+}
+
+pub(crate) fn read_answer<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
+    #[derive(Deserialize)]
+    struct Refusal {
+        error: Option<ApiError>,
+    }
+    let unreadable = |error| Failure::lasting(format!("an answer cannot be read: {error}"));
+    let refusal: Refusal = serde_json::from_slice(payload).map_err(unreadable)?;
+    match refusal.error {
+        Some(error) => Err(Failure::of_api(&error)),
+        None => serde_json::from_slice(payload).map_err(unreadable),
+    }
+}
+
+/// Tries each address once. `first` is the server of the side's first connection.
+async fn dial(
+    endpoint: &Endpoint,
+    addresses: &RefCell<Vec<Address>>,
+    first: Option<&ServerInfo>,
+) -> Result<Rc<Connection>> {
+    let (all, mut failures) = (addresses.borrow().clone(), Vec::new());
+    for address in all {
+        let failure = match Connection::open(endpoint, &address).await {
+            Ok(own) if first.is_none_or(|it| is_same_side(it, &own.info)) => {
+                learn(&mut addresses.borrow_mut(), &address, &own.info);
+                return Ok(own);
+            }
+            Ok(other) => {
+                let failure = Failure::passing("this address now leads to other servers");
+                other.close(failure.clone());
+                failure
+            }
+            Err(failure) => failure,
+        };
+        failures.push(failure.at(&address));
+        addresses.borrow_mut().rotate_left(1);
+    }
+    // One server that refuses the login does not show that those which are down would.
+    let is_passing = first.is_some() && failures.iter().any(|it| it.is_passing);
+    let mut failure = failures.swap_remove(0);
+    failure.is_passing = is_passing;
+    Err(failure)
+}
+
+fn is_same_side(first: &ServerInfo, other: &ServerInfo) -> bool {
+    first.cluster == other.cluster && first.trunkline.is_empty() == other.trunkline.is_empty()
+}
+
+/// Adds the servers that one has announced. As in other clients, the certificate of an announced
+/// IP address must have the name that was dialled.
+fn learn(addresses: &mut Vec<Address>, dialled: &Address, server: &ServerInfo) {
+    for mut new in server
+        .connect_urls
+        .iter()
+        .filter_map(|it| Address::read(it))
+    {
+        if new.host.parse::<std::net::IpAddr>().is_ok() {
+            new.name.clone_from(&dialled.name);
+        }
+        if !addresses.contains(&new) {
+            addresses.push(new);
+        }
+    }
+}

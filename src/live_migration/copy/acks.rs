@@ -1,0 +1,257 @@
+//! The acks that workers have sent to the old side. *Hot path* of a migration.
+//!
+//! Consumer info says how many messages are pending, but not which. The acks say that.
+//!
+//! Invariant: to forget an ack is safe, as its message then comes again. To keep one of an earlier
+//! consumer of the same name is not.
+
+use crate::client::ConsumerInfo;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use trunkline_configuration::config::duration::parse_duration;
+use trunkline_jetstream::consumer::read_ack;
+
+/// Of the streams that move.
+#[derive(Debug, Default)]
+pub(crate) struct Acks {
+    streams: BTreeMap<String, StreamAcks>,
+    /// Entries that were added since they were last counted, and that count.
+    entries: usize,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StreamAcks(BTreeMap<String, ConsumerAcks>);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ConsumerAcks {
+    /// A bit for each sequence that is acknowledged or terminated, in words of 64.
+    done: BTreeMap<u64, u64>,
+    delays: BTreeMap<u64, Delay>,
+    /// The time of day of the first ack.
+    since: u64,
+    /// The consumer's own sequence when it was last seen.
+    deliveries: u64,
+}
+
+/// A nak with a delay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Delay {
+    /// In nanoseconds since the Unix epoch.
+    pub(super) until: u64,
+    pub(super) deliveries: u64,
+}
+
+/// Some 40 MiB. Further acks are forgotten.
+const ENTRIES_MAX: usize = 1 << 20;
+
+impl Acks {
+    /// Notes the acks of this stream from now on.
+    pub(crate) fn track(&mut self, stream: &str) {
+        self.streams.entry(stream.to_owned()).or_default();
+    }
+
+    pub(crate) fn of(&self, stream: &str) -> Option<&StreamAcks> {
+        self.streams.get(stream)
+    }
+
+    /// Takes a message to `$JS.ACK.>`. `now` gives the time of day.
+    pub(crate) fn note(
+        &mut self,
+        subject: &[u8],
+        payload: &[u8],
+        now: impl Fn() -> u64,
+    ) -> Option<()> {
+        let (address, numbers) = read_ack(subject).filter(|_| self.entries < ENTRIES_MAX)?;
+        let stream = self.streams.get_mut(str::from_utf8(address.stream).ok()?)?;
+        let (name, sequence) = (
+            str::from_utf8(address.consumer).ok()?,
+            numbers.stream_sequence,
+        );
+        if !stream.0.contains_key(name) {
+            stream.0.entry(name.to_owned()).or_default().since = now();
+            self.entries += 8;
+        }
+        let own = stream.0.get_mut(name)?;
+        let is_done = |word: &&[u8]| payload.starts_with(word);
+        if payload.is_empty()
+            || [&b"+ACK"[..], b"+OK", b"+NXT", b"+TERM"]
+                .iter()
+                .any(is_done)
+        {
+            let word = own.done.entry(sequence / 64).or_default();
+            self.entries += usize::from(*word == 0);
+            *word |= 1 << (sequence % 64);
+            own.delays.remove(&sequence);
+        } else {
+            let until = now().saturating_add(delay_of(payload.strip_prefix(b"-NAK")?)?);
+            let deliveries = numbers.deliveries;
+            self.entries += usize::from(
+                own.delays
+                    .insert(sequence, Delay { until, deliveries })
+                    .is_none(),
+            );
+        }
+        Some(())
+    }
+
+    /// Forgets what lies below the ack floors, and the acks of consumers that are gone or reset.
+    pub(crate) fn prune(&mut self, stream: &str, consumers: &[ConsumerInfo], now: u64) {
+        let Some(stream) = self.streams.get_mut(stream) else {
+            return;
+        };
+        self.entries = self.entries.saturating_sub(stream.entries());
+        stream.0.retain(|name, own| {
+            let Ok(place) = consumers.binary_search_by(|it| it.name.cmp(name)) else {
+                return false;
+            };
+            let (consumer, before) = (&consumers[place], own.deliveries);
+            let floor = consumer.ack_floor.stream_seq;
+            own.done = own.done.split_off(&(floor / 64));
+            own.delays = own.delays.split_off(&floor);
+            own.deliveries = consumer.delivered.consumer_seq;
+            // Two ages can be compared although the two clocks differ.
+            let age = consumer.ts.nanos().saturating_sub(consumer.created.nanos());
+            let age = u64::try_from(age).unwrap_or(0).saturating_add(ANSWER_NANOS);
+            own.deliveries >= before && now.saturating_sub(own.since) <= age
+        });
+        self.entries += stream.entries();
+    }
+
+    /// Adds what another run has seen.
+    pub(crate) fn merge(&mut self, stream: &str, other: StreamAcks) {
+        self.entries += other.entries();
+        let own = self.streams.entry(stream.to_owned()).or_default();
+        for (name, mut older) in other.0 {
+            let newer = own.0.remove(&name).unwrap_or_default();
+            for (place, word) in newer.done {
+                *older.done.entry(place).or_default() |= word;
+            }
+            older.delays.extend(newer.delays);
+            own.0.insert(name, older);
+        }
+    }
+}
+
+/// The time between a server's answer and its use here, at most.
+const ANSWER_NANOS: u64 = 100_000_000;
+
+impl StreamAcks {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn of(&self, consumer: &str) -> Option<&ConsumerAcks> {
+        self.0.get(consumer)
+    }
+
+    /// As JSON of at most so many bytes. The largest consumers are left out for that.
+    pub(crate) fn to_json(&self, bytes_max: usize) -> Vec<u8> {
+        let mut own = self.clone();
+        loop {
+            let json = serde_json::to_vec(&own).unwrap_or_default();
+            let largest = own.0.iter().max_by_key(|(_, it)| it.entries());
+            match largest.map(|(name, _)| name.clone()) {
+                Some(name) if json.len() > bytes_max => own.0.remove(&name),
+                _ => return json,
+            };
+        }
+    }
+
+    fn entries(&self) -> usize {
+        self.0.values().map(ConsumerAcks::entries).sum()
+    }
+}
+
+impl ConsumerAcks {
+    pub(crate) fn is_done(&self, sequence: u64) -> bool {
+        (self.done.get(&(sequence / 64))).is_some_and(|word| word & 1 << (sequence % 64) != 0)
+    }
+
+    pub(super) fn delay(&self, sequence: u64) -> Option<Delay> {
+        self.delays.get(&sequence).copied()
+    }
+
+    fn entries(&self) -> usize {
+        8 + self.done.len() + self.delays.len()
+    }
+}
+
+/// In nanoseconds, from what follows `-NAK`.
+fn delay_of(options: &[u8]) -> Option<u64> {
+    let text = str::from_utf8(options).ok()?.trim();
+    match serde_json::from_str::<serde_json::Value>(text) {
+        Ok(options) => options["delay"].as_u64(),
+        Err(_) => u64::try_from(parse_duration(text)?.as_nanos()).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_jetstream::json::Time;
+
+    const SECOND: u64 = 1_000_000_000;
+
+    fn seen(acks: &[(u64, &str)]) -> Acks {
+        let mut own = Acks::default();
+        own.track("S");
+        for (sequence, payload) in acks {
+            let subject = format!("$JS.ACK.S.c.2.{sequence}.1.1.0");
+            own.note(subject.as_bytes(), payload.as_bytes(), || 100 * SECOND);
+        }
+        own
+    }
+
+    fn done(acks: &Acks) -> Vec<u64> {
+        let own = acks.of("S").unwrap().of("c");
+        (0..300)
+            .filter(|it| own.is_some_and(|own| own.is_done(*it)))
+            .collect()
+    }
+
+    fn consumer(age: u64, deliveries: u64, floor: u64) -> [ConsumerInfo; 1] {
+        let mut own = ConsumerInfo::default();
+        (own.created, own.ts) = (Time::since_epoch(0), Time::since_epoch(age * SECOND));
+        (own.name, own.delivered.consumer_seq) = ("c".to_owned(), deliveries);
+        own.ack_floor.stream_seq = floor;
+        [own]
+    }
+
+    #[test]
+    fn only_acks_and_terminations_finish_a_message() {
+        let all = [
+            (1, ""),
+            (2, "+ACK"),
+            (3, "+TERM why"),
+            (4, "+WPI"),
+            (5, "-NAK"),
+            (6, "-NAK 2s"),
+        ];
+        let acks = seen(&[&all[..], &[(7, r#"-NAK {"delay":5}"#)]].concat());
+        assert_eq!(done(&acks), [1, 2, 3]);
+        let own = acks.of("S").unwrap().of("c").unwrap();
+        let ends = [5, 6, 7].map(|it| own.delay(it).map(|delay| delay.until));
+        assert_eq!(ends, [None, Some(102 * SECOND), Some(100 * SECOND + 5)]);
+    }
+
+    #[test]
+    fn the_acks_of_an_earlier_consumer_are_forgotten() {
+        let mut acks = seen(&[(1, ""), (200, "")]);
+        acks.prune("S", &consumer(20, 9, 130), 110 * SECOND);
+        assert_eq!(done(&acks), [200]);
+        acks.prune("S", &consumer(20, 8, 0), 110 * SECOND);
+        assert_eq!((done(&acks), acks.entries), (vec![], 0), "it was reset");
+        let mut acks = seen(&[(200, "")]);
+        acks.prune("S", &consumer(5, 9, 0), 110 * SECOND);
+        assert_eq!(done(&acks), [0; 0], "it is younger than the ack");
+    }
+
+    #[test]
+    fn the_acks_of_two_runs_add_up() {
+        let json = seen(&[(1, ""), (70, "")]).of("S").unwrap().to_json(1000);
+        let mut acks = seen(&[(2, "")]);
+        acks.merge("S", serde_json::from_slice(&json).unwrap());
+        assert_eq!(done(&acks), [1, 2, 70]);
+        assert_eq!(acks.of("S").unwrap().to_json(10), b"{}");
+    }
+}

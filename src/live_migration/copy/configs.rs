@@ -1,0 +1,127 @@
+//! The configuration of a copy, and the fence in that of its original.
+//!
+//! A fenced stream listens on one unused subject, so publishers get "no responders". Its own
+//! subjects are in its metadata. One update changes both, so no kill can lose them.
+
+use super::Sides;
+use crate::client::StreamInfo;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use trunkline_jetstream::config::StreamConfig;
+use trunkline_jetstream::config::filling::FILLING_KEY;
+use trunkline_jetstream::json::Time;
+
+const FENCE_KEY: &str = "moved_to_trunkline";
+
+/// The value of [`FENCE_KEY`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Fence {
+    subjects: Vec<String>,
+    /// A single nats-server may show another time after an update and a restart.
+    created: Time,
+    /// The last sequence that has moved, once the copy is open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) last_seq: Option<u64>,
+}
+
+pub(crate) fn fence_subject(stream: &str) -> String {
+    format!("_TRUNKLINE_FENCE.{stream}")
+}
+
+pub(crate) fn fence_of(original: &StreamInfo) -> Option<Fence> {
+    let config = &original.config.known;
+    let is_fenced = config.subjects == [fence_subject(&config.name)];
+    serde_json::from_str(config.metadata.get(FENCE_KEY).filter(|_| is_fenced)?).ok()
+}
+
+/// Whether a client can publish into it.
+pub(crate) fn takes_publishes(original: &StreamInfo) -> bool {
+    let config = &original.config.known;
+    !config.subjects.is_empty() && !config.sealed && fence_of(original).is_none()
+}
+
+/// The time that identifies a stream.
+pub(crate) fn created(original: &StreamInfo) -> Time {
+    fence_of(original).map_or(original.created, |fence| fence.created)
+}
+
+/// Its subjects without the fence.
+pub(crate) fn own_subjects(original: &StreamInfo) -> Vec<String> {
+    fence_of(original).map_or_else(|| original.config.known.subjects.clone(), |it| it.subjects)
+}
+
+/// The update that fences a stream.
+pub(crate) fn fenced(original: &StreamInfo, last_seq: Option<u64>) -> Value {
+    let fence = Fence {
+        subjects: own_subjects(original),
+        created: created(original),
+        last_seq,
+    };
+    let mut config = original.config.raw.clone();
+    config["subjects"] = json!([fence_subject(original.name())]);
+    config["metadata"][FENCE_KEY] = json!(fence).to_string().into();
+    config
+}
+
+/// The update that gives a stream its subjects back.
+pub(crate) fn unfenced(original: &StreamInfo) -> Value {
+    let mut config = original.config.raw.clone();
+    config["subjects"] = own_subjects(original).into();
+    (config["metadata"].as_object_mut()).map(|metadata| metadata.remove(FENCE_KEY));
+    config
+}
+
+/// Without the metadata of servers and of the fence.
+pub(super) fn as_asked_for(mut config: StreamConfig) -> StreamConfig {
+    (config.metadata).retain(|key, _| !key.starts_with("_nats.") && key != FENCE_KEY);
+    config
+}
+
+/// The configuration of a copy while it is filled.
+pub(crate) fn of_copy(original: &StreamInfo, sides: &Sides) -> StreamConfig {
+    let mut config = as_asked_for(original.config.known.clone());
+    config.subjects = own_subjects(original);
+    (config.metadata).insert(FILLING_KEY.to_owned(), created(original).to_string());
+    // No stream can be created with these.
+    config.sealed = false;
+    config.mirror_direct &= config.mirror.is_some();
+    let is_single = sides.new.server.cluster.is_empty();
+    if is_single {
+        config.num_replicas = 1;
+    }
+    config
+        .placement
+        .take_if(|_| is_single || !sides.keeps_placement);
+    config
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stream(config: &Value, created: &str) -> StreamInfo {
+        serde_json::from_value(json!({ "config": config, "created": created })).unwrap()
+    }
+
+    #[test]
+    fn a_fence_keeps_all_that_is_needed_to_remove_it() {
+        let config =
+            json!({"name": "S", "subjects": ["a", "b.>"], "later": 1, "metadata": {"k": "v"}});
+        let open = stream(&config, "2026-01-01T00:00:00.5Z");
+        let closed = stream(&fenced(&open, None), "2026-06-06T00:00:00Z");
+        let twice = stream(&fenced(&closed, Some(7)), "2026-06-06T00:00:00Z");
+        assert!(takes_publishes(&open) && !takes_publishes(&twice));
+        assert_eq!(fence_of(&twice).unwrap().last_seq, Some(7));
+        assert_eq!((created(&twice), unfenced(&twice)), (open.created, config));
+    }
+
+    #[test]
+    fn other_subjects_end_a_fence() {
+        let open = stream(&json!({"name": "S", "subjects": ["a"]}), "");
+        let mut edited = fenced(&open, None);
+        edited["subjects"] = json!(["c"]);
+        let edited = stream(&edited, "");
+        assert!(takes_publishes(&edited));
+        assert_eq!(own_subjects(&edited), ["c"]);
+    }
+}

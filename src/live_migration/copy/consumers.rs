@@ -1,0 +1,187 @@
+//! Gives a copy the consumers of its original, with their pending messages.
+//!
+//! A message is pending if it matches, lies between the ack floor and the last delivery, and no ack
+//! for it was seen. If that gives as many as the original counts, the state is exact.
+//!
+//! Invariant: where it is not exact, more messages are pending and never fewer.
+
+use super::acks::{ConsumerAcks, StreamAcks};
+use super::session::Session;
+use super::{Sides, StreamCopy};
+use crate::client::ConsumerInfo;
+use crate::failure::Result;
+use crate::tasks::wall_nanos;
+use trunkline_jetstream::api::{FillOrder, FillRecord};
+use trunkline_jetstream::config::set_required_level;
+use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use trunkline_jetstream::consumer::{
+    ArchivedProgress, PortablePending, PortableProgress, Progress,
+};
+
+/// A consumer as the copy has got it.
+#[derive(Debug)]
+pub(crate) struct MovedConsumer {
+    pub(crate) name: String,
+    pub(crate) pending: Vec<u64>,
+    /// The last message that the original had delivered.
+    pub(crate) delivered: u64,
+    /// At most so many finished messages come again.
+    pub(crate) repeats: u64,
+}
+
+const SECOND: u64 = 1_000_000_000;
+/// With more pending messages than these, a consumer goes back to the first one beyond them.
+const PENDING_MAX: std::ops::RangeInclusive<u64> = 10_000..=200_000;
+
+/// Whether a consumer moves. Clients create ordered consumers and watchers again by themselves.
+pub(crate) fn moves(consumer: &ConsumerInfo) -> bool {
+    let config = &consumer.config.known;
+    !config.direct && (config.is_durable() || config.ack_policy != AckPolicy::None)
+}
+
+/// Whether a mirror or a source reads through it.
+pub(crate) fn is_feed(config: &ConsumerConfig) -> bool {
+    config.sourcing || config.ack_policy == AckPolicy::FlowControl
+}
+
+impl StreamCopy {
+    /// `acks` are those that had come when `consumers` were read. The copy has no consumers yet.
+    pub(crate) async fn add_consumers(
+        &mut self,
+        sides: &Sides,
+        consumers: &[ConsumerInfo],
+        acks: &StreamAcks,
+    ) -> Result<Vec<MovedConsumer>> {
+        let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
+        for consumer in consumers {
+            let acks = acks.of(&consumer.name);
+            let (progress, repeats) = progress_of(&mut session, consumer, acks).await?;
+            let mut config = Box::new(consumer.config.known.clone());
+            config.name.clone_from(&consumer.name);
+            config.metadata.retain(|key, _| !key.starts_with("_nats."));
+            let level = &consumer.config.known.metadata.get("_nats.req.level");
+            let level = level.and_then(|it| it.parse().ok()).unwrap_or(0);
+            set_required_level(&mut config.metadata, level);
+            session.write(&FillRecord::Order(Box::new(FillOrder::Consumer {
+                progress: ArchivedProgress::of_portable(&progress, &config),
+                config,
+                created: consumer.created,
+            })));
+            all.push(MovedConsumer {
+                name: consumer.name.clone(),
+                pending: progress.pending.into_keys().collect(),
+                delivered: consumer.delivered.stream_seq,
+                repeats,
+            });
+        }
+        self.commit(session).await?;
+        Ok(all)
+    }
+}
+
+/// Returns the progress, and how many finished messages may come again.
+async fn progress_of(
+    session: &mut Session,
+    consumer: &ConsumerInfo,
+    acks: Option<&ConsumerAcks>,
+) -> Result<(PortableProgress, u64)> {
+    let (config, known) = (&consumer.config.known, consumer.num_ack_pending);
+    let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| Progress {
+        consumer_sequence: it.consumer_seq,
+        stream_sequence: it.stream_seq,
+    });
+    let at = |both| PortableProgress {
+        delivered: both,
+        floor: both,
+        ..PortableProgress::default()
+    };
+    if known == 0 || config.ack_policy == AckPolicy::None {
+        return Ok((at(delivered), 0));
+    } else if is_feed(config) {
+        // A feed passes over what it has.
+        return Ok((at(floor), 0));
+    }
+    let acks = acks.filter(|_| config.ack_policy == AckPolicy::Explicit);
+    let mut search = Search {
+        range: (floor.stream_sequence + 1, delivered.stream_sequence),
+        filters: config.filters().map(str::to_owned).collect(),
+        skipped: 0,
+        max: known.clamp(*PENDING_MAX.start(), *PENDING_MAX.end()),
+    };
+    if floor.consumer_sequence == 0 && !starts_at_oldest(config.deliver_policy) {
+        // Before its first ack, the floor may lie before the consumer's start.
+        let (_, matches) = search.run(session, None).await?;
+        search.skipped = matches.saturating_sub(delivered.consumer_sequence);
+    }
+    let (mut pending, mut count) = search.run(session, acks).await?;
+    let mut repeats = count.saturating_sub(known);
+    if count < known && acks.is_some() {
+        // The original has not taken some of these acks, so none is trusted.
+        let trusted = count;
+        (pending, count) = search.run(session, None).await?;
+        repeats = count - trusted;
+    }
+    let mut progress = PortableProgress {
+        delivered,
+        floor,
+        ..PortableProgress::default()
+    };
+    if let Some(last) = pending.last().filter(|_| count > pending.len() as u64) {
+        progress.delivered.stream_sequence = *last;
+        repeats += (delivered.stream_sequence - last).saturating_sub(count - pending.len() as u64);
+    }
+    match pending.first() {
+        Some(first) => progress.floor.stream_sequence = first - 1,
+        None => progress.floor = delivered,
+    }
+    let ack_wait = u64::try_from(config.ack_wait.0).unwrap_or(0);
+    for (sequence, consumer_sequence) in pending.into_iter().zip(floor.consumer_sequence + 1..) {
+        let delay = acks.and_then(|it| it.delay(sequence));
+        let delayed = delay.map(|it| it.until.saturating_sub(ack_wait).div_ceil(SECOND));
+        let own = PortablePending {
+            consumer_sequence,
+            deliveries: delay.map_or(1, |it| u32::try_from(it.deliveries).unwrap_or(1)),
+            since_seconds: delayed.unwrap_or_else(|| wall_nanos() / SECOND),
+        };
+        progress.pending.insert(sequence, own);
+    }
+    Ok((progress, repeats))
+}
+
+fn starts_at_oldest(policy: DeliverPolicy) -> bool {
+    // The last messages of all subjects may lie anywhere.
+    matches!(policy, DeliverPolicy::All | DeliverPolicy::LastPerSubject)
+}
+
+/// For the messages of the copy that a consumer has delivered.
+struct Search {
+    range: (u64, u64),
+    filters: Vec<String>,
+    /// So many of the first matches do not count.
+    skipped: u64,
+    max: u64,
+}
+
+impl Search {
+    /// Returns the first matches without an ack, and the number of all of them.
+    async fn run(
+        &self,
+        session: &mut Session,
+        acks: Option<&ConsumerAcks>,
+    ) -> Result<(Vec<u64>, u64)> {
+        let (mut next, last) = self.range;
+        let (mut open, mut count, mut seen) = (Vec::new(), 0, 0);
+        while next <= last {
+            let found = session.find(next, last, &self.filters).await?;
+            for sequence in found.ranges.iter().flat_map(|it| it.0..=it.1) {
+                seen += 1;
+                if seen > self.skipped && !acks.is_some_and(|it| it.is_done(sequence)) {
+                    count += 1;
+                    open.extend((count <= self.max).then_some(sequence));
+                }
+            }
+            next = found.next;
+        }
+        Ok((open, count))
+    }
+}

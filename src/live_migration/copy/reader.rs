@@ -1,0 +1,358 @@
+//! Reads the messages of an original, as records for its copy. *Hot path* of a migration.
+//!
+//! Many messages come through an ephemeral consumer, if the stream has limits retention. In a work
+//! queue or an interest stream, a consumer would take or hold messages, so those are read with gets.
+//! So are a few messages, for which a consumer does not pay.
+//!
+//! Invariant: only the original's leader can say that no message is left. A consumer may run on a
+//! follower that is behind.
+
+use super::Sides;
+use crate::client::{Connection, Delivery, StoredMessage, StreamInfo, Subscription};
+use crate::failure::{Failure, Result};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use trunkline_base::subject::Subject;
+use trunkline_jetstream::api::FillRecord;
+use trunkline_jetstream::config::Retention;
+use trunkline_jetstream::consumer::read_ack;
+use trunkline_log::{Change, NewMessage};
+
+pub(super) struct Reader {
+    consumer: Option<Consumer>,
+    /// The old side has refused a consumer.
+    is_refused: bool,
+    /// The bytes that one read asks for. It follows the speed of the link.
+    batch_bytes: u64,
+    /// Of the last message that was read.
+    message_bytes: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) records: Vec<u8>,
+    pub(super) messages: u64,
+    /// The records say all about the sequences up to this one.
+    pub(super) last: u64,
+    /// A message removes the earlier ones of its subject, as it has in the original.
+    replaces: bool,
+}
+
+struct Consumer {
+    /// The subjects for a pull, and for its deletion.
+    requests: [String; 2],
+    inbox: String,
+    subscription: Subscription,
+    pull: Rc<(RefCell<Pull>, Notify)>,
+    batch_max: u64,
+    used_at: Instant,
+}
+
+#[derive(Default)]
+struct Pull {
+    batch: Batch,
+    wanted: u64,
+    /// The sequences of the consumer's last delivery.
+    delivered: (u64, u64),
+    /// Its end, and whether a delivery was lost before.
+    end: Option<bool>,
+}
+
+/// Up to so many messages are read with gets.
+pub(super) const FEW: u64 = 256;
+/// Of all streams together. A get counts once for each [`GET_BYTES`] that it is expected to bring.
+pub(super) const GETS_MAX: u32 = 256;
+const GET_BYTES: u64 = 32 << 10;
+const BATCH_BYTES: std::ops::RangeInclusive<u64> = 32 << 10..=4 << 20;
+/// What a message takes on the wire beside its own bytes.
+const OVERHEAD_BYTES: u64 = 100;
+/// The old side deletes a consumer that has not been used for twice this time.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// Whether many messages of this stream can be read through a consumer.
+pub(crate) fn uses_consumer(original: &StreamInfo) -> bool {
+    let config = &original.config.known;
+    // An application may need the last place.
+    config.retention == Retention::Limits && config.max_consumers <= 0
+}
+
+/// Reads from a stream for a moment, and returns the rate in the bytes that the stream counts.
+pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Result<u64> {
+    let (mut reader, began, state) = (Reader::default(), Instant::now(), &original.state);
+    let (mut position, mut messages) = (0, 0);
+    while position < state.last_seq && began.elapsed() < Duration::from_secs(1) {
+        let range = (position + 1, state.last_seq);
+        let batch = reader.read(sides, original, range, true, false).await?;
+        sides.pay(batch.messages, batch.records.len() as u64).await;
+        (position, messages) = (batch.last, messages + batch.messages);
+    }
+    let micros = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
+    Ok(
+        (messages * (state.bytes / state.messages.max(1))).saturating_mul(1_000_000)
+            / micros.max(1),
+    )
+}
+
+impl Default for Reader {
+    fn default() -> Reader {
+        Reader {
+            consumer: None,
+            is_refused: false,
+            batch_bytes: *BATCH_BYTES.start(),
+            message_bytes: 0,
+        }
+    }
+}
+
+impl Reader {
+    /// Reads at least the first sequence of a range. Only with `is_bulk` it may read beyond the last.
+    pub(super) async fn read(
+        &mut self,
+        sides: &Sides,
+        original: &StreamInfo,
+        (first, last): (u64, u64),
+        is_bulk: bool,
+        replaces: bool,
+    ) -> Result<Batch> {
+        let usual = original.state.bytes / original.state.messages.max(1);
+        let bytes = usual.max(self.message_bytes) + OVERHEAD_BYTES;
+        let budget = sides.rate.get().map_or(u64::MAX, |rate| rate / 20);
+        let count = (self.batch_bytes.min(budget) / bytes).clamp(1, last - first + 1);
+        let mut batch = Batch {
+            last: first - 1,
+            replaces,
+            ..Batch::default()
+        };
+        let began = Instant::now();
+        self.consumer.take_if(|_| !is_bulk);
+        if is_bulk && last - first >= FEW && uses_consumer(original) && !self.is_refused {
+            batch = self.pull(sides, original, batch, count).await?;
+        }
+        if batch.messages == 0 {
+            let weight = u32::try_from(bytes.div_ceil(GET_BYTES)).unwrap_or(GETS_MAX);
+            let count = u32::try_from(count)
+                .unwrap_or(u32::MAX)
+                .min(GETS_MAX / weight)
+                .max(1);
+            let _permits = sides
+                .gets
+                .acquire_many((count * weight).min(GETS_MAX))
+                .await;
+            get(sides, original, &mut batch, count.into(), last).await?;
+        }
+        self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
+        // nats-server closes a client to which it cannot write all that it owes within 10 s.
+        let next = match began.elapsed().as_millis() {
+            ..100 => self.batch_bytes * 2,
+            100..1000 => self.batch_bytes,
+            _ => self.batch_bytes / 4,
+        };
+        self.batch_bytes = next.clamp(*BATCH_BYTES.start(), *BATCH_BYTES.end());
+        Ok(batch)
+    }
+
+    async fn pull(
+        &mut self,
+        sides: &Sides,
+        original: &StreamInfo,
+        batch: Batch,
+        count: u64,
+    ) -> Result<Batch> {
+        let is_usable = |it: &Consumer| {
+            it.used_at.elapsed() < IDLE_MAX
+                && it.pull.0.borrow().delivered.0 == batch.last
+                && it.subscription.connection.check().is_ok()
+        };
+        let mut consumer = match self.consumer.take().filter(is_usable) {
+            Some(consumer) => consumer,
+            None => match Consumer::create(sides, original, batch.last).await {
+                Err(failure) if !failure.is_passing => {
+                    self.is_refused = true;
+                    return Ok(batch);
+                }
+                created => created?,
+            },
+        };
+        let batch = consumer.pull(batch, count).await?;
+        self.consumer = Some(consumer);
+        Ok(batch)
+    }
+}
+
+/// Asks for `count` sequences at once. If the last of them is a hole, it looks for the hole's end.
+async fn get(
+    sides: &Sides,
+    original: &StreamInfo,
+    batch: &mut Batch,
+    count: u64,
+    last: u64,
+) -> Result<()> {
+    let (name, first) = (
+        original.name(),
+        (batch.last + 1).max(original.state.first_seq),
+    );
+    let end = (first + count - 1).min(last);
+    let gets = (first..=end).map(|sequence| sides.old.message(name, sequence, false));
+    for message in join_all(gets).await {
+        message?.map(|it| batch.add_stored(&it)).transpose()?;
+    }
+    if batch.last == end {
+        return Ok(());
+    }
+    let next = match end < last {
+        true => sides.old.message(name, end + 1, true).await?,
+        false => None,
+    };
+    match next.filter(|it| it.seq <= last) {
+        Some(message) => batch.add_stored(&message),
+        None => {
+            let time = u64::try_from(original.state.last_ts.nanos()).unwrap_or(0);
+            let time = if last == original.state.last_seq {
+                time
+            } else {
+                0
+            };
+            FillRecord::Change(Change::SkipTo(last + 1, time)).write(&mut batch.records);
+            batch.last = last;
+            Ok(())
+        }
+    }
+}
+
+impl Batch {
+    fn add_stored(&mut self, message: &StoredMessage) -> Result<()> {
+        let delivery = Delivery {
+            subject: message.subject.as_bytes(),
+            reply: b"",
+            headers: &message.hdrs,
+            payload: &message.data,
+        };
+        let time = u64::try_from(message.time.nanos()).unwrap_or(0);
+        self.add(message.seq, time, &delivery).ok_or_else(|| {
+            Failure::lasting(format!("the message {} has no valid subject", message.seq))
+        })
+    }
+
+    #[inline]
+    fn add(&mut self, sequence: u64, time: u64, delivery: &Delivery<'_>) -> Option<()> {
+        let message = NewMessage {
+            subject: Subject::new(delivery.subject).filter(|_| sequence > self.last)?,
+            headers: delivery.headers,
+            payload: delivery.payload,
+            time,
+        };
+        match self.replaces {
+            true => FillRecord::Replacement(sequence, message),
+            false => FillRecord::Change(Change::Append(sequence, message)),
+        }
+        .write(&mut self.records);
+        (self.last, self.messages) = (sequence, self.messages + 1);
+        Some(())
+    }
+}
+
+impl Consumer {
+    /// It delivers the messages behind `position`.
+    async fn create(sides: &Sides, original: &StreamInfo, position: u64) -> Result<Consumer> {
+        let (stream, connection) = (original.name(), sides.old.connection().await?);
+        let name = format!("trunkline_migrate_{}", connection.new_name());
+        let mut config = json!({
+            "name": name,
+            "deliver_policy": "by_start_sequence",
+            "opt_start_seq": position + 1,
+            "ack_policy": "none",
+            "num_replicas": 1,
+            "mem_storage": true,
+        });
+        if original.config.known.consumer_limits.inactive_threshold.0 == 0 {
+            config["inactive_threshold"] = (2 * IDLE_MAX.as_secs() * 1_000_000_000).into();
+        }
+        let body = json!({ "stream_name": stream, "config": config });
+        let request = format!("CONSUMER.CREATE.{stream}.{name}");
+        let created: Value = sides.old.ask(&request, &body).await?;
+        let pull = Rc::new((RefCell::new(Pull::default()), Notify::new()));
+        pull.0.borrow_mut().delivered = (position, 0);
+        let (inbox, shared) = (connection.new_inbox(), Rc::clone(&pull));
+        let take = move |_: &Connection, delivery: &Delivery<'_>| {
+            let mut pull = shared.0.borrow_mut();
+            if pull.end.is_none() && pull.take(delivery) {
+                shared.1.notify_one();
+            }
+        };
+        let requests =
+            ["MSG.NEXT", "DELETE"].map(|verb| format!("CONSUMER.{verb}.{stream}.{name}"));
+        Ok(Consumer {
+            requests: requests.map(|it| sides.old.api_subject(&it)),
+            subscription: connection.subscribe(&inbox, None, take),
+            inbox,
+            pull,
+            batch_max: created["config"]["max_batch"].as_u64().unwrap_or(u64::MAX),
+            used_at: Instant::now(),
+        })
+    }
+
+    async fn pull(&mut self, batch: Batch, count: u64) -> Result<Batch> {
+        let (connection, (pull, has_ended)) = (&self.subscription.connection, &*self.pull);
+        let wanted = count.min(self.batch_max);
+        pull.replace_with(|before| Pull {
+            batch,
+            wanted,
+            delivered: before.delivered,
+            end: None,
+        });
+        let bytes_max = 2 * BATCH_BYTES.end() + connection.info.max_payload as u64;
+        let body = json!({ "batch": wanted, "max_bytes": bytes_max, "no_wait": true });
+        connection.publish(
+            &self.requests[0],
+            &self.inbox,
+            b"",
+            body.to_string().as_bytes(),
+        );
+        loop {
+            let before = pull.borrow().batch.messages;
+            let waited = connection
+                .expect(Duration::from_secs(6), has_ended.notified())
+                .await;
+            let mut pull = pull.borrow_mut();
+            match pull.end {
+                Some(true) => {
+                    self.used_at = Instant::now();
+                    return Ok(std::mem::take(&mut pull.batch));
+                }
+                Some(false) => return Err(Failure::passing("the old side: a delivery was lost")),
+                None if pull.batch.messages > before => {}
+                None => waited.map_err(|failure| failure.at("the old side"))?,
+            }
+        }
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        (self.subscription.connection).publish(&self.requests[1], &self.inbox, b"", b"");
+    }
+}
+
+impl Pull {
+    /// Returns whether the pull has ended.
+    #[inline]
+    fn take(&mut self, delivery: &Delivery<'_>) -> bool {
+        // A status has no reply subject. Whatever it says, gets can go on from here.
+        self.end = read_ack(delivery.reply).map_or(Some(true), |(_, numbers)| {
+            let (sequence, own) = (numbers.stream_sequence, numbers.consumer_sequence);
+            if own != self.delivered.1 + 1 {
+                return Some(false);
+            } else if self.batch.add(sequence, numbers.time, delivery).is_none() {
+                return Some(true);
+            }
+            self.delivered = (sequence, own);
+            (self.batch.messages == self.wanted).then_some(true)
+        });
+        self.end.is_some()
+    }
+}

@@ -1,0 +1,147 @@
+//! The client's end of a session of `STREAM.FILL`. *Hot path* of a migration.
+
+use crate::client::{Connection, PendingReply, Side, read_answer};
+use crate::failure::{Failure, Result};
+use serde_json::{Value, json};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::Instant;
+use trunkline_base::subject::is_publishable;
+use trunkline_jetstream::api::{FillOrder, FillRecord, FillShown, FoundMessages};
+use trunkline_jetstream::config::filling::FILLING_KEY;
+use trunkline_jetstream::config::{Storage, StreamConfig};
+
+pub(super) struct Session {
+    connection: Rc<Connection>,
+    subject: String,
+    next_chunk: u64,
+    /// Records that have not left.
+    records: Vec<u8>,
+    unanswered: VecDeque<PendingReply>,
+    /// From the last answer.
+    pub(super) state: FillShown,
+    answered_at: Instant,
+}
+
+const CHUNK_BYTES: usize = 128 << 10;
+/// Chunks that may wait for their answers.
+const WINDOW: usize = 64;
+/// The server ends a session after twice this time without a chunk.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+impl Session {
+    pub(super) async fn begin(new: &Side, stream: &str) -> Result<Session> {
+        let state: FillShown = new
+            .ask(&format!("STREAM.FILL.{stream}"), &Value::Null)
+            .await?;
+        if !is_publishable(state.deliver_subject.as_bytes()) {
+            return Err(Failure::lasting(
+                "the new side has named no subject for chunks",
+            ));
+        }
+        Ok(Session {
+            connection: new.connection().await?,
+            subject: state.deliver_subject.clone(),
+            next_chunk: 0,
+            records: Vec::new(),
+            unanswered: VecDeque::new(),
+            state,
+            answered_at: Instant::now(),
+        })
+    }
+
+    /// Whether the server is likely to have it still.
+    pub(super) fn is_fresh(&self) -> bool {
+        self.answered_at.elapsed() < IDLE_MAX && self.connection.check().is_ok()
+    }
+
+    /// Adds a record, which leaves with the next call that waits.
+    pub(super) fn write(&mut self, record: &FillRecord<'_>) {
+        record.write(&mut self.records);
+    }
+
+    /// Sends the records that were written, and then these. It waits only for room in the window.
+    pub(super) async fn send(&mut self, records: &[u8]) -> Result<()> {
+        let written = std::mem::take(&mut self.records);
+        let bytes_max = self.connection.info.max_payload.saturating_sub(8);
+        let bytes_max = bytes_max.clamp(1, CHUNK_BYTES);
+        for bytes in written.chunks(bytes_max).chain(records.chunks(bytes_max)) {
+            while self.unanswered.len() >= WINDOW {
+                self.take_answer().await?;
+            }
+            self.send_chunk(bytes);
+        }
+        Ok(())
+    }
+
+    /// Waits until all records are durable.
+    pub(super) async fn finish(&mut self) -> Result<()> {
+        self.send(b"").await?;
+        while !self.unanswered.is_empty() {
+            self.take_answer().await?;
+        }
+        Ok(())
+    }
+
+    /// The first ranges of the messages that match, from `first` to `last`.
+    pub(super) async fn find(
+        &mut self,
+        first: u64,
+        last: u64,
+        filters: &[String],
+    ) -> Result<FoundMessages> {
+        let filters = filters.to_vec();
+        self.write(&FillRecord::Order(Box::new(FillOrder::Find {
+            first,
+            last,
+            filters,
+        })));
+        self.finish().await?;
+        let found = self.state.found.take();
+        found.ok_or_else(|| Failure::lasting("the new side has not answered a search"))
+    }
+
+    fn send_chunk(&mut self, bytes: &[u8]) {
+        let chunk = [&self.next_chunk.to_le_bytes(), bytes].concat();
+        (self.unanswered).push_back(self.connection.request(&self.subject, b"", &chunk));
+        self.next_chunk += 1;
+    }
+
+    async fn take_answer(&mut self) -> Result<()> {
+        if let Some(pending) = self.unanswered.pop_front() {
+            let answer = pending.payload().await.and_then(|it| read_answer(&it));
+            self.state = answer.map_err(|failure| failure.at("the new side"))?;
+            self.answered_at = Instant::now();
+        }
+        Ok(())
+    }
+}
+
+/// The bytes that one stream could have on the new side. Only a stream's leader knows that, so this
+/// creates an empty one for a moment.
+pub(crate) async fn room_for(new: &Side, storage: Storage, replicas: i64) -> Result<u64> {
+    const NAME: &str = "TRUNKLINE_MIGRATE_PROBE";
+    let config = StreamConfig {
+        name: NAME.to_owned(),
+        storage,
+        num_replicas: replicas,
+        // An account may demand a limit.
+        max_bytes: 1,
+        metadata: [(FILLING_KEY.to_owned(), "2000-01-01T00:00:00Z".to_owned())].into(),
+        ..StreamConfig::default()
+    };
+    let deletion = format!("STREAM.DELETE.{NAME}");
+    if (new.stream(NAME).await?).is_some_and(|it| it.config.known.is_filling()) {
+        new.order(&deletion, &Value::Null).await?;
+    }
+    new.order(&format!("STREAM.CREATE.{NAME}"), &json!(config))
+        .await?;
+    let room = async {
+        let mut session = Session::begin(new, NAME).await?;
+        session.send_chunk(b"");
+        session.finish().await.map(|()| session.state.room)
+    };
+    let room = room.await;
+    new.order(&deletion, &Value::Null).await.and(room)
+}

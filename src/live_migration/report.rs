@@ -1,0 +1,168 @@
+//! What the user sees: sentences and a progress bar, or one JSON object a line.
+
+use crate::failure::Failure;
+use serde_json::{Value, json};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io::{IsTerminal, Write};
+use std::time::Duration;
+use tokio::time::Instant;
+use trunkline_base::visible::is_hidden;
+
+#[derive(Debug)]
+pub(crate) struct Report {
+    is_json: bool,
+    show: fn(&str),
+    is_terminal: bool,
+    has_bar: Cell<bool>,
+    progress_shown_at: Cell<Option<Instant>>,
+    /// When each warning was last shown.
+    warnings: RefCell<BTreeMap<String, Instant>>,
+}
+
+/// How far the copies are.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) streams: usize,
+    /// The messages that the copies have.
+    pub(crate) copied: u64,
+    /// The messages that they lack.
+    pub(crate) lag: u64,
+    pub(crate) messages_a_second: u64,
+    pub(crate) bytes_a_second: u64,
+}
+
+const WARNING_EVERY: Duration = Duration::from_secs(30);
+const BAR_CELLS: u64 = 20;
+
+impl Report {
+    pub(crate) fn new(is_json: bool, show: fn(&str)) -> Report {
+        Report {
+            is_json,
+            show,
+            is_terminal: !is_json && std::io::stdout().is_terminal(),
+            has_bar: Cell::new(false),
+            progress_shown_at: Cell::new(None),
+            warnings: RefCell::default(),
+        }
+    }
+
+    /// `event` and `fields` are for scripts, and the documentation lists them.
+    pub(crate) fn tell(&self, event: &str, text: impl AsRef<str>, mut fields: Value) {
+        if self.has_bar.replace(false) {
+            draw("");
+        }
+        if self.is_json {
+            (fields["event"], fields["text"]) = (event.into(), text.as_ref().into());
+            return (self.show)(&fields.to_string());
+        }
+        let visible = |one: char| match is_hidden(one) {
+            true => one.escape_default().to_string(),
+            false => one.to_string(),
+        };
+        (self.show)(&text.as_ref().chars().map(visible).collect::<String>());
+    }
+
+    /// Says something about one stream.
+    pub(crate) fn tell_of(&self, event: &str, stream: &str, text: impl AsRef<str>) {
+        let text = format!("{stream}: {}", text.as_ref());
+        self.tell(event, text, json!({ "stream": stream }));
+    }
+
+    /// Tells of a trouble that the command waits out. It is repeated twice a minute at most.
+    pub(crate) fn warn(&self, trouble: impl ToString) {
+        let (mut shown, text) = (self.warnings.borrow_mut(), trouble.to_string());
+        shown.retain(|_, at| at.elapsed() < WARNING_EVERY);
+        if !shown.contains_key(&text) {
+            self.tell("warning", format!("Warning: {text}"), json!({}));
+            shown.insert(text, Instant::now());
+        }
+    }
+
+    /// Returns the exit code.
+    pub(crate) fn fail(&self, failure: &Failure) -> u8 {
+        self.tell("error", format!("Error: {failure}"), json!({}));
+        2
+    }
+
+    pub(crate) fn show_progress(&self, progress: &Progress) {
+        let every = Duration::from_secs(if self.is_json { 1 } else { 10 });
+        let is_due = (self.progress_shown_at.get()).is_none_or(|at| at.elapsed() >= every);
+        let percent = percent_of(progress);
+        let text = format!(
+            "{percent:3} %  {} messages  {}/s  {}/s  lag {}",
+            count(progress.copied),
+            count(progress.messages_a_second),
+            bytes(progress.bytes_a_second),
+            count(progress.lag),
+        );
+        if self.is_terminal {
+            let is_done = |cell| cell < percent * BAR_CELLS / 100;
+            let cells = (0..BAR_CELLS).map(|cell| if is_done(cell) { '#' } else { '-' });
+            draw(&format!("[{}] {text}", cells.collect::<String>()));
+            self.has_bar.set(true);
+        } else if is_due {
+            self.progress_shown_at.set(Some(Instant::now()));
+            let fields = json!({
+                "streams": progress.streams,
+                "messages": progress.copied,
+                "lag": progress.lag,
+                "messages_per_second": progress.messages_a_second,
+                "bytes_per_second": progress.bytes_a_second,
+            });
+            self.tell("progress", text, fields);
+        }
+    }
+}
+
+fn percent_of(progress: &Progress) -> u64 {
+    let all = progress.copied.saturating_add(progress.lag);
+    (progress.copied.saturating_mul(100).checked_div(all)).unwrap_or(100)
+}
+
+/// Replaces the terminal's last line. It is cut and not wrapped, so that it can be replaced again.
+fn draw(line: &str) {
+    let mut terminal = std::io::stdout();
+    let _ = write!(terminal, "\r\x1b[K\x1b[?7l{line}\x1b[?7h").and_then(|()| terminal.flush());
+}
+
+/// A number with a comma between its thousands.
+pub(crate) fn count(number: u64) -> String {
+    match number {
+        ..1000 => number.to_string(),
+        _ => format!("{},{:03}", count(number / 1000), number % 1000),
+    }
+}
+
+/// A number and its noun.
+pub(crate) fn counted(number: impl TryInto<u64>, noun: &str) -> String {
+    match number.try_into().unwrap_or(u64::MAX) {
+        1 => format!("1 {noun}"),
+        number => format!("{} {noun}s", count(number)),
+    }
+}
+
+pub(crate) fn bytes(number: u64) -> String {
+    let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    match number.checked_ilog(1024).unwrap_or(0) {
+        0 => format!("{number} B"),
+        power => {
+            let scaled = number as f64 / 1024_u64.pow(power) as f64;
+            format!("{scaled:.1} {}", units[power as usize - 1])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_easy_to_read() {
+        assert_eq!(count(1_002_003), "1,002,003");
+        assert_eq!(counted(1, "stream"), "1 stream");
+        assert_eq!(counted(0, "stream"), "0 streams");
+        assert_eq!([0, 1536].map(bytes), ["0 B", "1.5 KiB"]);
+        assert_eq!(bytes(u64::MAX), "16.0 EiB");
+    }
+}

@@ -1,0 +1,293 @@
+//! Says what would move, what stands in the way, what will differ, and how long the copying takes.
+
+use super::migration::Migration;
+use super::old_side::can_pause;
+use super::survey::{Movable, Survey};
+use crate::client::{Connection, Delivery};
+use crate::copy::{bytes_a_second, configs, moves, room_for, uses_consumer};
+use crate::failure::Result;
+use crate::report::{bytes, counted};
+use crate::tasks::persist;
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_jetstream::config::{PersistMode, Storage, StreamConfig, overlap};
+
+/// How long it listens for publishers that want no acknowledgement.
+const SAMPLE_TIME: Duration = Duration::from_secs(2);
+/// The messages of each subject that it takes for that.
+const SAMPLE_MAX: u64 = 100;
+
+pub(super) async fn run(own: &Migration) -> Result<bool> {
+    let mut survey = Survey::take(own).await?;
+    let unacknowledged = find_core_publishers(own, &survey.movable).await?;
+    find_overlaps(own, &mut survey).await?;
+    for stream in &survey.movable {
+        let (name, state) = (stream.original.name(), &stream.original.state);
+        let consumers = stream.consumers.iter().filter(|it| moves(it)).count();
+        let text = format!(
+            "{name}: moves with {}, {} and {}",
+            counted(state.messages, "message"),
+            bytes(state.bytes),
+            counted(consumers, "consumer"),
+        );
+        let fields = json!({
+            "stream": name, "messages": state.messages, "bytes": state.bytes, "consumers": consumers,
+        });
+        own.report.tell("stream", text, fields);
+        for note in differences(own, stream, unacknowledged.get(name)) {
+            own.report.tell_of("note", name, note);
+        }
+    }
+    for original in &survey.moved {
+        own.report
+            .tell_of("note", original.name(), "has moved already");
+    }
+    let mut is_clear = survey.tell(own);
+    if !can_pause(&own.sides.old)
+        && survey
+            .movable
+            .iter()
+            .any(|it| it.consumers.iter().any(moves))
+    {
+        let text = "The old side cannot pause consumers. Stop the workers before the cut-over, or \
+                    some messages are worked on twice";
+        own.report.tell("note", text, json!({}));
+    }
+    for storage in [Storage::File, Storage::Memory] {
+        is_clear &= check_room(own, &survey.movable, storage).await?;
+    }
+    let seconds = estimate_seconds(own, &survey.movable).await?;
+    let verdict = match is_clear {
+        true => "Nothing stands in the way",
+        false => "The migration cannot begin yet",
+    };
+    let text = format!(
+        "{verdict}. Copying {} takes about {}",
+        counted(survey.movable.len(), "stream"),
+        GoDuration(Duration::from_secs(seconds)),
+    );
+    let fields = json!({ "streams": survey.movable.len(), "seconds": seconds, "ready": is_clear });
+    own.report.tell("estimate", text, fields);
+    Ok(is_clear)
+}
+
+/// What a user must know about a stream that moves.
+fn differences(own: &Migration, stream: &Movable, core_subject: Option<&String>) -> Vec<String> {
+    let (old, new) = (
+        &stream.original.config.known,
+        configs::of_copy(&stream.original, &own.sides),
+    );
+    let mut notes = Vec::new();
+    if let Some(subject) = core_subject {
+        notes.push(format!(
+            "a client publishes on {subject} without waiting for an acknowledgement. What it sends \
+             between the fence and its switch is lost, so stop it before the cut-over"
+        ));
+    } else if old.no_ack {
+        let text = "acknowledges nothing, so stop its publishers before the cut-over";
+        notes.push(text.to_owned());
+    }
+    if new.num_replicas < old.num_replicas {
+        notes.push(format!(
+            "gets one replica, because the new side is a single server. An application that \
+             declares it with {} is refused",
+            old.num_replicas
+        ));
+    }
+    match (&old.placement, &new.placement) {
+        (Some(old), None) if *old != Default::default() => {
+            notes.push("loses its placement".to_owned())
+        }
+        (_, Some(new))
+            if !new.tags.is_empty()
+                || !["", &own.sides.new.server.cluster].contains(&&*new.cluster) =>
+        {
+            notes.push(
+                "has a placement that the new side must match, unless you give --no-placement"
+                    .to_owned(),
+            );
+        }
+        _ => {}
+    }
+    if old.persist_mode == PersistMode::Async {
+        notes.push(
+            "has persist_mode async, which Trunkline takes for durability written".to_owned(),
+        );
+    }
+    for origin in old.origins() {
+        if origin.external.is_some() || !own.choices.selects(&origin.name) {
+            let name = &origin.name;
+            notes.push(format!(
+                "reads {name}, which this command does not move. The new side must reach it"
+            ));
+        }
+    }
+    let ephemeral = stream.consumers.iter().filter(|it| !moves(it)).count();
+    if ephemeral > 0 {
+        let count = counted(ephemeral, "ephemeral consumer");
+        notes.push(format!(
+            "leaves {count} without acks behind. Clients create those again"
+        ));
+    }
+    notes
+}
+
+/// For each stream that gets a message without a reply subject meanwhile, the subject of one.
+async fn find_core_publishers(
+    own: &Migration,
+    streams: &[Movable],
+) -> Result<BTreeMap<String, String>> {
+    let connection = own.sides.old.further_connection().await?;
+    let (found, mut subscriptions) = (Rc::new(RefCell::new(BTreeMap::new())), Vec::new());
+    for original in streams.iter().map(|it| &it.original) {
+        // A subscription to all would take the requests and the deliveries of others for its own.
+        for subject in original
+            .config
+            .known
+            .subjects
+            .iter()
+            .filter(|it| !overlap(it, "$JS.API.>"))
+        {
+            let (found, name) = (Rc::clone(&found), original.name().to_owned());
+            let note = move |_: &Connection, message: &Delivery<'_>| {
+                if message.reply.is_empty() {
+                    let subject = String::from_utf8_lossy(message.subject).into_owned();
+                    found.borrow_mut().insert(name.clone(), subject);
+                }
+            };
+            subscriptions.push(connection.subscribe(subject, Some(SAMPLE_MAX), note));
+        }
+    }
+    if !subscriptions.is_empty() {
+        tokio::time::sleep(SAMPLE_TIME).await;
+    }
+    let refusal = connection.refusal.take();
+    if !refusal.is_empty() {
+        own.report.warn(format!(
+            "publishers without acknowledgements may go unseen: {refusal}"
+        ));
+    }
+    Ok(found.take())
+}
+
+/// Blocks the streams whose subjects another stream of the new side has.
+async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
+    let others = persist(async || own.sides.new.streams().await).await?;
+    for stream in std::mem::take(&mut survey.movable) {
+        let (name, subjects) = (
+            stream.original.name(),
+            configs::own_subjects(&stream.original),
+        );
+        let shares = |other: &&StreamConfig| {
+            let mut theirs = other.subjects.iter().filter(|_| other.name != name);
+            theirs.any(|theirs| subjects.iter().any(|it| overlap(it, theirs)))
+        };
+        match others.iter().map(|it| &it.config.known).find(shares) {
+            Some(other) => {
+                let why = format!("its subjects overlap with {} on the new side", other.name);
+                survey.blocked.push((name.to_owned(), why));
+            }
+            None => survey.movable.push(stream),
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the new side can have these streams, as far as a client can tell.
+async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
+    let streams: Vec<_> = streams
+        .iter()
+        .filter(|it| it.original.config.known.storage == storage)
+        .collect();
+    let replicas_of = |it: &Movable| {
+        configs::of_copy(&it.original, &own.sides)
+            .num_replicas
+            .max(1)
+    };
+    let Some(replicas) = streams.iter().map(|it| replicas_of(it)).max() else {
+        return Ok(true);
+    };
+    let kind = if storage == Storage::File {
+        "file"
+    } else {
+        "memory"
+    };
+    let block = |why: String| {
+        own.report.tell(
+            "blocked",
+            format!("The new side {why}"),
+            json!({ "storage": kind }),
+        );
+        Ok(false)
+    };
+    let room = match persist(async || room_for(&own.sides.new, storage, replicas).await).await {
+        Ok(room) => room,
+        Err(failure) => {
+            let replicas = counted(replicas, "replica");
+            return block(format!(
+                "takes no stream with {kind} storage and {replicas} ({failure})"
+            ));
+        }
+    };
+    // A stream reserves its `max_bytes`.
+    let need = |it: &&Movable| {
+        let limit = StreamConfig::limit(it.original.config.known.max_bytes).unwrap_or(0);
+        let copied = it.copy.as_ref().map_or(0, |it| it.state.bytes);
+        it.original.state.bytes.max(limit).saturating_sub(copied)
+    };
+    let needs = || streams.iter().map(need);
+    let (all, largest) = (
+        needs().fold(0, u64::saturating_add),
+        needs().max().unwrap_or(0),
+    );
+    let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
+    let new = streams.iter().filter(|it| it.copy.is_none()).count() as u64;
+    let streams_max = account["limits"]["max_streams"]
+        .as_u64()
+        .filter(|max| *max > 0);
+    let sizes = format!(
+        "room for {} of {kind} storage, and the streams need {}",
+        bytes(room),
+        bytes(all)
+    );
+    if let Some(max) =
+        streams_max.filter(|max| account["streams"].as_u64().unwrap_or(0) + new > *max)
+    {
+        return block(format!("allows the account {}", counted(max, "stream")));
+    } else if largest > room || all > room && own.sides.new.server.cluster.is_empty() {
+        return block(format!("has {sizes}"));
+    } else if all > room {
+        let text = format!("One server of the new side has {sizes}. They fit only if they spread");
+        own.report.tell("note", text, json!({ "storage": kind }));
+    }
+    Ok(true)
+}
+
+/// From a short reading of the largest stream, for each of the two ways to read.
+async fn estimate_seconds(own: &Migration, streams: &[Movable]) -> Result<u64> {
+    let mut seconds = 0;
+    for way in streams
+        .iter()
+        .map(|it| uses_consumer(&it.original))
+        .collect::<BTreeSet<_>>()
+    {
+        let alike = || {
+            streams
+                .iter()
+                .filter(|it| uses_consumer(&it.original) == way)
+        };
+        let largest = alike()
+            .map(|it| &it.original)
+            .max_by_key(|it| it.state.bytes);
+        let largest = largest.expect("one stream is read in this way");
+        let rate = persist(async || bytes_a_second(&own.sides, largest).await).await?;
+        let copied = |it: &Movable| it.copy.as_ref().map_or(0, |it| it.state.bytes);
+        let left = alike().map(|it| it.original.state.bytes.saturating_sub(copied(it)));
+        seconds += left.sum::<u64>().div_ceil(rate.max(1));
+    }
+    Ok(seconds)
+}

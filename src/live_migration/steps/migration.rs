@@ -1,0 +1,107 @@
+//! What the steps of a run share: its two sides, the user's choices, and the acks that it sees.
+
+use crate::arguments::Choices;
+use crate::client::{Connection, Delivery};
+use crate::copy::{Acks, Sides};
+use crate::failure::{Failure, Result};
+use crate::report::Report;
+use crate::tasks::{first, wall_nanos};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::sleep;
+
+pub(super) struct Migration {
+    pub(super) sides: Sides,
+    pub(super) choices: Choices,
+    pub(super) report: Rc<Report>,
+    pub(super) acks: Rc<RefCell<Acks>>,
+    /// Acks have a connection of their own, so that a flood of them does not hold up the copying.
+    ack_listener: tokio::sync::Mutex<Option<crate::client::Subscription>>,
+}
+
+/// The first SIGINT or SIGTERM ends a step in order. The second one ends the process.
+pub(super) struct Interruption(Arc<AtomicBool>);
+
+impl Migration {
+    pub(super) fn new(sides: Sides, choices: Choices, report: Rc<Report>) -> Migration {
+        Migration {
+            sides,
+            choices,
+            report,
+            acks: Rc::default(),
+            ack_listener: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Subscribes to the old side's acks unless it has, and takes in those that are on their way. A
+    /// failure costs no message, and is only reported.
+    pub(super) async fn hear_acks(&self) {
+        let heard = async {
+            let connection = self.ack_connection().await?;
+            connection.flush().await?;
+            match connection.refusal.take() {
+                refusal if refusal.is_empty() => Ok(()),
+                refusal => Err(Failure::lasting(refusal)),
+            }
+        };
+        if let Err(failure) = heard.await {
+            let text = "acks are not seen, so finished messages may come twice";
+            self.report.warn(failure.at(text));
+        }
+    }
+
+    async fn ack_connection(&self) -> Result<Rc<Connection>> {
+        let mut listener = self.ack_listener.lock().await;
+        if let Some(own) = listener.as_ref().filter(|it| it.connection.check().is_ok()) {
+            return Ok(Rc::clone(&own.connection));
+        }
+        let (connection, acks) = (
+            self.sides.old.further_connection().await?,
+            Rc::clone(&self.acks),
+        );
+        let note = move |_: &Connection, ack: &Delivery<'_>| {
+            acks.borrow_mut().note(ack.subject, ack.payload, wall_nanos);
+        };
+        *listener = Some(connection.subscribe("$JS.ACK.>", None, note));
+        Ok(connection)
+    }
+}
+
+impl Choices {
+    pub(super) fn selects(&self, stream: &str) -> bool {
+        (self.streams.is_empty() || self.streams.contains(stream)) && !self.skipped.contains(stream)
+    }
+}
+
+impl Interruption {
+    pub(super) fn listen() -> Result<Interruption> {
+        let has_come = Arc::default();
+        for signal in [SIGINT, SIGTERM] {
+            signal_hook::flag::register_conditional_default(signal, Arc::clone(&has_come))?;
+            signal_hook::flag::register(signal, Arc::clone(&has_come))?;
+        }
+        Ok(Interruption(has_come))
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        match self.0.load(Relaxed) {
+            true => Err(Failure::lasting("interrupted")),
+            false => Ok(()),
+        }
+    }
+
+    /// Runs a step that may be dropped at any point. `None` if it was.
+    pub(super) async fn unless<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+        let signal = async {
+            while self.check().is_ok() {
+                sleep(Duration::from_millis(50)).await;
+            }
+            None
+        };
+        first(async { Some(step.await) }, signal).await
+    }
+}

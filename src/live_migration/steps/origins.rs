@@ -1,0 +1,121 @@
+//! What the cut-over of mirrors and sources needs: an order, and the positions of sources.
+//!
+//! Origins are finished first. A work queue removes what a source has taken, so a source that was
+//! read earlier than its origin could lack a message that neither copy has.
+
+use crate::client::{SourceInfo, StreamInfo};
+use crate::copy::StreamCopy;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_jetstream::config::{Retention, StreamSource};
+
+/// The last sequence of each stream that is finished.
+pub(super) type Finished = BTreeMap<String, u64>;
+
+/// A source that has heard nothing for so long has stored what it had heard.
+const QUIET: Duration = Duration::from_millis(100);
+
+/// The origins of a stream that are in its own account and domain.
+pub(super) fn local_origins(stream: &StreamInfo) -> impl Iterator<Item = &str> {
+    let local = stream
+        .config
+        .known
+        .origins()
+        .filter(|it| it.external.is_none());
+    local.map(|it| &*it.name)
+}
+
+/// The names of the streams in groups, each behind the groups of its origins. Streams that source
+/// each other come last.
+pub(super) fn in_order(copies: &BTreeMap<String, StreamCopy>) -> Vec<Vec<String>> {
+    let (mut left, mut groups): (BTreeMap<_, _>, _) = (copies.iter().collect(), Vec::new());
+    while !left.is_empty() {
+        let waits = |copy: &StreamCopy| {
+            local_origins(&copy.original).any(|name| left.contains_key(&name.to_owned()))
+        };
+        let ready = left.iter().filter(|(_, copy)| !waits(copy));
+        let mut group: Vec<String> = ready.map(|(name, _)| (*name).clone()).collect();
+        if group.is_empty() {
+            group.extend(left.keys().map(|name| (*name).clone()));
+        }
+        left.retain(|name, _| group.binary_search(name).is_err());
+        groups.push(group);
+    }
+    groups
+}
+
+/// Whether a stream has taken all from the origins that are finished, as far as that matters.
+/// `since` is the time since those have had their last message.
+pub(super) fn has_drained(stream: &StreamInfo, finished: &Finished, since: Duration) -> bool {
+    let mut all = stream.sources.iter().chain(&stream.mirror);
+    all.all(|it| match origin_end(it, finished) {
+        None => true,
+        Some(_) if stream.mirror.is_some() || !has_removed(stream) => it.lag == 0,
+        Some(_) if it.seq > 0 => it.lag == 0 && is_quiet(it),
+        Some(_) => is_level(it, since),
+    })
+}
+
+/// The positions that the headers of the copy's messages may not tell, because the original has
+/// removed such messages. `earlier` and `later` show the original before and after it was copied.
+/// A source whose position is not certain is in the second list.
+pub(super) fn positions(
+    earlier: &StreamInfo,
+    later: &StreamInfo,
+    finished: &Finished,
+    since: Duration,
+) -> (Vec<(String, u64)>, Vec<String>) {
+    let is_still = earlier.state.last_seq == later.state.last_seq;
+    let (mut known, mut uncertain) = (Vec::new(), Vec::new());
+    for source in later
+        .config
+        .known
+        .sources
+        .iter()
+        .filter(|_| has_removed(later))
+    {
+        let position = info_of(earlier, source)
+            .filter(|_| is_still)
+            .and_then(|info| {
+                let end = origin_end(info, finished).filter(|_| is_level(info, since));
+                (info.seq > 0 && is_quiet(info)).then_some(info.seq).or(end)
+            });
+        match position {
+            Some(position) => known.push((source.key(), position)),
+            None => uncertain.push(source.name.clone()),
+        }
+    }
+    (known, uncertain)
+}
+
+fn has_removed(stream: &StreamInfo) -> bool {
+    stream.state.messages < stream.state.last_seq
+        || stream.config.known.retention != Retention::Limits
+}
+
+fn origin_end(info: &SourceInfo, finished: &Finished) -> Option<u64> {
+    finished
+        .get(&info.name)
+        .filter(|_| info.external.is_none())
+        .copied()
+}
+
+fn is_quiet(info: &SourceInfo) -> bool {
+    u64::try_from(info.active).is_ok_and(|it| Duration::from_nanos(it) >= QUIET)
+}
+
+/// It has heard of its origin since that has ended, had nothing left then, and has been quiet since.
+fn is_level(info: &SourceInfo, since: Duration) -> bool {
+    let silence = u64::try_from(info.active).map(Duration::from_nanos);
+    info.lag == 0 && silence.is_ok_and(|it| (QUIET..since).contains(&it))
+}
+
+fn info_of<'a>(stream: &'a StreamInfo, source: &StreamSource) -> Option<&'a SourceInfo> {
+    let api =
+        |it: &Option<trunkline_jetstream::config::External>| it.as_ref().map(|it| it.api.clone());
+    stream.sources.iter().find(|it| {
+        (&it.name, api(&it.external)) == (&source.name, api(&source.external))
+            && it.filter_subject == source.filter_subject
+            && it.subject_transforms == source.subject_transforms
+    })
+}

@@ -1,0 +1,197 @@
+//! Which streams of the old side can move, have moved, or cannot.
+
+use super::migration::Migration;
+use crate::client::{ConsumerInfo, StreamInfo};
+use crate::copy::{configs, moves};
+use crate::failure::Result;
+use crate::tasks::{all, persist};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
+use trunkline_jetstream::consumer::config::{self as consumers, Surroundings};
+use trunkline_jetstream::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
+
+/// The chosen streams, each in one of the lists.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub(super) movable: Vec<Movable>,
+    /// An earlier run has opened their copies.
+    pub(super) moved: Vec<StreamInfo>,
+    /// Each name with the reason.
+    pub(super) blocked: Vec<(String, String)>,
+    /// Those of MQTT sessions, which Trunkline keeps in another form.
+    pub(super) of_mqtt: Vec<String>,
+}
+
+pub(super) struct Movable {
+    pub(super) original: StreamInfo,
+    pub(super) consumers: Vec<ConsumerInfo>,
+    /// What an earlier run has made.
+    pub(super) copy: Option<StreamInfo>,
+}
+
+pub(super) enum Standing {
+    Movable(Box<Movable>),
+    Moved(Box<StreamInfo>),
+    Blocked(String),
+    /// The old side does not have it.
+    Absent,
+}
+
+pub(super) fn is_of_mqtt(stream: &str) -> bool {
+    stream.starts_with("$MQTT_")
+}
+
+impl Survey {
+    pub(super) async fn take(own: &Migration) -> Result<Survey> {
+        check_new_side(own).await?;
+        let mut names: BTreeSet<String> =
+            persist(async || own.sides.old.stream_names().await).await?;
+        names.extend(own.choices.streams.iter().cloned());
+        let mut survey = Survey::default();
+        for name in own.choices.skipped.difference(&names) {
+            own.report.warn(format!(
+                "--skip names {name}, which the old side does not have"
+            ));
+        }
+        let chosen = names.into_iter().filter(|name| own.choices.selects(name));
+        let (of_mqtt, names): (Vec<_>, Vec<_>) = chosen.partition(|name| is_of_mqtt(name));
+        survey.of_mqtt = of_mqtt;
+        let each = names
+            .iter()
+            .map(|name| persist(async move || standing_of(own, name).await));
+        for (standing, name) in all(each).await?.into_iter().zip(names) {
+            match standing {
+                Standing::Movable(movable) => survey.movable.push(*movable),
+                Standing::Moved(original) => survey.moved.push(*original),
+                Standing::Blocked(why) => survey.blocked.push((name, why)),
+                Standing::Absent if own.choices.streams.contains(&name) => {
+                    (survey.blocked).push((name, "the old side has no such stream".to_owned()));
+                }
+                Standing::Absent => {}
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Names the streams that do not move. Returns whether none stands in the way.
+    pub(super) fn tell(&self, own: &Migration) -> bool {
+        for name in &self.of_mqtt {
+            let text = "stays behind. MQTT sessions and retained messages move only with a stop";
+            own.report.tell_of("note", name, text);
+        }
+        for (name, why) in &self.blocked {
+            let text = format!("cannot move: {why}. Leave it out with --skip {name}");
+            own.report.tell_of("blocked", name, text);
+        }
+        self.blocked.is_empty()
+    }
+}
+
+/// Fails unless the new side has JetStream for this user, and knows the request that fills.
+async fn check_new_side(own: &Migration) -> Result<()> {
+    let new = &own.sides.new;
+    let release = new
+        .server
+        .trunkline
+        .split('.')
+        .map(|it| it.parse().unwrap_or(0));
+    if release.lt([0, 5]) {
+        let text = "the new side needs Trunkline 0.5 or later";
+        return Err(crate::failure::Failure::lasting(text));
+    }
+    for side in [&own.sides.old, new] {
+        // Without JetStream nothing listens, and no wait would change that.
+        match side.order("INFO", &Value::Null).await {
+            Err(it) if it.to_string().contains("no responders") => {
+                return Err(it.at("JetStream is off, or the user is in another account"));
+            }
+            Err(it) if !it.is_passing => return Err(it),
+            _ => {}
+        }
+    }
+    // This shows a missing permission, and ends no session.
+    let asked = new
+        .order("STREAM.FILL.TRUNKLINE_MIGRATE_NONE", &Value::Null)
+        .await;
+    match asked {
+        Err(it) if !it.is_passing && !it.is(&STREAM_NOT_FOUND) && !it.is(&REQUIRED_API_LEVEL) => {
+            Err(it)
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing> {
+    let standing = async {
+        let Some(original) = own.sides.old.stream(name).await? else {
+            return Ok(Standing::Absent);
+        };
+        let copy = own.sides.new.stream(name).await?;
+        if let Some(copy) = &copy {
+            let is_own = copy.created == configs::created(&original);
+            match copy.config.known.is_filling() {
+                true if is_own => {}
+                true => {
+                    let text = "the new side has an unfinished copy of another stream of this name, \
+                                which you can delete there";
+                    return Ok(Standing::Blocked(text.to_owned()));
+                }
+                false if is_own && !configs::takes_publishes(&original) => {
+                    return Ok(Standing::Moved(Box::new(original)));
+                }
+                false => return Ok(Standing::Blocked("it exists on the new side".to_owned())),
+            }
+        }
+        let consumers = match original.state.consumer_count {
+            0 => Vec::new(),
+            _ => own.sides.old.consumers(name).await?,
+        };
+        Ok(match obstacle(own, &original, &consumers) {
+            Some(why) => Standing::Blocked(why),
+            None => Standing::Movable(Box::new(Movable {
+                original,
+                consumers,
+                copy,
+            })),
+        })
+    };
+    standing
+        .await
+        .map_err(|failure: crate::failure::Failure| failure.at(name))
+}
+
+/// Why any Trunkline would refuse the stream or one of its consumers.
+fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Option<String> {
+    if let Some(why) = &original.config.unknown {
+        return Some(format!("Trunkline lacks one of its settings ({why})"));
+    }
+    let (account, wanted) = (
+        AccountLimits::default(),
+        configs::of_copy(original, &own.sides),
+    );
+    let stream = match config::check(wanted, &account, &ServerLimits::default()) {
+        Ok(stream) => stream,
+        Err(error) => return Some(format!("Trunkline refuses it ({})", error.description)),
+    };
+    let around = Surroundings {
+        stream: &stream,
+        account: &account,
+        max_ack_pending: 0,
+        max_request_batch: 0,
+    };
+    all.iter().filter(|it| moves(it)).find_map(|consumer| {
+        let mut config = consumer.config.known.clone();
+        config.num_replicas = 0;
+        let checked = consumers::fill_in(&mut config, &around, false);
+        let refusal = checked
+            .and_then(|()| consumers::check(&config, &around))
+            .err();
+        let why =
+            (consumer.config.unknown.clone()).or_else(|| Some(refusal?.description.into()))?;
+        Some(format!(
+            "Trunkline refuses its consumer {} ({why})",
+            consumer.name
+        ))
+    })
+}

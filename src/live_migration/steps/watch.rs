@@ -1,0 +1,271 @@
+//! After the cut-over: switches the clients, and watches the old streams.
+//!
+//! An application that declares its stream on the old side removes the fence. The watch puts it
+//! back, and names each message that has come meanwhile. It also passes on the acks that workers
+//! still send to the old side, so that their messages do not come again.
+
+use super::migration::{Interruption, Migration};
+use super::old_side;
+use crate::client::{StoredMessage, StreamInfo};
+use crate::copy::{MovedConsumer, configs};
+use crate::failure::{Failure, Result};
+use crate::report::counted;
+use crate::tasks::{all, first};
+use serde_json::json;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_protocols::protocol::headers;
+
+pub(super) struct Watched {
+    original: StreamInfo,
+    /// The last sequence that has moved, and the last one that was looked at.
+    moved_seq: u64,
+    seen_seq: u64,
+    consumers: Vec<MovedConsumer>,
+}
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const ACKS_EVERY: Duration = Duration::from_millis(50);
+/// A server has made a message with one of these, and the new side makes its own.
+const OF_SERVERS: [&str; 3] = ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
+
+impl Watched {
+    pub(super) fn new(
+        original: StreamInfo,
+        moved_seq: u64,
+        consumers: Vec<MovedConsumer>,
+    ) -> Watched {
+        Watched {
+            original,
+            moved_seq,
+            seen_seq: moved_seq,
+            consumers,
+        }
+    }
+
+    pub(super) fn of_earlier_run(original: StreamInfo) -> Watched {
+        let noted = configs::fence_of(&original).and_then(|it| it.last_seq);
+        let last = noted.unwrap_or(original.state.last_seq);
+        Watched::new(original, last, Vec::new())
+    }
+}
+
+/// Returns whether the switch has succeeded, and no message was left behind.
+pub(super) async fn run(
+    own: &Migration,
+    mut streams: Vec<Watched>,
+    interruption: &Interruption,
+) -> Result<bool> {
+    let switch = own.choices.switch.as_deref().map(begin_switch).transpose();
+    let mut consumers: BTreeMap<_, _> = (streams.iter_mut())
+        .map(|it| {
+            (
+                it.original.name().to_owned(),
+                std::mem::take(&mut it.consumers),
+            )
+        })
+        .collect();
+    let text = format!(
+        "Watching the old streams for {}",
+        GoDuration(own.choices.watch)
+    );
+    own.report.tell("watching", text, json!({}));
+    let (left_behind, is_switched, is_seen) = (Cell::new(0), Cell::new(false), Cell::new(true));
+    let watch = async {
+        let (mut switch, mut until) = (switch, Instant::now() + own.choices.watch);
+        loop {
+            if !matches!(switch, Ok(None)) {
+                match switch_result(&mut switch) {
+                    Some(Ok(())) => {
+                        own.report
+                            .tell("switched", "The switch has succeeded", json!({}))
+                    }
+                    Some(Err(failure)) => return Err(failure),
+                    None => {}
+                }
+                until = Instant::now() + own.choices.watch;
+            }
+            let is_last = matches!(switch, Ok(None)) && Instant::now() >= until;
+            is_switched.set(matches!(switch, Ok(None)));
+            let looked = look(own, &mut streams, &left_behind).await;
+            is_seen.set(looked.is_ok());
+            if looked.is_err() {
+                own.report.warn(
+                    "the old side does not answer, which is right if the switch has stopped it",
+                );
+            }
+            if is_last {
+                return Ok(());
+            }
+            sleep(LOOK_EVERY.min(until - Instant::now()).max(ACKS_EVERY)).await;
+        }
+    };
+    let watched = interruption
+        .unless(first(watch, pass_acks_on(own, &mut consumers)))
+        .await;
+    if let Some(Err(failure)) = &watched {
+        let text = format!("{failure}. The new side is open, so switch the clients by hand");
+        own.report.tell("error", text, json!({}));
+    }
+    if !old_side::can_pause(&own.sides.old) && watched.is_some() && is_seen.get() {
+        tell_of_late_work(own, &consumers).await;
+    }
+    let text = match left_behind.get() {
+        0 if !is_switched.get() => "The streams have moved, but not the clients".to_owned(),
+        0 if is_seen.get() => "The move is complete. The old streams stay fenced".to_owned(),
+        0 => "The move is complete. No message reached the old side while it could be watched"
+            .to_owned(),
+        count => format!("{} reached only the old side", counted(count, "message")),
+    };
+    own.report
+        .tell("done", text, json!({ "left_behind": left_behind.get() }));
+    Ok(is_switched.get() && left_behind.get() == 0)
+}
+
+/// Its output goes to standard error, which scripts do not parse.
+fn begin_switch(command: &str) -> Result<Child> {
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stdout(std::io::stderr());
+    shell
+        .spawn()
+        .map_err(|error| Failure::from(error).at("The switch has not started: sh"))
+}
+
+/// `None` while it runs.
+fn switch_result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
+    let status = match switch {
+        Ok(child) => child.as_mut()?.try_wait().transpose()?,
+        Err(failure) => return Some(Err(failure.clone())),
+    };
+    *switch = Ok(None);
+    Some(match status {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(Failure::lasting(format!(
+            "The switch has failed with {status}"
+        ))),
+        Err(error) => Err(error.into()),
+    })
+}
+
+async fn look(own: &Migration, streams: &mut [Watched], left_behind: &Cell<u64>) -> Result<()> {
+    let old = &own.sides.old;
+    let listed = old.streams().await?;
+    let mut listed: BTreeMap<_, _> = listed
+        .into_iter()
+        .map(|it| (it.name().to_owned(), it))
+        .collect();
+    let present = streams.iter_mut().filter_map(|stream| {
+        stream.original = listed.remove(stream.original.name())?;
+        Some(stream)
+    });
+    let each = present.map(
+        async |Watched {
+                   original,
+                   moved_seq,
+                   seen_seq,
+                   ..
+               }| {
+            let (name, is_open) = (original.name(), configs::takes_publishes(original));
+            if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
+                old_side::fence(old, original, Some(*moved_seq)).await?;
+            }
+            if is_open {
+                own.report.tell_of(
+                    "note",
+                    name,
+                    "was declared again on the old side, and is fenced again",
+                );
+            }
+            while *seen_seq < original.state.last_seq && !original.config.known.subjects.is_empty()
+            {
+                *seen_seq += 1;
+                let message = old
+                    .message(name, *seen_seq, false)
+                    .await
+                    .inspect_err(|_| *seen_seq -= 1)?;
+                let config = &original.config.known;
+                let makes_messages = config.has_origins() || config.allow_msg_ttl;
+                if message.as_ref().map_or(!makes_messages, is_of_client) {
+                    left_behind.set(left_behind.get() + 1);
+                    let subject = message.map(|it| it.subject);
+                    let place = subject
+                        .as_ref()
+                        .map_or_else(|| "and is gone".to_owned(), |it| format!("on {it}"));
+                    let text = format!(
+                        "{name}: message {seen_seq} has reached only the old side, {place}"
+                    );
+                    let fields = json!({ "stream": name, "seq": *seen_seq, "subject": subject });
+                    own.report.tell("left_behind", text, fields);
+                }
+            }
+            Ok(())
+        },
+    );
+    all(each).await.map(drop)
+}
+
+fn is_of_client(message: &StoredMessage) -> bool {
+    !OF_SERVERS
+        .iter()
+        .any(|name| headers::has(&message.hdrs, name))
+}
+
+/// It never ends.
+async fn pass_acks_on<T>(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsumer>>) -> T {
+    loop {
+        let has_pending = |all: &Vec<MovedConsumer>| all.iter().any(|it| !it.pending.is_empty());
+        if streams.values().any(has_pending)
+            && let Ok(connection) = own.sides.new.connection().await
+        {
+            let acks = own.acks.borrow();
+            for (stream, consumer) in streams
+                .iter_mut()
+                .flat_map(|(name, all)| all.iter_mut().map(move |it| (name, it)))
+            {
+                let Some(seen) = acks.of(stream).and_then(|it| it.of(&consumer.name)) else {
+                    continue;
+                };
+                for sequence in consumer.pending.extract_if(.., |it| seen.is_done(*it)) {
+                    let subject = format!("$JS.ACK.{stream}.{}.1.{sequence}.1.0.0", consumer.name);
+                    connection.publish(&subject, "", b"", b"+ACK");
+                }
+            }
+        }
+        sleep(ACKS_EVERY).await;
+    }
+}
+
+/// Consumers that cannot be paused go on delivering on the old side.
+async fn tell_of_late_work(own: &Migration, streams: &BTreeMap<String, Vec<MovedConsumer>>) {
+    let each = streams.iter().filter(|(_, moved)| !moved.is_empty());
+    let each = each.map(async |(stream, moved)| {
+        for now in own.sides.old.consumers(stream).await? {
+            let before = moved.iter().find(|it| it.name == now.name);
+            let further = before.map_or(0, |it| {
+                now.delivered.stream_seq.saturating_sub(it.delivered)
+            });
+            if further > 0 {
+                tell_of_repeats(own, stream, &now.name, further);
+            }
+        }
+        Ok(())
+    });
+    if let Err(failure) = all(each).await {
+        own.report
+            .warn(failure.at("it is not known how far the old consumers have gone on"));
+    }
+}
+
+pub(super) fn tell_of_repeats(own: &Migration, stream: &str, consumer: &str, count: u64) {
+    let messages = counted(count, "message");
+    let text = format!("{stream}: up to {messages} may come twice to the consumer {consumer}");
+    let fields = json!({ "stream": stream, "consumer": consumer, "messages": count });
+    own.report.tell("repeats", text, fields);
+}

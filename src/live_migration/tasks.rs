@@ -1,0 +1,64 @@
+//! Repeats a step, and runs steps side by side.
+
+use crate::failure::Result;
+use futures_util::future::{Either, select};
+use futures_util::{StreamExt, stream};
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A step is given up when it has failed for so long. An election of nats-server takes up to 10 s.
+const PATIENCE: Duration = Duration::from_secs(45);
+
+/// Repeats a step until it succeeds, or fails for a reason that lasts.
+pub(crate) async fn persist<T>(mut step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let (mut pause, mut failing_since) = (Duration::from_millis(5), None);
+    loop {
+        match step().await {
+            Err(failure)
+                if failure.is_passing
+                    && failing_since.get_or_insert_with(Instant::now).elapsed() < PATIENCE => {}
+            result => return result,
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(Duration::from_millis(500));
+    }
+}
+
+/// Runs up to `width` of the steps at a time. All of them end, also if one fails, because a step
+/// that is dropped may still have a request on its way. The results are in the order of the steps.
+pub(crate) async fn side_by_side<T>(
+    width: usize,
+    steps: impl Iterator<Item = impl Future<Output = T>>,
+) -> Vec<T> {
+    let numbered = steps.enumerate();
+    let numbered = numbered.map(|(number, step)| async move { (number, step.await) });
+    let mut results: Vec<_> = (stream::iter(numbered).buffer_unordered(width))
+        .collect()
+        .await;
+    results.sort_by_key(|(number, _)| *number);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// So many requests to one side are open at a time. A cluster of nats-servers drops all requests
+/// when 10,000 wait.
+pub(crate) const WIDTH: usize = 64;
+
+/// [`side_by_side`] for steps that are all needed.
+pub(crate) async fn all<T>(
+    steps: impl Iterator<Item = impl Future<Output = Result<T>>>,
+) -> Result<Vec<T>> {
+    side_by_side(WIDTH, steps).await.into_iter().collect()
+}
+
+/// The result of the step that ends first. The other one is dropped.
+pub(crate) async fn first<T>(one: impl Future<Output = T>, other: impl Future<Output = T>) -> T {
+    match select(pin!(one), pin!(other)).await {
+        Either::Left((result, _)) | Either::Right((result, _)) => result,
+    }
+}
+
+/// The time of day, in nanoseconds since the Unix epoch.
+pub(crate) fn wall_nanos() -> u64 {
+    u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0)
+}
