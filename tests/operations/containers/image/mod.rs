@@ -43,7 +43,7 @@ fn it_serves_without_arguments_and_without_io_uring() {
         .enumerate()
     {
         assert_eq!(
-            container.exec(&[name, "--signal", "reload"]),
+            container.exec::<&str>(&[name, "--signal", "reload"]),
             (0, String::new())
         );
         let count = || {
@@ -129,7 +129,7 @@ fn a_signal_finds_the_server_among_other_commands() {
             scope.spawn(|| container.exec(&[name, "health", "127.0.0.1:9000"]));
             let _waiting = silent.accept().expect("the other command runs");
             assert_eq!(
-                container.exec(&[name, "--signal", "reload"]),
+                container.exec::<&str>(&[name, "--signal", "reload"]),
                 (0, String::new())
             );
         });
