@@ -9,11 +9,12 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 pub(crate) struct Failure {
     /// Such as a lost connection or an election.
     pub(crate) is_passing: bool,
-    /// The `err_code` of the API, or 0.
+    /// The `err_code` of the API, a status, or 0.
     code: u16,
     text: String,
 }
 
+const NO_RESPONDERS: u16 = 503;
 /// Errors that a cluster gives while it lacks a leader, a server or time.
 const PASSING: [ApiError; 7] = [
     errors::CLUSTER_NOT_AVAILABLE,
@@ -47,6 +48,17 @@ impl Failure {
             code: 0,
             text: text.to_string(),
         }
+    }
+
+    pub(crate) fn no_responders(subject: &str) -> Failure {
+        Failure {
+            code: NO_RESPONDERS,
+            ..Failure::passing(format!("no responders for {subject}"))
+        }
+    }
+
+    pub(crate) fn has_no_responders(&self) -> bool {
+        self.code == NO_RESPONDERS
     }
 
     pub(crate) fn of_api(error: &ApiError) -> Failure {

@@ -90,8 +90,8 @@ impl Report {
         let is_due = (self.progress_shown_at.get()).is_none_or(|at| at.elapsed() >= every);
         let percent = percent_of(progress);
         let text = format!(
-            "{percent:3} %  {} messages  {}/s  {}/s  lag {}",
-            count(progress.copied),
+            "{percent:3} %  {}  {}/s  {}/s  lag {}",
+            counted(progress.copied, "message"),
             count(progress.messages_a_second),
             bytes(progress.bytes_a_second),
             count(progress.lag),

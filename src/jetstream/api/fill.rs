@@ -1,8 +1,8 @@
 //! `STREAM.FILL`, which only Trunkline has: how a live migration writes into a stream that is not
 //! open yet. *Hot path* of a migration.
 //!
-//! The request begins a session, ends the previous one, and removes all consumers. Its answer names
-//! a subject for chunks. Each chunk is a request, whose answer leaves when it is durable.
+//! The request begins a session, and ends the previous one. Its answer names a subject for chunks.
+//! Each chunk is a request, whose answer leaves when it is durable.
 //!
 //! ```text
 //! chunk:   number u64, from 0 | the next bytes of the records
@@ -15,6 +15,7 @@ use crate::consumer::ArchivedProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use trunkline_log::{Change, LogState, NewMessage, Sequence};
 
 pub const FILL_ANSWER: &str = "io.nats.jetstream.api.v1.stream_fill_response";
@@ -37,7 +38,9 @@ pub enum FillRecord<'a> {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FillOrder {
-    /// Adds a consumer. No message can change afterwards in this session.
+    /// Removes all consumers but these.
+    KeepConsumers(BTreeSet<String>),
+    /// Adds or replaces a consumer. A later message removes all consumers, as it outdates them.
     Consumer {
         config: Box<ConsumerConfig>,
         created: Time,

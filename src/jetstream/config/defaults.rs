@@ -28,6 +28,14 @@ pub(super) fn fill_in_limits(config: &mut StreamConfig) -> Result<(), ApiError> 
     Ok(())
 }
 
+/// The window that a stream without origins gets, on a server without a limit for it.
+pub(super) fn usual_window(config: &StreamConfig) -> Nanos {
+    match config.max_age {
+        Nanos::ZERO => DUPLICATE_WINDOW,
+        age => age.min(DUPLICATE_WINDOW),
+    }
+}
+
 /// Sets the window for duplicates: no longer than the server allows, or than messages stay. A
 /// stream with origins has none unless it asks.
 pub(super) fn fill_in_window(

@@ -1,7 +1,7 @@
 //! What may change later, and when two configurations are the same.
 
 use super::extensions::{DURABILITY_KEY, OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
-use super::{Discard, Retention, StreamConfig, filling, metadata};
+use super::{Discard, Retention, StreamConfig, defaults, filling, metadata};
 use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 use trunkline_configuration::model::Durability;
@@ -108,6 +108,14 @@ pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
     OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
     // nats-py asks for this with each bucket, and nats-server 2.10 has ignored it.
     requested.allow_msg_ttl &= existing.allow_msg_ttl || !existing.name.starts_with("KV_");
+    // Up to 2.12, nats-server has given the default window to a stream with sources too.
+    let has_earlier_default = existing.duplicate_window == defaults::usual_window(existing);
+    if has_earlier_default
+        && !existing.sources.is_empty()
+        && requested.duplicate_window == Nanos::ZERO
+    {
+        requested.duplicate_window = existing.duplicate_window;
+    }
     as_asked_for(existing) == requested
 }
 

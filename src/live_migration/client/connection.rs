@@ -306,7 +306,7 @@ impl Connection {
         let number = number.and_then(number_in).unwrap_or(0);
         if let Some((subject, sender)) = self.requests.borrow_mut().remove(&number) {
             let _ = sender.send(match reply.headers.starts_with(b"NATS/1.0 503") {
-                true => Err(Failure::passing(format!("no responders for {subject}"))),
+                true => Err(Failure::no_responders(&subject)),
                 false => Ok(reply.payload.to_vec()),
             });
         }

@@ -96,7 +96,18 @@ impl Endpoint {
         let mut needs_tls =
             settings.tls_first || !(settings.ca.clone() + &settings.cert).is_empty();
         let mut addresses = Vec::new();
-        for url in std::mem::take(&mut settings.url).split(',').map(str::trim) {
+        let urls = std::mem::take(&mut settings.url);
+        // A part of the password would be taken for a host, and be shown and looked up.
+        if urls
+            .split(',')
+            .skip(1)
+            .any(|it| it.contains('@') && !it.contains("://"))
+        {
+            return Err(Failure::lasting(
+                "write a comma in a password as %2C, and begin each URL with nats://",
+            ));
+        }
+        for url in urls.split(',').map(str::trim) {
             let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
             if !["nats", "tls"].contains(&scheme) {
                 return Err(Failure::lasting("a URL must begin with nats:// or tls://"));
@@ -273,7 +284,13 @@ mod tests {
 
     #[test]
     fn a_wrong_url_is_not_repeated() {
-        for url in ["nats://me:secret", "secret://a", "nats://me:secret@", ""] {
+        for url in [
+            "nats://me:a@secret,b@c",
+            "nats://me:secret",
+            "secret://a",
+            "nats://me:secret@",
+            "",
+        ] {
             let text = endpoint(url).unwrap_err().to_string();
             assert!(!text.contains("secret"), "{text}");
         }

@@ -76,6 +76,7 @@ pub(crate) struct ConsumerInfo {
     pub(crate) delivered: Sequences,
     pub(crate) ack_floor: Sequences,
     pub(crate) num_ack_pending: u64,
+    pub(crate) num_pending: u64,
     pub(crate) paused: bool,
     /// The server's time of day.
     pub(crate) ts: Time,

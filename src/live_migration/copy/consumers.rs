@@ -22,11 +22,22 @@ use trunkline_jetstream::consumer::{
 #[derive(Debug)]
 pub(crate) struct MovedConsumer {
     pub(crate) name: String,
+    /// Its pending messages for which no ack was seen. An earlier ack may be of an earlier delivery.
     pub(crate) pending: Vec<u64>,
     /// The last message that the original had delivered.
     pub(crate) delivered: u64,
+    pub(crate) differences: Differences,
+}
+
+/// Between what the copy of a consumer will deliver, and what the original would.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Differences {
     /// At most so many finished messages come again.
     pub(crate) repeats: u64,
+    /// Pending messages that were removed, or that an update of the filter has left out.
+    pub(crate) unmatched: u64,
+    /// Messages that `last_per_subject` would have left out.
+    pub(crate) superseded: u64,
 }
 
 const SECOND: u64 = 1_000_000_000;
@@ -45,7 +56,7 @@ pub(crate) fn is_feed(config: &ConsumerConfig) -> bool {
 }
 
 impl StreamCopy {
-    /// `acks` are those that had come when `consumers` were read. The copy has no consumers yet.
+    /// `acks` are those that had come when `consumers` were read.
     pub(crate) async fn add_consumers(
         &mut self,
         sides: &Sides,
@@ -53,12 +64,17 @@ impl StreamCopy {
         acks: &StreamAcks,
     ) -> Result<Vec<MovedConsumer>> {
         let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
+        let names = consumers.iter().map(|it| it.name.clone()).collect();
+        session.write(&FillRecord::Order(Box::new(FillOrder::KeepConsumers(
+            names,
+        ))));
         for consumer in consumers {
             let acks = acks.of(&consumer.name);
-            let (progress, repeats) = progress_of(&mut session, consumer, acks).await?;
+            let (progress, mut differences) = progress_of(&mut session, consumer, acks).await?;
+            differences.superseded = count_superseded(&mut session, consumer).await?;
+            let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
             let mut config = Box::new(consumer.config.known.clone());
             config.name.clone_from(&consumer.name);
-            config.metadata.retain(|key, _| !key.starts_with("_nats."));
             let level = &consumer.config.known.metadata.get("_nats.req.level");
             let level = level.and_then(|it| it.parse().ok()).unwrap_or(0);
             set_required_level(&mut config.metadata, level);
@@ -69,9 +85,9 @@ impl StreamCopy {
             })));
             all.push(MovedConsumer {
                 name: consumer.name.clone(),
-                pending: progress.pending.into_keys().collect(),
+                pending: progress.pending.into_keys().filter(is_unseen).collect(),
                 delivered: consumer.delivered.stream_seq,
-                repeats,
+                differences,
             });
         }
         self.commit(session).await?;
@@ -79,12 +95,26 @@ impl StreamCopy {
     }
 }
 
-/// Returns the progress, and how many finished messages may come again.
+/// The API does not show which messages such a consumer has yet to leave out.
+async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Result<u64> {
+    let config = &consumer.config.known;
+    if config.deliver_policy != DeliverPolicy::LastPerSubject {
+        return Ok(0);
+    }
+    let search = Search {
+        range: (consumer.delivered.stream_seq + 1, session.state.last_seq),
+        filters: config.filters().map(str::to_owned).collect(),
+        skipped: 0,
+        max: 0,
+    };
+    Ok((search.run(session, None).await?.1).saturating_sub(consumer.num_pending))
+}
+
 async fn progress_of(
     session: &mut Session,
     consumer: &ConsumerInfo,
     acks: Option<&ConsumerAcks>,
-) -> Result<(PortableProgress, u64)> {
+) -> Result<(PortableProgress, Differences)> {
     let (config, known) = (&consumer.config.known, consumer.num_ack_pending);
     let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| Progress {
         consumer_sequence: it.consumer_seq,
@@ -96,10 +126,10 @@ async fn progress_of(
         ..PortableProgress::default()
     };
     if known == 0 || config.ack_policy == AckPolicy::None {
-        return Ok((at(delivered), 0));
+        return Ok((at(delivered), Differences::default()));
     } else if is_feed(config) {
         // A feed passes over what it has.
-        return Ok((at(floor), 0));
+        return Ok((at(floor), Differences::default()));
     }
     let acks = acks.filter(|_| config.ack_policy == AckPolicy::Explicit);
     let mut search = Search {
@@ -145,7 +175,12 @@ async fn progress_of(
         };
         progress.pending.insert(sequence, own);
     }
-    Ok((progress, repeats))
+    let differences = Differences {
+        repeats,
+        unmatched: known.saturating_sub(count),
+        superseded: 0,
+    };
+    Ok((progress, differences))
 }
 
 fn starts_at_oldest(policy: DeliverPolicy) -> bool {

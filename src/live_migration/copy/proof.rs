@@ -33,10 +33,16 @@ impl StreamCopy {
     /// Removes from the copy what the original has removed, and compares the two.
     pub(crate) async fn prove(&mut self, sides: &Sides) -> Result<Proof> {
         let mut asks_for_holes = self.original.state.num_deleted <= FEW_HOLES;
+        // Long lists of many streams at once would take much memory.
+        let _permit = match asks_for_holes {
+            true => None,
+            false => sides.bulk.acquire().await.ok(),
+        };
         loop {
             let options = json!({ "deleted_details": asks_for_holes });
             let mut original = sides.old.stream_with(self.name(), &options).await?;
-            let holes = std::mem::take(&mut original.state.deleted);
+            let mut holes = std::mem::take(&mut original.state.deleted);
+            holes.sort_unstable();
             self.observe(original);
             self.compared_at = Instant::now();
             let (state, last) = (self.original.state.clone(), self.state.last_seq);
@@ -77,14 +83,15 @@ impl StreamCopy {
                 remove_surplus_of_subjects(sides, self.name(), &mut session).await?;
             }
             self.commit(session).await?;
-            return match expected.filter(|_| self.state.last_seq == last) {
-                Some(it) if self.state.messages < it => self.doubt("the copy lacks messages"),
-                Some(it) if self.state.messages == it => {
-                    self.doubted_since = None;
-                    Ok(Proof::Equal)
-                }
-                _ => Ok(Proof::Open),
-            };
+            let expected = expected.filter(|_| self.state.last_seq == last);
+            if expected.is_some_and(|it| self.state.messages < it) {
+                return self.doubt("the copy lacks messages");
+            }
+            self.doubted_since = None;
+            return Ok(match expected == Some(self.state.messages) {
+                true => Proof::Equal,
+                false => Proof::Open,
+            });
         }
     }
 }

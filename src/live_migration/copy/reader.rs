@@ -31,6 +31,8 @@ pub(super) struct Reader {
     batch_bytes: u64,
     /// Of the last message that was read.
     message_bytes: u64,
+    /// The gets of the next read. Among many holes, most would find nothing.
+    gets_max: u64,
 }
 
 #[derive(Default)]
@@ -105,6 +107,7 @@ impl Default for Reader {
             is_refused: false,
             batch_bytes: *BATCH_BYTES.start(),
             message_bytes: 0,
+            gets_max: GETS_MAX.into(),
         }
     }
 }
@@ -135,7 +138,7 @@ impl Reader {
         }
         if batch.messages == 0 {
             let weight = u32::try_from(bytes.div_ceil(GET_BYTES)).unwrap_or(GETS_MAX);
-            let count = u32::try_from(count)
+            let count = u32::try_from(count.min(self.gets_max))
                 .unwrap_or(u32::MAX)
                 .min(GETS_MAX / weight)
                 .max(1);
@@ -144,6 +147,7 @@ impl Reader {
                 .acquire_many((count * weight).min(GETS_MAX))
                 .await;
             get(sides, original, &mut batch, count.into(), last).await?;
+            self.gets_max = 4 + 16 * batch.messages.saturating_sub(1);
         }
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
         // nats-server closes a client to which it cannot write all that it owes within 10 s.

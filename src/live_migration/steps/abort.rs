@@ -73,7 +73,7 @@ async fn chosen(old: &Side, choices: &Choices) -> Result<Vec<String>> {
 
 fn tell(report: &Report, streams: usize, copies: usize) {
     let text = format!(
-        "Aborted. The old side serves, with {} put back. The new side has lost {}",
+        "Aborted. The old side serves, with {} put back, and {} deleted on the new side",
         counted(streams, "stream"),
         counted(copies, "unfinished stream"),
     );

@@ -2,8 +2,8 @@
 //!
 //! Invariants
 //! - No copy opens before all are proven equal to their fenced originals.
-//! - A failure before the first one opens is undone, so that the old side serves again. After that,
-//!   no fence is ever removed.
+//! - A failure before that is undone, so that the old side serves again. The fence of a stream whose
+//!   copy may be open is never removed.
 //! - Consumers are read before messages. A job that is finished in between is then gone from the
 //!   copy, and not left in it for ever.
 
@@ -42,6 +42,11 @@ const REST_MAX: Duration = Duration::from_millis(500);
 const DRAIN_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<bool> {
+    own.choices
+        .switch
+        .as_deref()
+        .map(watch::check_switch)
+        .transpose()?;
     let prepared = interruption.unless(prepare(own)).await;
     interruption.check()?;
     let Some(mut follower) = prepared.transpose()?.flatten() else {
@@ -50,9 +55,13 @@ pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<
     follower.listener.is_cutting_over.set(true);
     own.sides.rate.set(None);
     let groups = origins::in_order(&follower.copies);
+    let is_fresh = follower
+        .copies
+        .values()
+        .all(|it| configs::fence_of(&it.original).is_none());
     let (closings, fenced_at) = match close(&mut follower, &groups, interruption).await {
         Ok(closed) => closed,
-        Err(failure) => return Err(undo(&follower, failure).await),
+        Err(failure) => return Err(undo(&follower, is_fresh, failure).await),
     };
     for group in &groups {
         let each = group.iter().map(async |name| {
@@ -116,6 +125,9 @@ async fn prepare(own: &Migration) -> Result<Option<Follower<'_>>> {
                 let taken = follower.listener.taken.borrow().clone();
                 if let Some(name) = taken.first() {
                     return Err(Failure::lasting("another run has taken over").at(name));
+                }
+                if !origins::tell_of_drained(own, &survey.movable).await {
+                    return Ok(None);
                 }
                 if survey
                     .movable
@@ -381,25 +393,28 @@ async fn check_origins(
     all(each).await.map(drop)
 }
 
-/// Lets the old side serve again, unless a part of the streams is open on the new one.
-async fn undo(follower: &Follower<'_>, failure: Failure) -> Failure {
-    let own = follower.own;
-    if follower
-        .moved
-        .iter()
-        .any(|it| configs::fence_of(it).is_some())
-        && own.choices.streams.is_empty()
-    {
-        return failure
-            .at("the old side stays fenced, as some streams have moved; run --cut-over again");
+/// Lets the old side serve again. Unless this run `is_fresh`, an earlier one has set fences, and may
+/// have asked to open copies.
+async fn undo(follower: &Follower<'_>, is_fresh: bool, failure: Failure) -> Failure {
+    let sides = &follower.own.sides;
+    let undone = async {
+        for name in follower.copies.keys().filter(|_| !is_fresh) {
+            if (sides.new.stream(name).await?).is_some_and(|it| !it.config.known.is_filling()) {
+                return Err(Failure::lasting("the stream is open on the new side").at(name));
+            }
+        }
+        old_side::put_back(&sides.old, follower.copies.keys()).await
+    };
+    if let Err(other) = undone.await {
+        follower.own.report.warn(other);
+        return failure.at("the old side may be fenced; run --cut-over again, or --abort");
     }
-    match old_side::put_back(&own.sides.old, follower.copies.keys()).await {
-        Ok(_) => failure.at("the cut-over is undone, and the old side serves again"),
-        Err(other) => {
-            own.report.warn(other);
-            failure.at("the old side may be fenced; run --cut-over again, or --abort")
+    for copy in follower.copies.values().filter(|it| it.is_void.is_some()) {
+        if let Err(other) = sides.delete_copy(copy.name()).await {
+            follower.own.report.warn(other);
         }
     }
+    failure.at("the cut-over is undone, and the old side serves again")
 }
 
 fn tell_of_stream(own: &Migration, copy: &StreamCopy, closing: &Closing) {
@@ -415,8 +430,30 @@ fn tell_of_stream(own: &Migration, copy: &StreamCopy, closing: &Closing) {
         "consumers": closing.moved.len(),
     });
     own.report.tell("moved", text, fields);
-    for consumer in closing.moved.iter().filter(|it| it.repeats > 0) {
-        watch::tell_of_repeats(own, name, &consumer.name, consumer.repeats);
+    for consumer in &closing.moved {
+        let differences = consumer.differences;
+        if differences.repeats > 0 {
+            watch::tell_of_repeats(own, name, &consumer.name, differences.repeats);
+        }
+        for (count, what) in [
+            (
+                differences.unmatched,
+                "had pending, which its stream or its filter no longer has",
+            ),
+            (
+                differences.superseded,
+                "gets too, although their subjects have later ones",
+            ),
+        ] {
+            if count > 0 {
+                let (messages, consumer) = (counted(count, "message"), &consumer.name);
+                own.report.tell_of(
+                    "note",
+                    name,
+                    format!("there are {messages} that the consumer {consumer} {what}"),
+                );
+            }
+        }
     }
     for origin in &closing.uncertain {
         let text = format!("may take messages of {origin} again that it had taken and removed");

@@ -2,9 +2,10 @@
 
 use super::migration::Migration;
 use super::old_side::can_pause;
+use super::origins::tell_of_drained;
 use super::survey::{Movable, Survey};
 use crate::client::{Connection, Delivery};
-use crate::copy::{bytes_a_second, configs, moves, room_for, uses_consumer};
+use crate::copy::{bytes_a_second, configs, is_feed, moves, room_for, uses_consumer};
 use crate::failure::Result;
 use crate::report::{bytes, counted};
 use crate::tasks::persist;
@@ -38,7 +39,7 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
             "stream": name, "messages": state.messages, "bytes": state.bytes, "consumers": consumers,
         });
         own.report.tell("stream", text, fields);
-        for note in differences(own, stream, unacknowledged.get(name)) {
+        for note in differences(own, &survey.movable, stream, unacknowledged.get(name)) {
             own.report.tell_of("note", name, note);
         }
     }
@@ -46,7 +47,7 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
         own.report
             .tell_of("note", original.name(), "has moved already");
     }
-    let mut is_clear = survey.tell(own);
+    let mut is_clear = survey.tell(own) & tell_of_drained(own, &survey.movable).await;
     if !can_pause(&own.sides.old)
         && survey
             .movable
@@ -55,6 +56,13 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
     {
         let text = "The old side cannot pause consumers. Stop the workers before the cut-over, or \
                     some messages are worked on twice";
+        own.report.tell("note", text, json!({}));
+    }
+    let payloads = [&own.sides.old, &own.sides.new].map(|it| it.server.max_payload as u64);
+    if payloads[1] < payloads[0] {
+        let [old, new] = payloads.map(bytes);
+        let text =
+            format!("The new side has a max_payload of {new}, and the old side one of {old}");
         own.report.tell("note", text, json!({}));
     }
     for storage in [Storage::File, Storage::Memory] {
@@ -76,7 +84,12 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
 }
 
 /// What a user must know about a stream that moves.
-fn differences(own: &Migration, stream: &Movable, core_subject: Option<&String>) -> Vec<String> {
+fn differences(
+    own: &Migration,
+    all: &[Movable],
+    stream: &Movable,
+    core_subject: Option<&String>,
+) -> Vec<String> {
     let (old, new) = (
         &stream.original.config.known,
         configs::of_copy(&stream.original, &own.sides),
@@ -123,6 +136,23 @@ fn differences(own: &Migration, stream: &Movable, core_subject: Option<&String>)
             let name = &origin.name;
             notes.push(format!(
                 "reads {name}, which this command does not move. The new side must reach it"
+            ));
+        }
+    }
+    for feed in stream
+        .consumers
+        .iter()
+        .filter(|it| moves(it) && is_feed(&it.config.known))
+    {
+        let metadata = &feed.config.known.metadata;
+        let reader = ["_nats.mirror.stream", "_nats.src.stream"]
+            .iter()
+            .find_map(|key| metadata.get(*key));
+        if !reader.is_some_and(|it| all.iter().any(|stream| stream.original.name() == it)) {
+            notes.push(format!(
+                "has the consumer {} of a mirror or a source that does not move. It keeps messages until \
+                 that stream reaches the new side, or you delete it there",
+                feed.name
             ));
         }
     }

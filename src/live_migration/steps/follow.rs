@@ -8,9 +8,9 @@ use super::survey::{Standing, Survey, is_of_mqtt, standing_of};
 use super::takeover::{Listener, take_over};
 use crate::client::StreamInfo;
 use crate::copy::StreamCopy;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::report::{Progress, counted};
-use crate::tasks::{first, side_by_side, wall_nanos};
+use crate::tasks::{all, first, side_by_side, wall_nanos};
 use serde_json::json;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,9 +161,7 @@ impl<'a> Follower<'a> {
                 // The next round notices a stream that was deleted or created anew.
                 Err(it) if !it.is_passing && has_changed(own, copy).await => {}
                 Err(it) => {
-                    let other = failure
-                        .take()
-                        .filter(|it: &crate::failure::Failure| !it.is_passing);
+                    let other = failure.take().filter(|it: &Failure| !it.is_passing);
                     failure.set(other.or_else(|| Some(it.at(name))));
                 }
             }
@@ -196,7 +194,7 @@ impl<'a> Follower<'a> {
             }
         }
         let asked = unseen.iter().map(|name| own.sides.old.stream(name));
-        for (original, name) in crate::tasks::all(asked).await?.into_iter().zip(&unseen) {
+        for (original, name) in all(asked).await?.into_iter().zip(&unseen) {
             match original.zip(self.copies.get_mut(name)) {
                 Some((original, copy)) => copy.observe(original),
                 None => {

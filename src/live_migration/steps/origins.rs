@@ -2,9 +2,15 @@
 //!
 //! Origins are finished first. A work queue removes what a source has taken, so a source that was
 //! read earlier than its origin could lack a message that neither copy has.
+//!
+//! An old mirror or source cannot be stopped in a way that can be undone. So it goes on taking the
+//! messages of an origin that does not move, and no cut-over begins while that would remove them.
 
-use crate::client::{SourceInfo, StreamInfo};
-use crate::copy::StreamCopy;
+use super::migration::Migration;
+use super::survey::Movable;
+use crate::client::{SourceInfo, StreamInfo, read_answer};
+use crate::copy::{StreamCopy, configs};
+use crate::tasks::{WIDTH, side_by_side};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_jetstream::config::{Retention, StreamSource};
@@ -23,6 +29,42 @@ pub(super) fn local_origins(stream: &StreamInfo) -> impl Iterator<Item = &str> {
         .origins()
         .filter(|it| it.external.is_none());
     local.map(|it| &*it.name)
+}
+
+/// An origin of this stream that does not move, is within reach, and removes what the stream takes.
+pub(super) async fn drained_origin<'a>(own: &Migration, stream: &'a StreamInfo) -> Option<&'a str> {
+    let (old, config) = (&own.sides.old, &stream.config.known);
+    for origin in config.origins().filter(|_| !config.sealed) {
+        let request = format!("STREAM.INFO.{}", origin.name);
+        let subject = match &origin.external {
+            Some(_) => origin.api_subject(&request),
+            None if own.choices.selects(&origin.name) => continue,
+            None => old.api_subject(&request),
+        };
+        let reply = old.connection().await.ok()?.request(&subject, b"", b"");
+        let answer = reply.payload_within(Duration::from_secs(2)).await;
+        let removes = |it: StreamInfo| {
+            it.config.known.retention != Retention::Limits && configs::fence_of(&it).is_none()
+        };
+        if answer.and_then(|it| read_answer(&it)).is_ok_and(removes) {
+            return Some(&origin.name);
+        }
+    }
+    None
+}
+
+/// Names the streams that have such an origin. Returns whether there is none.
+pub(super) async fn tell_of_drained(own: &Migration, streams: &[Movable]) -> bool {
+    let each = streams.iter().map(async |Movable { original, .. }| {
+        let origin = drained_origin(own, original).await?;
+        let text = format!(
+            "cannot be cut over yet: it would go on taking the messages of {origin} on the old side, \
+             and the new side would never get them. Move the two together, or disconnect {origin} first"
+        );
+        own.report.tell_of("blocked", original.name(), text);
+        Some(())
+    });
+    !side_by_side(WIDTH, each).await.contains(&Some(()))
 }
 
 /// The names of the streams in groups, each behind the groups of its origins. Streams that source

@@ -3,7 +3,7 @@
 use super::migration::Migration;
 use crate::client::{ConsumerInfo, StreamInfo};
 use crate::copy::{configs, moves};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::tasks::{all, persist};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -76,12 +76,24 @@ impl Survey {
 
     /// Names the streams that do not move. Returns whether none stands in the way.
     pub(super) fn tell(&self, own: &Migration) -> bool {
+        if self
+            .movable
+            .iter()
+            .any(|it| configs::fence_of(&it.original).is_some())
+        {
+            let text =
+                "a cut-over was interrupted, so the old side is fenced until --cut-over or --abort";
+            own.report.warn(text);
+        }
         for name in &self.of_mqtt {
             let text = "stays behind. MQTT sessions and retained messages move only with a stop";
             own.report.tell_of("note", name, text);
         }
         for (name, why) in &self.blocked {
-            let text = format!("cannot move: {why}. Leave it out with --skip {name}");
+            let text = match own.choices.streams.is_empty() {
+                true => format!("cannot move: {why}. Leave it out with --skip {name}"),
+                false => format!("cannot move: {why}"),
+            };
             own.report.tell_of("blocked", name, text);
         }
         self.blocked.is_empty()
@@ -98,13 +110,13 @@ async fn check_new_side(own: &Migration) -> Result<()> {
         .map(|it| it.parse().unwrap_or(0));
     if release.lt([0, 5]) {
         let text = "the new side needs Trunkline 0.5 or later";
-        return Err(crate::failure::Failure::lasting(text));
+        return Err(Failure::lasting(text));
     }
     for side in [&own.sides.old, new] {
         // Without JetStream nothing listens, and no wait would change that.
         match side.order("INFO", &Value::Null).await {
-            Err(it) if it.to_string().contains("no responders") => {
-                return Err(it.at("JetStream is off, or the user is in another account"));
+            Err(it) if it.has_no_responders() => {
+                return Err(it.at("JetStream is off for this user, or has another domain"));
             }
             Err(it) if !it.is_passing => return Err(it),
             _ => {}
@@ -140,6 +152,13 @@ pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing>
                 false if is_own && !configs::takes_publishes(&original) => {
                     return Ok(Standing::Moved(Box::new(original)));
                 }
+                false if is_own => {
+                    return Ok(Standing::Blocked(format!(
+                        "it has moved before, and takes publishes on the old side again. The new side \
+                         lacks those that came since; the old stream ends at sequence {}",
+                        original.state.last_seq
+                    )));
+                }
                 false => return Ok(Standing::Blocked("it exists on the new side".to_owned())),
             }
         }
@@ -156,9 +175,7 @@ pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing>
             })),
         })
     };
-    standing
-        .await
-        .map_err(|failure: crate::failure::Failure| failure.at(name))
+    standing.await.map_err(|failure: Failure| failure.at(name))
 }
 
 /// Why any Trunkline would refuse the stream or one of its consumers.

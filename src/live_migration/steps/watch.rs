@@ -6,6 +6,7 @@
 
 use super::migration::{Interruption, Migration};
 use super::old_side;
+use super::origins::drained_origin;
 use crate::client::{StoredMessage, StreamInfo};
 use crate::copy::{MovedConsumer, configs};
 use crate::failure::{Failure, Result};
@@ -126,6 +127,24 @@ pub(super) async fn run(
     Ok(is_switched.get() && left_behind.get() == 0)
 }
 
+/// Refuses a command whose program is not there, while that still costs nothing.
+pub(super) fn check_switch(command: &str) -> Result<()> {
+    let program = command.split_whitespace().next().unwrap_or_default();
+    let is_plain = program
+        .chars()
+        .all(|it| it.is_alphanumeric() || "./_-".contains(it));
+    let mut shell = Command::new("sh");
+    let test = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
+    shell.args(["-c", test, "sh", if is_plain { program } else { "sh" }]);
+    match shell.stdout(Stdio::null()).status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err(Failure::lasting(format!(
+            "--switch: {program:?} is missing, or not executable"
+        ))),
+        Err(error) => Err(Failure::from(error).at("--switch needs sh")),
+    }
+}
+
 /// Its output goes to standard error, which scripts do not parse.
 fn begin_switch(command: &str) -> Result<Child> {
     let mut shell = Command::new("sh");
@@ -155,60 +174,57 @@ fn switch_result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
 }
 
 async fn look(own: &Migration, streams: &mut [Watched], left_behind: &Cell<u64>) -> Result<()> {
-    let old = &own.sides.old;
-    let listed = old.streams().await?;
-    let mut listed: BTreeMap<_, _> = listed
-        .into_iter()
-        .map(|it| (it.name().to_owned(), it))
-        .collect();
-    let present = streams.iter_mut().filter_map(|stream| {
-        stream.original = listed.remove(stream.original.name())?;
-        Some(stream)
+    let listed = own.sides.old.streams().await?.into_iter();
+    let mut listed: BTreeMap<_, _> = listed.map(|it| (it.name().to_owned(), it)).collect();
+    let each = streams.iter_mut().filter_map(|stream| {
+        let original = listed.remove(stream.original.name())?;
+        if configs::created(&original) != configs::created(&stream.original) {
+            let before = original.state.first_seq.saturating_sub(1);
+            (stream.moved_seq, stream.seen_seq) = (before, before);
+        }
+        stream.original = original;
+        Some(stream.look(own, left_behind))
     });
-    let each = present.map(
-        async |Watched {
-                   original,
-                   moved_seq,
-                   seen_seq,
-                   ..
-               }| {
-            let (name, is_open) = (original.name(), configs::takes_publishes(original));
-            if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
-                old_side::fence(old, original, Some(*moved_seq)).await?;
-            }
-            if is_open {
-                own.report.tell_of(
-                    "note",
-                    name,
-                    "was declared again on the old side, and is fenced again",
-                );
-            }
-            while *seen_seq < original.state.last_seq && !original.config.known.subjects.is_empty()
-            {
-                *seen_seq += 1;
-                let message = old
-                    .message(name, *seen_seq, false)
-                    .await
-                    .inspect_err(|_| *seen_seq -= 1)?;
-                let config = &original.config.known;
-                let makes_messages = config.has_origins() || config.allow_msg_ttl;
-                if message.as_ref().map_or(!makes_messages, is_of_client) {
-                    left_behind.set(left_behind.get() + 1);
-                    let subject = message.map(|it| it.subject);
-                    let place = subject
-                        .as_ref()
-                        .map_or_else(|| "and is gone".to_owned(), |it| format!("on {it}"));
-                    let text = format!(
-                        "{name}: message {seen_seq} has reached only the old side, {place}"
-                    );
-                    let fields = json!({ "stream": name, "seq": *seen_seq, "subject": subject });
-                    own.report.tell("left_behind", text, fields);
-                }
-            }
-            Ok(())
-        },
-    );
     all(each).await.map(drop)
+}
+
+impl Watched {
+    /// Puts the fence back, and names the messages that have come since the last look.
+    async fn look(&mut self, own: &Migration, left_behind: &Cell<u64>) -> Result<()> {
+        let (old, original) = (&own.sides.old, &self.original);
+        let (name, config) = (original.name(), &original.config.known);
+        let is_open = configs::takes_publishes(original);
+        if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
+            old_side::fence(old, original, Some(self.moved_seq)).await?;
+        }
+        if is_open {
+            own.report.tell_of(
+                "note",
+                name,
+                "was declared again on the old side, and is fenced again",
+            );
+        }
+        let last = original.state.last_seq;
+        let is_drained = self.seen_seq < last && drained_origin(own, original).await.is_some();
+        while self.seen_seq < last && (is_drained || !config.subjects.is_empty()) {
+            let sequence = self.seen_seq + 1;
+            let message = old.message(name, sequence, false).await?;
+            self.seen_seq = sequence;
+            let makes_messages = config.has_origins() || config.allow_msg_ttl;
+            if is_drained || message.as_ref().map_or(!makes_messages, is_of_client) {
+                left_behind.set(left_behind.get() + 1);
+                let subject = message.map(|it| it.subject);
+                let place = (subject.as_ref())
+                    .map_or_else(|| "and is gone".to_owned(), |it| format!("on {it}"));
+                let text =
+                    format!("{name}: message {sequence} has reached only the old side, {place}");
+                let fields = json!({ "stream": name, "seq": sequence, "subject": subject });
+                own.report.tell("left_behind", text, fields);
+            }
+        }
+        self.seen_seq = self.seen_seq.max(last);
+        Ok(())
+    }
 }
 
 fn is_of_client(message: &StoredMessage) -> bool {

@@ -146,3 +146,29 @@ fn an_ack_that_reaches_the_old_side_late_is_passed_on() {
         require(state["first_seq"] == 3, state)
     });
 }
+
+#[test]
+fn the_acks_from_before_a_reset_skip_nothing() {
+    let (pair, mut old) = start("limits", EXPLICIT);
+    let _follower = pair.follow();
+    work(&mut old, 20, &[]);
+    old.must("CONSUMER.RESET.S.C", r#"{"seq":17}"#);
+    work(&mut old, 4, &[("17", ""), ("18", ""), ("20", "")]);
+    pair.begin(&["--cut-over", "--ack-wait", "0s", "--watch", "300ms"])
+        .end(0);
+    let rest = rest_of(&mut pair.new.client());
+    assert!([17, 18, 20].iter().all(|it| rest.contains(it)), "{rest:?}");
+}
+
+#[test]
+fn what_a_consumer_gets_differently_is_named() {
+    let (pair, mut old) = start("limits", EXPLICIT);
+    old.fetch("S", "C", 4, PATIENCE);
+    old.add_consumer("S", "C", &format!(r#"{EXPLICIT},"filter_subject":"s.1""#));
+    let lasts = r#""deliver_policy":"last_per_subject","filter_subject":"s.*""#;
+    (0..3).for_each(|_| store(&mut old, "s.1", &[], "later"));
+    old.add_consumer("S", "LASTS", lasts);
+    let events = pair.cut_over();
+    events.assert_says("note", "2 messages that the consumer C had pending");
+    events.assert_says("note", "2 messages that the consumer LASTS gets too");
+}

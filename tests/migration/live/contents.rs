@@ -70,11 +70,8 @@ fn all_kinds_of_streams_move(minor: u32) {
 fn a_source_does_not_take_finished_jobs_again(minor: u32) {
     let (pair, mut old) = Pair::start_with(minor, "");
     add(&mut old, "O", json!({}));
-    add(
-        &mut old,
-        "JOBS",
-        json!({"retention": "workqueue", "sources": [{"name": "O"}]}),
-    );
+    let jobs = json!({"retention": "workqueue", "sources": [{"name": "O"}]});
+    add(&mut old, "JOBS", jobs.clone());
     old.add_consumer("JOBS", "W", r#""ack_policy":"explicit""#);
     store(&mut old, "O", &[], "0");
     await_count(&mut old, "JOBS", 1);
@@ -86,6 +83,7 @@ fn a_source_does_not_take_finished_jobs_again(minor: u32) {
     await_count(&mut old, "JOBS", 0);
     assert_eq!(pair.cut_over().named("note"), [&Value::Null; 0]);
     let mut new = pair.new.client();
+    add(&mut new, "JOBS", jobs);
     store(&mut new, "O", &[], "5");
     assert_eq!(new.fetch("JOBS", "W", 1, PATIENCE)[0].payload(), b"5");
 }
@@ -214,11 +212,12 @@ fn replicas_are_filled_through_a_failover() {
         json!({"subjects": ["s.*"], "num_replicas": 3}),
     );
     flood(&mut client, 6000, |number| format!("s.{}", number % 7));
-    client.must("STREAM.PURGE.S", r#"{"filter":"s.3"}"#);
     client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
     for message in client.fetch("S", "C", 5, PATIENCE) {
         client.ack(&message, "+ACK");
     }
+    // Only now, because the consumer's replica may apply a purge late.
+    client.must("STREAM.PURGE.S", r#"{"filter":"s.3"}"#);
     let (from, to) = (old[0].server().url(), new[0].server().url());
     let mut follower = Run::begin(&from, &to, &["--rate", "40KB"]);
     while follower.await_event("progress")["messages"].as_u64() < Some(100) {}
@@ -243,10 +242,7 @@ fn replicas_are_filled_through_a_failover() {
         require(info["cluster"]["leader"] == new[first].name, info)
     });
     assert_eq!(moved.state("S"), client.state("S"));
-    assert!(
-        moved.fetch("S", "C", 1, PATIENCE)[0]
-            .reply
-            .contains(".C.1.7.6.")
-    );
+    let next = moved.fetch("S", "C", 1, PATIENCE).remove(0).reply;
+    assert!(next.contains(".C.1.6.6."), "{next}");
     assert_eq!(moved.store("s.1", b"")["seq"], 6001);
 }

@@ -196,17 +196,17 @@ fn a_wrong_chunk_is_refused_and_the_next_session_goes_on() {
         (0, consumer("a.b"), "no name of a consumer"),
         (
             0,
-            [consumer("C"), append(6, "S")].concat(),
-            "before consumers",
-        ),
-        (
-            0,
             order(&json!({"source": {"key": "O > >", "position": 1}})),
             "no such source",
         ),
     ] {
         let answer = fill(&mut client, &[(number, &bytes)]).to_string();
         assert!(answer.contains(refusal), "{answer}");
+    }
+    let kept = order(&json!({"keep_consumers": ["A"]}));
+    for (records, count) in [(["A", "B", "A"].map(consumer).concat(), 2), (kept, 1)] {
+        fill(&mut client, &[(0, &records)]);
+        assert_eq!(client.state("S")["consumer_count"], count);
     }
     assert_eq!(fill(&mut client, &[(0, &append(6, "S"))])["messages"], 2);
     assert_eq!(client.state("S")["consumer_count"], 0);

@@ -65,6 +65,13 @@ impl Run {
         }
     }
 
+    fn signal(&self, name: &str) {
+        let status = Command::new("kill")
+            .args([name, &self.child.id().to_string()])
+            .status();
+        assert!(status.expect("kill runs").success());
+    }
+
     /// Waits for the end, which must have this code.
     #[track_caller]
     fn end(mut self, code: i32) -> Events {

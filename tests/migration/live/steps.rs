@@ -152,17 +152,11 @@ fn a_message_behind_a_removed_fence_is_named() {
     let before = config(&mut old);
     let mut run = pair.begin(&["--cut-over", "--watch", "5m", "--switch", "true"]);
     run.await_event("switched");
-    let is_noted = |it: &Value| it["config"]["metadata"].to_string().contains("last_seq");
-    await_info(&mut old, "S", is_noted);
-    let signal = |name: &str| {
-        let mut kill = std::process::Command::new("kill");
-        let status = kill.args([name, &run.child.id().to_string()]).status();
-        assert!(status.expect("kill runs").success());
-    };
-    signal("-STOP");
+    await_fence_with_its_sequence(&mut old);
+    run.signal("-STOP");
     old.must("STREAM.UPDATE.S", &before.to_string());
     store(&mut old, "s.late", &[], "stray");
-    signal("-CONT");
+    run.signal("-CONT");
     let stray = run.await_event("left_behind");
     assert_eq!(
         (&stray["seq"], &stray["subject"]),
@@ -182,6 +176,10 @@ fn a_message_behind_a_removed_fence_is_named() {
 #[test]
 fn a_failed_switch_gives_an_exit_code() {
     let (pair, _) = start();
+    let events = pair
+        .begin(&["--cut-over", "--switch", "./missing.sh now"])
+        .end(2);
+    events.assert_says("error", "is missing, or not executable");
     let events = pair
         .begin(&["--cut-over", "--switch", "echo no JSON; exit 3"])
         .end(1);
@@ -211,4 +209,35 @@ fn a_full_new_side_is_named_and_nothing_is_fenced() {
         .end(2)
         .assert_says("error", "insufficient memory");
     assert_eq!(old.store("S", b"")["seq"], 20_001);
+}
+
+#[test]
+fn no_cut_over_begins_while_an_old_source_would_drain_a_queue() {
+    let (pair, mut old) = Pair::start();
+    add(&mut old, "QUEUE", json!({"retention": "workqueue"}));
+    add(&mut old, "S", json!({"sources": [{"name": "QUEUE"}]}));
+    for step in ["--dry-run", "--cut-over"] {
+        let events = pair.begin(&[step, "--stream", "S"]).end(1);
+        events.assert_says("blocked", "S: cannot be cut over yet");
+    }
+    pair.cut_over();
+}
+
+#[test]
+fn the_messages_of_a_stream_that_is_created_anew_are_named() {
+    let (pair, mut old) = start();
+    let mut run = pair.begin(&["--cut-over", "--watch", "5m"]);
+    await_fence_with_its_sequence(&mut old);
+    run.signal("-STOP");
+    old.must("STREAM.DELETE.S", "");
+    add(&mut old, "S", json!({}));
+    store(&mut old, "S", &[], "stray");
+    run.signal("-CONT");
+    assert_eq!(run.await_event("left_behind")["seq"], 1);
+}
+
+fn await_fence_with_its_sequence(old: &mut ApiClient) {
+    await_info(old, "S", |it| {
+        it["config"]["metadata"].to_string().contains("last_seq")
+    });
 }

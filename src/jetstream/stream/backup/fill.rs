@@ -6,13 +6,13 @@
 //!
 //! Invariants
 //! - Records take effect in their order. A chunk that is missing or refused ends the session.
-//! - The stream has no consumer while its messages change.
+//! - The stream has no consumer while it takes messages. Otherwise consumers stay until they are
+//!   replaced, because the update that opens the stream may come from an earlier session's client.
 
 use super::restore::{check_consumer, check_subject, failure, lack_of_room, room_in};
 use super::{Backups, Transfers};
 use crate::api::{self, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
-use crate::config::Retention;
-use crate::consumer::config::{self, ConsumerConfig, DeliverPolicy};
+use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::consumer::{ArchivedProgress, ConsumerState, PortableProgress, Removal as Why};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
@@ -22,7 +22,7 @@ use crate::stream::follower::Follower;
 use crate::stream::scan::Unread;
 use crate::stream::sourcing::Sourcing;
 use crate::stream::{Publication, Quota, Request, Rest, Role, StreamEffect, StreamSubscription};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -38,8 +38,8 @@ pub(super) struct Fill {
     done: usize,
     /// The reply subject of each chunk that is not answered, and where it ends in `records`.
     owed: VecDeque<(Vec<u8>, usize)>,
-    /// The consumers of an earlier session are not all removed yet.
-    is_clearing: bool,
+    /// All consumers but these must go before the next record.
+    kept: Option<BTreeSet<String>>,
     /// Of the record at `done`, if that takes several slices.
     removal: Option<Purge>,
     found: Option<FoundMessages>,
@@ -84,7 +84,7 @@ impl Transfers<'_> {
             records: Vec::new(),
             done: 0,
             owed: VecDeque::new(),
-            is_clearing: true,
+            kept: None,
             removal: None,
             found: None,
             ends_at: self.core.time.now.after(IDLE_MAX),
@@ -174,8 +174,8 @@ impl Fill {
         let room = room_in(stream, quota) * u64::from(quota.has_index);
         let bytes_max = stream.log.bytes().saturating_add(room);
         while !target.follower.core.log.meter.has_reached(slice) {
-            if self.is_clearing {
-                self.is_clearing = target.remove_a_consumer();
+            if let Some(kept) = self.kept.take() {
+                self.kept = target.remove_a_consumer(&kept).then_some(kept);
                 continue;
             }
             let length = FillRecord::length(&self.records[self.done..]);
@@ -191,11 +191,33 @@ impl Fill {
             let rest = match FillRecord::read(record) {
                 Some(FillRecord::Order(order)) => {
                     stream.log.meter.count(record.len() * price::JSON_BYTE);
-                    self.found = target.obey(*order, record.len())?;
+                    match *order {
+                        FillOrder::KeepConsumers(names) => self.kept = Some(names),
+                        FillOrder::Consumer {
+                            config,
+                            created,
+                            progress,
+                        } => {
+                            target.add_consumer(*config, created, &progress, record.len())?;
+                        }
+                        FillOrder::Source { key, position } => target.set_source(key, position)?,
+                        FillOrder::Find {
+                            first,
+                            last,
+                            filters,
+                        } => {
+                            self.found = Some(find(stream, first, last, &filters)?);
+                        }
+                    }
                     Ok(Rest::Idle)
                 }
+                Some(FillRecord::Change(Change::Remove(first, last))) => {
+                    let new = || Purge::between(first, last);
+                    self.removal.get_or_insert_with(new).run(stream)
+                }
                 Some(_) if !stream.consumers.is_empty() => {
-                    return Err(failure("messages must come before consumers"));
+                    self.kept = Some(BTreeSet::new());
+                    continue;
                 }
                 Some(FillRecord::Change(Change::Append(sequence, message))) => {
                     target.append(sequence, message, bytes_max)?;
@@ -210,10 +232,6 @@ impl Fill {
                 }
                 Some(FillRecord::Change(Change::SkipTo(next, time))) => {
                     skip_to(stream, next, time).map(|()| Ok(Rest::Idle))?
-                }
-                Some(FillRecord::Change(Change::Remove(first, last))) => {
-                    let new = || Purge::between(first, last);
-                    self.removal.get_or_insert_with(new).run(stream)
                 }
                 _ => return Err(failure("a record cannot be read")),
             };
@@ -241,11 +259,16 @@ impl Fill {
 }
 
 impl FillTarget<'_> {
-    /// Returns whether there was one.
-    fn remove_a_consumer(&mut self) -> bool {
+    /// Returns whether there was one that is not kept.
+    fn remove_a_consumer(&mut self, kept: &BTreeSet<String>) -> bool {
         let stream = &mut *self.follower.core;
         stream.log.meter.count(price::STREAM_REQUEST);
-        let name = stream.consumers.names_after("").next().map(str::to_owned);
+        stream.log.meter.count(kept.len() * price::LOOK_UP);
+        let name = stream
+            .consumers
+            .names_after("")
+            .find(|it| !kept.contains(*it));
+        let name = name.map(str::to_owned);
         name.is_some_and(|name| Definitions::new(stream, self.watch).remove_consumer(&name))
     }
 
@@ -278,30 +301,16 @@ impl FillTarget<'_> {
         Ok(())
     }
 
-    /// `bytes` is the length of the order's record.
-    fn obey(&mut self, order: FillOrder, bytes: usize) -> Result<Option<FoundMessages>, ApiError> {
-        match order {
-            FillOrder::Consumer {
-                config,
-                created,
-                progress,
-            } => self.add_consumer(*config, created, &progress, bytes)?,
-            FillOrder::Source { key, position } => {
-                let mut sources = self.follower.core.config.sources.iter();
-                if !sources.any(|it| it.key() == key) || position >= CHOSEN_SEQUENCE_MAX {
-                    return Err(failure("the stream has no such source"));
-                }
-                (self.sourcing.get_or_insert_default()).set_position(key, position);
-            }
-            FillOrder::Find {
-                first,
-                last,
-                filters,
-            } => return find(self.follower.core, first, last, &filters).map(Some),
+    fn set_source(&mut self, key: String, position: Sequence) -> Result<(), ApiError> {
+        let mut sources = self.follower.core.config.sources.iter();
+        if !sources.any(|it| it.key() == key) || position >= CHOSEN_SEQUENCE_MAX {
+            return Err(failure("the stream has no such source"));
         }
-        Ok(None)
+        (self.sourcing.get_or_insert_default()).set_position(key, position);
+        Ok(())
     }
 
+    /// `bytes` is the length of its record.
     fn add_consumer(
         &mut self,
         mut config: ConsumerConfig,
@@ -311,19 +320,11 @@ impl FillTarget<'_> {
     ) -> Result<(), ApiError> {
         let stream = &mut *self.follower.core;
         let name = config.name.clone();
-        if stream.consumers.get(&name).is_some() {
-            return Err(failure(format_args!("consumer {name:?} comes twice")));
-        }
         if config.num_replicas > stream.config.num_replicas {
             config.num_replicas = 0;
         }
         check_consumer(stream, &name, &mut config, bytes)?;
         stream.check_key_order(&config)?;
-        if stream.config.retention == Retention::WorkQueue {
-            let others = stream.consumers.iter().map(|it| it.config());
-            let workers = others.filter(|it| it.is_worker());
-            config::check_work_queue(&config, workers, &stream.log.meter)?;
-        }
         let seconds = stream.time.wall / 1_000_000_000;
         let state = progress.within(stream.state().last, &config, seconds);
         // Such a consumer was created on an empty stream. To find its start now would skip messages.
@@ -335,7 +336,9 @@ impl FillTarget<'_> {
             let start = PortableProgress::default().to_state(&config, seconds);
             ConsumerState::read(&start).ok().filter(|_| is_at_start)
         });
-        Definitions::new(stream, self.watch).add_restored(config, created, state.as_ref());
+        let mut definitions = Definitions::new(stream, self.watch);
+        definitions.remove_consumer(&name);
+        definitions.add_restored(config, created, state.as_ref());
         stream.consumers.start(&name);
         Ok(())
     }
