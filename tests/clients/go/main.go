@@ -6,7 +6,7 @@
 // one behaviour and not the rest. Prints `ok` or `FAIL` per behaviour and a total; exits 1 if
 // anything failed. The suites of the other languages beside this one have the same behaviours under
 // the same names; the last five in the list are only here. With --streaming, the behaviours are those
-// of stan.go.
+// of stan.go. `suite --application URL` runs the application of application.go instead.
 package main
 
 import (
@@ -86,6 +86,10 @@ func must(err error) { check(err == nil, "%v", err) }
 
 func main() {
 	suite, behaviours, command := "go", behaviours, os.Args[1:]
+	if len(command) == 2 && command[0] == "--application" {
+		runApplication(command[1])
+		return
+	}
 	if len(command) > 0 && command[0] == "--streaming" {
 		suite, behaviours, command = "stango", streamingBehaviours, command[1:]
 	}
