@@ -73,10 +73,10 @@ impl Report {
     pub(crate) fn warn(&self, trouble: impl ToString) {
         let (mut shown, text) = (self.warnings.borrow_mut(), trouble.to_string());
         shown.retain(|_, at| at.elapsed() < WARNING_EVERY);
-        if !shown.contains_key(&text) {
+        shown.entry(text).or_insert_with_key(|text| {
             self.tell("warning", format!("Warning: {text}"), json!({}));
-            shown.insert(text, Instant::now());
-        }
+            Instant::now()
+        });
     }
 
     /// Returns the exit code.

@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     has_outgoing: Notify,
     handlers: RefCell<BTreeMap<u64, Handler>>,
     /// Each with its subject.
-    requests: RefCell<BTreeMap<u64, (String, oneshot::Sender<Result<Vec<u8>>>)>>,
+    requests: RefCell<BTreeMap<u64, (String, ReplySender)>>,
     pings: RefCell<VecDeque<oneshot::Sender<()>>>,
     /// The text of the last `-ERR`.
     pub(crate) refusal: RefCell<String>,
@@ -40,6 +40,8 @@ pub(crate) struct Connection {
     end: RefCell<Option<Failure>>,
     has_ended: Notify,
 }
+
+type ReplySender = oneshot::Sender<Result<Vec<u8>>>;
 
 /// It may publish, but must neither subscribe nor drop a [`Subscription`].
 type Handler = Box<dyn FnMut(&Connection, &Delivery<'_>)>;

@@ -23,6 +23,7 @@ use reader::Reader;
 use serde_json::{Value, json};
 use session::Session;
 use std::cell::Cell;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
@@ -78,6 +79,8 @@ const DOUBT_MAX: Duration = Duration::from_secs(5);
 const TURN: Duration = Duration::from_secs(1);
 /// While a copy has more messages than its original, they are compared so often.
 const COMPARE_EVERY: Duration = Duration::from_secs(10);
+/// With a limited rate, one read may spend the bytes of so much time.
+const CREDIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(100);
 
 impl Sides {
     pub(crate) fn new(old: Side, new: Side, keeps_placement: bool, rate: Option<u64>) -> Sides {
@@ -98,11 +101,20 @@ impl Sides {
         let before = self.copied.get();
         self.copied.set((before.0 + messages, before.1 + bytes));
         if let Some(rate) = self.rate.get() {
-            let earliest = Instant::now() - Duration::from_millis(100);
+            let earliest = Instant::now() - *CREDIT.end();
             let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
             self.paid_at.set(self.paid_at.get().max(earliest) + price);
             sleep_until(self.paid_at.get()).await;
         }
+    }
+
+    /// The bytes that the next read may bring. Small reads delay the old side's clients least, and
+    /// the credit makes them as large as a slow round trip needs.
+    fn allowance(&self) -> u64 {
+        let credit = self.paid_at.get().elapsed();
+        let micros = credit.clamp(*CREDIT.start(), *CREDIT.end()).subsec_micros();
+        let bytes = |rate: u64| rate.saturating_mul(micros.into()) / 1_000_000;
+        self.rate.get().map_or(u64::MAX, bytes)
     }
 
     pub(crate) async fn delete_copy(&self, name: &str) -> Result<()> {

@@ -138,7 +138,7 @@ async fn remove_surplus_of_subjects(
                     let message = sides.old.message(name, *sequence, false).await?;
                     Ok(message.is_none().then_some(*sequence))
                 };
-                let gone = tasks::all(asked.iter().map(|it| is_gone(it))).await?;
+                let gone = tasks::all(asked.iter().map(is_gone)).await?;
                 let gone: Vec<u64> = gone.into_iter().flatten().collect();
                 surplus = surplus.saturating_sub(gone.len() as u64);
                 remove(session, &gone);

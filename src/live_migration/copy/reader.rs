@@ -124,8 +124,7 @@ impl Reader {
     ) -> Result<Batch> {
         let usual = original.state.bytes / original.state.messages.max(1);
         let bytes = usual.max(self.message_bytes) + OVERHEAD_BYTES;
-        let budget = sides.rate.get().map_or(u64::MAX, |rate| rate / 20);
-        let count = (self.batch_bytes.min(budget) / bytes).clamp(1, last - first + 1);
+        let count = (self.batch_bytes.min(sides.allowance()) / bytes).clamp(1, last - first + 1);
         let mut batch = Batch {
             last: first - 1,
             replaces,

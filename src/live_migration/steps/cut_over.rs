@@ -336,12 +336,8 @@ async fn finish(
         sleep(LOOK_EVERY).await;
     };
     copy.observe(earlier.clone());
-    let origin = earlier
-        .config
-        .known
-        .mirror
-        .as_ref()
-        .and(origins::local_origins(&earlier).next());
+    let is_mirror = earlier.config.known.mirror.is_some();
+    let origin = origins::local_origins(&earlier).find(|_| is_mirror);
     match origin.and_then(|it| finished.get(it)) {
         // An origin with sources of its own may have gone on, and a mirror must not be ahead.
         Some(end) => {

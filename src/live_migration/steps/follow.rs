@@ -168,7 +168,8 @@ impl<'a> Follower<'a> {
             false
         });
         let are_level = side_by_side(WIDTH, turns).await;
-        failure.take().map_or(Ok(!are_level.contains(&false)), Err)
+        let is_level = !are_level.contains(&false);
+        failure.take().map_or(Ok(is_level), Err)
     }
 
     /// Learns which streams the old side has now, and how far they are.

@@ -50,7 +50,7 @@ pub(super) async fn take_over<'a>(
         }
         Ok(())
     };
-    all(streams.map(|stream| take(stream))).await.map(drop)
+    all(streams.map(take)).await.map(drop)
 }
 
 impl Listener {
