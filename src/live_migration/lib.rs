@@ -10,7 +10,7 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `failure`, `report`, `tasks` | errors; what the user sees; repeating and running side by side |
+//! | `failure`, `report`, `tasks` | errors; what the user sees; retries and concurrency |
 //! | `client` | connections, logins and the JetStream API of one side |
 //! | `arguments` | the command line |
 //! | `copy` | one stream: reads it, writes it, proves the two equal, and moves its consumers |
@@ -18,7 +18,7 @@
 //!
 //! Invariants
 //! - It has no state of its own that matters. How far a stream is, its two configurations say: the
-//!   new one is marked as filling, and the old one as fenced. So any run goes on where another ended.
+//!   new one is marked as filling, and the old one as fenced. So a run goes on where another ended.
 //! - On the old side it changes only subjects and pauses, from the cut-over on.
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.

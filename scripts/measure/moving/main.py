@@ -4,6 +4,10 @@
   publish  a compressed and two encrypted streams, beside a plain one
   stores   `store import` and `store export`, beside `cp -r` and `sync`
   beside   the latency of core messages, with and without backups
+  live     a live migration, beside a mirror between two nats-servers
+  queue    the same for a work queue, alone
+  fence    the time from its fence to the first acknowledgement on Trunkline
+  old      the latency of the old side's publishes while it is copied
 
 Rivals take turns. Each figure is a median with its range, followed by the median and range of the
 rounds' ratios to the first rival. docs/reference/performance.md has the method.
@@ -16,6 +20,7 @@ import os
 import signal
 import sys
 
+import live
 import stores
 import streams
 from wire import BATCH, Failure, batches
@@ -25,6 +30,10 @@ PARTS = {
     "publish": streams.publish,
     "stores": stores.stores,
     "beside": streams.beside,
+    "live": live.copies,
+    "queue": live.queue,
+    "fence": live.fences,
+    "old": live.old_side,
 }
 
 

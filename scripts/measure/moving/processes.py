@@ -86,10 +86,10 @@ class Server:
 
 
 @contextlib.contextmanager
-def started(binary: str, store: Path, jetstream: str = "") -> Iterator[Server]:
-    """A server on a store that outlives it. `jetstream` is more text for that block of settings."""
+def started(binary: str, store: Path, jetstream: str = "", more: str = "") -> Iterator[Server]:
+    """A server on a store that outlives it. `jetstream` is text for that block, and `more` for the rest."""
     with scratch() as folder:
-        settings = 'listen: "127.0.0.1:-1"\nports_file_dir: "."\nping_interval: "24h"\n'
+        settings = 'listen: "127.0.0.1:-1"\nports_file_dir: "."\nping_interval: "24h"\n' + more + "\n"
         (folder / "conf").write_text(f'{settings}jetstream {{\nstore_dir: "{store}"\n{jetstream}\n}}\n')
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen([binary, "-c", "conf"], cwd=folder, stderr=log)

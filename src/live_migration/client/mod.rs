@@ -1,6 +1,6 @@
 //! A NATS client for one side of a migration.
 //!
-//! The official client would not do: it parses headers into a map, and a copy must keep their bytes.
+//! The official client would not do: it parses headers into a map, and a copy needs their bytes.
 //!
 //! | file | what it has |
 //! |---|---|

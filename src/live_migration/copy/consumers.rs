@@ -22,7 +22,7 @@ use trunkline_jetstream::consumer::{
 #[derive(Debug)]
 pub(crate) struct MovedConsumer {
     pub(crate) name: String,
-    /// Its pending messages for which no ack was seen. An earlier ack may be of an earlier delivery.
+    /// Its pending messages whose ack was not seen. An earlier ack may be of an earlier delivery.
     pub(crate) pending: Vec<u64>,
     /// The last message that the original had delivered.
     pub(crate) delivered: u64,

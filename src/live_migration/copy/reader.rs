@@ -1,8 +1,8 @@
 //! Reads the messages of an original, as records for its copy. *Hot path* of a migration.
 //!
 //! Many messages come through an ephemeral consumer, if the stream has limits retention. In a work
-//! queue or an interest stream, a consumer would take or hold messages, so those are read with gets.
-//! So are a few messages, for which a consumer does not pay.
+//! queue or an interest stream, a consumer would take or hold messages, so those are read with
+//! gets. So are a few messages, for which a consumer does not pay.
 //!
 //! Invariant: only the original's leader can say that no message is left. A consumer may run on a
 //! follower that is behind.
@@ -113,7 +113,7 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Reads at least the first sequence of a range. Only with `is_bulk` it may read beyond the last.
+    /// Reads at least the first sequence of a range. With `is_bulk` it may read beyond the last.
     pub(super) async fn read(
         &mut self,
         sides: &Sides,

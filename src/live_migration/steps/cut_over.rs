@@ -2,8 +2,8 @@
 //!
 //! Invariants
 //! - No copy opens before all are proven equal to their fenced originals.
-//! - A failure before that is undone, so that the old side serves again. The fence of a stream whose
-//!   copy may be open is never removed.
+//! - A failure before that is undone, so that the old side serves again. The fence of a stream
+//!   whose copy may be open is never removed.
 //! - Consumers are read before messages. A job that is finished in between is then gone from the
 //!   copy, and not left in it for ever.
 
@@ -389,8 +389,8 @@ async fn check_origins(
     all(each).await.map(drop)
 }
 
-/// Lets the old side serve again. Unless this run `is_fresh`, an earlier one has set fences, and may
-/// have asked to open copies.
+/// Lets the old side serve again. Unless this run `is_fresh`, an earlier one has set fences, and
+/// may have asked to open copies.
 async fn undo(follower: &Follower<'_>, is_fresh: bool, failure: Failure) -> Failure {
     let sides = &follower.own.sides;
     let undone = async {

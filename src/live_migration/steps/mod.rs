@@ -6,7 +6,7 @@
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
 //! | `follow` | copies, and keeps up with the old side |
 //! | `old_side` | pauses, fences, and undoes both |
-//! | `cut_over`, `origins` | finishes and opens the copies; what mirrors and sources need for that |
+//! | `cut_over`, `origins` | finishes and opens the copies; what mirrors and sources need |
 //! | `watch` | reports what reaches the old streams afterwards |
 //! | `takeover` | a later run takes streams over from an earlier one |
 //! | `abort` | gives the old side back |

@@ -146,7 +146,7 @@ fn is_quiet(info: &SourceInfo) -> bool {
     u64::try_from(info.active).is_ok_and(|it| Duration::from_nanos(it) >= QUIET)
 }
 
-/// It has heard of its origin since that has ended, had nothing left then, and has been quiet since.
+/// It has heard of its origin since that has ended, had nothing left then, and is still quiet.
 fn is_level(info: &SourceInfo, since: Duration) -> bool {
     let silence = u64::try_from(info.active).map(Duration::from_nanos);
     info.lag == 0 && silence.is_ok_and(|it| (QUIET..since).contains(&it))

@@ -1,7 +1,7 @@
 //! A later run takes streams over from an earlier one, with the acks which that has seen.
 //!
 //! The earlier run only lets go. It does nothing for the later one, so no message can make it fence
-//! a stream or run a command. The subjects are those of a restore, for which a user needs the right.
+//! a stream or run a command. The subjects are those of a restore, so they need its permission.
 
 use super::migration::Migration;
 use crate::client::{Connection, Delivery, Subscription};

@@ -327,7 +327,7 @@ impl FillTarget<'_> {
         stream.check_key_order(&config)?;
         let seconds = stream.time.wall / 1_000_000_000;
         let state = progress.within(stream.state().last, &config, seconds);
-        // Such a consumer was created on an empty stream. To find its start now would skip messages.
+        // Such a consumer was created on an empty stream. A new start would skip messages.
         let is_at_start = !matches!(
             config.deliver_policy,
             DeliverPolicy::ByStartSequence | DeliverPolicy::ByStartTime

@@ -131,7 +131,7 @@ impl Parser<'_, '_> {
     }
 
     /// An include lies beside the file that names it. If that file is a link, and nothing lies
-    /// beside the link, it may lie beside the target. A container engine puts a file that is mounted
+    /// beside the link, it may lie beside the target. A container engine puts a file mounted
     /// at a link in the place of the target, so the server cannot tell which path its user meant.
     fn locate_include(&self, name: &str) -> String {
         let surroundings = self.reading.surroundings;
