@@ -100,10 +100,10 @@ fn every_request_needs_a_grant_on_its_own_stream() {
             !names_stream,
             "{request}"
         );
-        let is_restore = request.starts_with("STREAM.RESTORE");
+        let is_unchecked = request.starts_with("STREAM.RESTORE") || request == "STREAM.FILL.S";
         assert_eq!(
             is_allowed(&format!("stream:S:{ALL}"), &request, body),
-            !is_restore,
+            !is_unchecked,
             "{request}"
         );
         let is_for_writers = !names_stream || request == "STREAM.INFO.S";
