@@ -1,4 +1,4 @@
-//! What the user sees: sentences and a progress bar, or one JSON object a line.
+//! The command's output: sentences and a progress bar, or one JSON object a line.
 
 use crate::failure::Failure;
 use serde_json::{Value, json};

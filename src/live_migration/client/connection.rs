@@ -24,7 +24,7 @@ use trunkline_protocols::protocol::message::write_tail;
 
 pub(crate) struct Connection {
     pub(crate) info: ServerInfo,
-    /// What its reply subjects begin with.
+    /// The prefix of its reply subjects.
     inbox: String,
     next_number: Cell<u64>,
     outgoing: RefCell<Vec<u8>>,

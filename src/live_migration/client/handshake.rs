@@ -13,7 +13,7 @@ use trunkline_base::go_text::go_error;
 pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
 
-/// What a server says of itself in its first `INFO`.
+/// The fields of a server's first `INFO`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ServerInfo {

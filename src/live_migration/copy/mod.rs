@@ -39,7 +39,7 @@ pub(crate) use proof::Proof;
 pub(crate) use reader::{bytes_a_second, uses_consumer};
 pub(crate) use session::room_for;
 
-/// What all copies share.
+/// The two sides, and the limits on rate and memory that all copies share.
 pub(crate) struct Sides {
     pub(crate) old: Side,
     pub(crate) new: Side,

@@ -71,7 +71,7 @@ pub(super) const FEW: u64 = 256;
 pub(super) const GETS_MAX: u32 = 256;
 const GET_BYTES: u64 = 32 << 10;
 const BATCH_BYTES: std::ops::RangeInclusive<u64> = 32 << 10..=4 << 20;
-/// What a message takes on the wire beside its own bytes.
+/// The protocol overhead of one message.
 const OVERHEAD_BYTES: u64 = 100;
 /// The old side deletes a consumer that has not been used for twice this time.
 const IDLE_MAX: Duration = Duration::from_secs(10);

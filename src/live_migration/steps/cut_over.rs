@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// What the cut-over knows of a stream beside its copy.
+/// The state of one stream's consumers and sources during the cut-over.
 #[derive(Default)]
 struct Closing {
     /// As last read.

@@ -38,7 +38,7 @@ use trunkline_base::clock::Now;
 pub(super) use fill::FillTarget;
 pub(super) use restore::RestoreProgress;
 
-/// What a stream has while a snapshot, its restore or its filling is under way.
+/// The state of a stream's running snapshots, restore and fill session.
 #[derive(Debug, Default)]
 pub(super) struct Backups {
     snapshots: BTreeMap<u8, Snapshot>,

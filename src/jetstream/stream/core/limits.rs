@@ -30,7 +30,7 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// The same limits, which remove nothing if `is_suspended`.
+    /// Turns removals off if `is_suspended`.
     #[inline]
     pub(super) fn suspended(mut self, is_suspended: bool) -> Limits<'a> {
         self.may_remove &= !is_suspended;
