@@ -63,7 +63,7 @@ pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, 
         return Ok(builder.with_no_client_auth());
     };
     let key = PrivateKeyDer::from_pem_slice(&read(path)?);
-    let key = key.map_err(|_| format!("{} has no private key", path.display()))?;
+    let key = key.map_err(|_| format!("{} has no unencrypted private key", path.display()))?;
     let config = builder.with_client_auth_cert(certificates(chain, read)?, key);
     config.map_err(|error| format!("the key in {} cannot be used: {error}", path.display()))
 }
