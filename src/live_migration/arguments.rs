@@ -101,11 +101,17 @@ impl Arguments {
     }
 }
 
-/// A stray word may be a URL with a password, so it is not repeated.
+/// A stray word may be a key or a URL with a password, so it is not repeated.
 fn mistake(error: &clap::Error) -> Failure {
     let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    if error.kind() == ErrorKind::UnknownArgument && word.is_none_or(|it| !it.starts_with('-')) {
-        return Failure::lasting("an argument has no flag before it; see --help");
+    match word.filter(|_| error.kind() == ErrorKind::UnknownArgument) {
+        Some(word) if word.starts_with("---") => {
+            return Failure::lasting("give the name of a file, and not what is in it");
+        }
+        Some(word) if !word.starts_with('-') => {
+            return Failure::lasting("an argument has no flag before it; see --help");
+        }
+        _ => {}
     }
     let text = error.to_string();
     let sentences = text.split("Usage:").next().unwrap_or_default();

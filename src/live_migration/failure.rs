@@ -75,6 +75,11 @@ impl Failure {
         self.code == error.err_code
     }
 
+    /// A disk is full, or a limit of the server or the account is reached.
+    pub(crate) fn is_lack_of_room(&self) -> bool {
+        self.is(&errors::STORAGE_RESOURCES_EXCEEDED) || self.is(&errors::MEMORY_RESOURCES_EXCEEDED)
+    }
+
     /// Says where it has happened.
     #[must_use]
     pub(crate) fn at(mut self, place: impl fmt::Display) -> Failure {

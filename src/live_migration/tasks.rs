@@ -1,6 +1,7 @@
 //! Repeats a step, and runs steps side by side.
 
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
+use crate::report::Report;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use std::pin::pin;
@@ -9,6 +10,8 @@ use tokio::time::{Instant, sleep};
 
 /// A step is given up when it has failed for so long. An election of nats-server takes up to 10 s.
 const PATIENCE: Duration = Duration::from_secs(45);
+/// Failures that pass sooner are not worth a warning.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Repeats a step until it succeeds, or fails for a reason that lasts.
 pub(crate) async fn persist<T>(mut step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
@@ -23,6 +26,21 @@ pub(crate) async fn persist<T>(mut step: impl AsyncFnMut() -> Result<T>) -> Resu
         sleep(pause).await;
         pause = (pause * 2).min(Duration::from_millis(500));
     }
+}
+
+/// [`persist`] for a step that the user waits for. `state` begins its warnings.
+pub(crate) async fn persist_aloud<T>(
+    report: &Report,
+    state: &str,
+    mut step: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
+    let began = Instant::now();
+    let warn = |failure: &Failure| {
+        if failure.is_passing && began.elapsed() > SILENCE_MAX {
+            report.warn(failure.clone().at(state));
+        }
+    };
+    persist(async || step().await.inspect_err(warn)).await
 }
 
 /// Runs up to `width` of the steps at a time. All of them end, also if one fails, because a step

@@ -61,7 +61,8 @@ const ORDERS: &[(&str, &[&str])] = &[
         "live_migration",
         &[
             "failure",
-            "report tasks",
+            "report",
+            "tasks",
             "client",
             "arguments copy",
             "steps",

@@ -62,6 +62,7 @@ pub(super) struct Address {
 impl Settings {
     /// `name` is that of a context, or the path of its file.
     pub(crate) fn of_context(name: &str) -> Result<Settings> {
+        check_is_name(name)?;
         let folder = std::env::var("XDG_CONFIG_HOME").unwrap_or_default();
         let folder = if folder.is_empty() {
             "~/.config"
@@ -125,6 +126,10 @@ impl Endpoint {
             let address = Address::read(place.trim_end_matches('/'));
             addresses
                 .push(address.ok_or_else(|| Failure::lasting("a URL needs HOST or HOST:PORT"))?);
+        }
+        let own = &settings;
+        for name in [&own.creds, &own.nkey, &own.cert, &own.key, &own.ca] {
+            check_is_name(name)?;
         }
         if settings.cert.is_empty() != settings.key.is_empty() {
             return Err(Failure::lasting("give both a certificate and its key"));
@@ -238,6 +243,18 @@ impl fmt::Display for Address {
 impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(&self.addresses).finish()
+    }
+}
+
+/// Errors show the names of files, so a secret must not be taken for one.
+fn check_is_name(text: &str) -> Result<()> {
+    let is_seed = KeyPair::from_seed(text.trim()).is_ok();
+    let is_jwt = text.starts_with("eyJ") && text.split('.').count() == 3;
+    match is_seed || is_jwt || ["://", "\n", "-----"].iter().any(|it| text.contains(it)) {
+        true => Err(Failure::lasting(
+            "a key, credentials or a URL stand where the name of a file or a context must",
+        )),
+        false => Ok(()),
     }
 }
 

@@ -30,6 +30,11 @@ pub(crate) struct ServerInfo {
 
 const LINE_BYTES_MAX: usize = 64 << 10;
 
+/// Compares a version with a major and a minor number.
+pub(crate) fn is_at_least(version: &str, wanted: [u32; 2]) -> bool {
+    (version.split('.').map(|it| it.parse().unwrap_or(0))).ge(wanted)
+}
+
 pub(super) async fn log_in(
     endpoint: &Endpoint,
     address: &Address,
@@ -38,7 +43,8 @@ pub(super) async fn log_in(
     plain.set_nodelay(true)?;
     let mut socket: Box<dyn Socket> = Box::new(plain);
     if endpoint.is_tls_first() {
-        socket = secure(socket, endpoint, address).await?;
+        let secured = secure(socket, endpoint, address).await;
+        socket = secured.map_err(|it| it.at("tlsfirst, which the server must have too"))?;
     }
     let line = read_line(&mut socket).await?;
     let info = line.strip_prefix("INFO ").map(serde_json::from_str);

@@ -20,6 +20,8 @@ pub(crate) struct StreamInfo {
     pub(crate) sources: Vec<SourceInfo>,
     /// Of the subjects that match the request's filter.
     pub(crate) total: usize,
+    /// The server's time of day.
+    pub(crate) ts: Time,
 }
 
 /// A configuration as the server has written it, and as Trunkline understands it.

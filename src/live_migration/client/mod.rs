@@ -18,5 +18,6 @@ mod side;
 
 pub(crate) use connection::{Connection, Delivery, PendingReply, Subscription};
 pub(crate) use endpoint::{Endpoint, Settings};
+pub(crate) use handshake::is_at_least;
 pub(crate) use infos::{ConsumerInfo, SourceInfo, StoredMessage, StreamInfo};
 pub(crate) use side::{Side, read_answer};

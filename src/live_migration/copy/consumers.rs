@@ -8,9 +8,10 @@
 use super::acks::{ConsumerAcks, StreamAcks};
 use super::session::Session;
 use super::{Sides, StreamCopy};
-use crate::client::ConsumerInfo;
+use crate::client::{ConsumerInfo, StreamInfo};
 use crate::failure::Result;
 use crate::tasks::wall_nanos;
+use serde_json::Value;
 use trunkline_jetstream::api::{FillOrder, FillRecord};
 use trunkline_jetstream::config::set_required_level;
 use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -40,6 +41,12 @@ pub(crate) struct Differences {
     pub(crate) superseded: u64,
 }
 
+/// The new side's time of day, by which the waits for acks end. This machine's may be wrong.
+#[derive(Clone, Copy, Default)]
+struct NewClock {
+    nanos_ahead: i64,
+}
+
 const SECOND: u64 = 1_000_000_000;
 /// With more pending messages than these, a consumer goes back to the first one beyond them.
 const PENDING_MAX: std::ops::RangeInclusive<u64> = 10_000..=200_000;
@@ -63,6 +70,10 @@ impl StreamCopy {
         consumers: &[ConsumerInfo],
         acks: &StreamAcks,
     ) -> Result<Vec<MovedConsumer>> {
+        let mut clock = NewClock::default();
+        if consumers.iter().any(|it| it.num_ack_pending > 0) {
+            clock = NewClock::of(&sides.new.stream_with(self.name(), &Value::Null).await?);
+        }
         let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
         let names = consumers.iter().map(|it| it.name.clone()).collect();
         session.write(&FillRecord::Order(Box::new(FillOrder::KeepConsumers(
@@ -70,7 +81,8 @@ impl StreamCopy {
         ))));
         for consumer in consumers {
             let acks = acks.of(&consumer.name);
-            let (progress, mut differences) = progress_of(&mut session, consumer, acks).await?;
+            let (progress, mut differences) =
+                progress_of(&mut session, consumer, acks, clock).await?;
             differences.superseded = count_superseded(&mut session, consumer).await?;
             let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
             let mut config = Box::new(consumer.config.known.clone());
@@ -95,6 +107,20 @@ impl StreamCopy {
     }
 }
 
+impl NewClock {
+    /// `copy` has just come from the new side.
+    fn of(copy: &StreamInfo) -> NewClock {
+        NewClock {
+            nanos_ahead: copy.ts.nanos().saturating_sub_unsigned(wall_nanos()),
+        }
+    }
+
+    /// What it shows at this time of ours.
+    fn at(self, nanos: u64) -> u64 {
+        nanos.saturating_add_signed(self.nanos_ahead)
+    }
+}
+
 /// The API does not show which messages such a consumer has yet to leave out.
 async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Result<u64> {
     let config = &consumer.config.known;
@@ -114,6 +140,7 @@ async fn progress_of(
     session: &mut Session,
     consumer: &ConsumerInfo,
     acks: Option<&ConsumerAcks>,
+    clock: NewClock,
 ) -> Result<(PortableProgress, Differences)> {
     let (config, known) = (&consumer.config.known, consumer.num_ack_pending);
     let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| Progress {
@@ -167,11 +194,11 @@ async fn progress_of(
     let ack_wait = u64::try_from(config.ack_wait.0).unwrap_or(0);
     for (sequence, consumer_sequence) in pending.into_iter().zip(floor.consumer_sequence + 1..) {
         let delay = acks.and_then(|it| it.delay(sequence));
-        let delayed = delay.map(|it| it.until.saturating_sub(ack_wait).div_ceil(SECOND));
+        let delayed = delay.map(|it| clock.at(it.until).saturating_sub(ack_wait).div_ceil(SECOND));
         let own = PortablePending {
             consumer_sequence,
             deliveries: delay.map_or(1, |it| u32::try_from(it.deliveries).unwrap_or(1)),
-            since_seconds: delayed.unwrap_or_else(|| wall_nanos() / SECOND),
+            since_seconds: delayed.unwrap_or_else(|| clock.at(wall_nanos()) / SECOND),
         };
         progress.pending.insert(sequence, own);
     }

@@ -37,7 +37,7 @@ pub(crate) use acks::{Acks, StreamAcks};
 pub(crate) use consumers::{MovedConsumer, is_feed, moves};
 pub(crate) use proof::Proof;
 pub(crate) use reader::{bytes_a_second, uses_consumer};
-pub(crate) use session::room_for;
+pub(crate) use session::{PROBE_NAME, probe};
 
 /// The two sides, and the limits on rate and memory that all copies share.
 pub(crate) struct Sides {

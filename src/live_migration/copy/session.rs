@@ -1,6 +1,6 @@
 //! The client's end of a session of `STREAM.FILL`. *Hot path* of a migration.
 
-use crate::client::{Connection, PendingReply, Side, read_answer};
+use crate::client::{Connection, PendingReply, Side, StreamInfo, read_answer};
 use crate::failure::{Failure, Result};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -118,12 +118,19 @@ impl Session {
     }
 }
 
-/// The bytes that one stream could have on the new side. Only a stream's leader knows that, so this
-/// creates an empty one for a moment.
-pub(crate) async fn room_for(new: &Side, storage: Storage, replicas: i64) -> Result<u64> {
-    const NAME: &str = "TRUNKLINE_MIGRATE_PROBE";
+/// What only a stream's leader can say about the new side.
+pub(crate) struct Probe {
+    /// The bytes that one stream could have.
+    pub(crate) room: u64,
+    pub(crate) stream: StreamInfo,
+}
+
+pub(crate) const PROBE_NAME: &str = "TRUNKLINE_MIGRATE_PROBE";
+
+/// Creates an empty stream for a moment.
+pub(crate) async fn probe(new: &Side, storage: Storage, replicas: i64) -> Result<Probe> {
     let config = StreamConfig {
-        name: NAME.to_owned(),
+        name: PROBE_NAME.to_owned(),
         storage,
         num_replicas: replicas,
         // An account may demand a limit.
@@ -131,17 +138,18 @@ pub(crate) async fn room_for(new: &Side, storage: Storage, replicas: i64) -> Res
         metadata: [(FILLING_KEY.to_owned(), "2000-01-01T00:00:00Z".to_owned())].into(),
         ..StreamConfig::default()
     };
-    let deletion = format!("STREAM.DELETE.{NAME}");
-    if (new.stream(NAME).await?).is_some_and(|it| it.config.known.is_filling()) {
+    let deletion = format!("STREAM.DELETE.{PROBE_NAME}");
+    if (new.stream(PROBE_NAME).await?).is_some_and(|it| it.config.known.is_filling()) {
         new.order(&deletion, &Value::Null).await?;
     }
-    new.order(&format!("STREAM.CREATE.{NAME}"), &json!(config))
-        .await?;
+    let creation = format!("STREAM.CREATE.{PROBE_NAME}");
+    let stream = new.ask(&creation, &json!(config)).await?;
     let room = async {
-        let mut session = Session::begin(new, NAME).await?;
+        let mut session = Session::begin(new, PROBE_NAME).await?;
         session.send_chunk(b"");
         session.finish().await.map(|()| session.state.room)
     };
     let room = room.await;
-    new.order(&deletion, &Value::Null).await.and(room)
+    new.order(&deletion, &Value::Null).await?;
+    room.map(|room| Probe { room, stream })
 }

@@ -4,49 +4,76 @@
 
 use super::migration::Migration;
 use super::old_side::put_back;
+use super::survey::unfinished_copies;
 use super::takeover::take_over;
 use crate::arguments::Choices;
 use crate::client::Side;
 use crate::copy::configs;
 use crate::failure::Result;
 use crate::report::{Report, counted};
-use crate::tasks::{all, persist};
+use crate::tasks::{all, persist, persist_aloud};
 use serde_json::json;
+use std::collections::BTreeSet;
 
 pub(super) async fn run(own: &Migration) -> Result<bool> {
-    let (sides, names) = (&own.sides, chosen(&own.sides.old, &own.choices).await?);
+    let names = chosen(&own.sides.old, &own.choices).await?;
+    let advice = "the old side is not put back. If the new side is out of reach and has not opened, \
+                  leave out --to";
+    let deleted = delete_copies(own, &names).await;
+    let Some(copies) = deleted.map_err(|it| it.at(advice))? else {
+        return Ok(false);
+    };
+    let streams = put_back(&own.sides.old, names.iter()).await?;
+    tell(&own.report, streams, copies);
+    Ok(true)
+}
+
+/// Returns their number, or `None` if one is open.
+async fn delete_copies(own: &Migration, originals: &[String]) -> Result<Option<usize>> {
+    let (sides, mut copies, mut is_too_late) = (&own.sides, Vec::new(), false);
+    let mut names: BTreeSet<_> = unfinished_copies(own).await?.into_iter().collect();
+    names.retain(|name| own.choices.selects(name));
+    names.extend(originals.iter().cloned());
     let pairs = names.iter().map(|name| {
-        persist(async move || {
-            Ok(sides
-                .old
-                .stream(name)
-                .await?
-                .zip(sides.new.stream(name).await?))
+        persist_aloud(&own.report, "waiting", async move || {
+            Ok((sides.old.stream(name).await?, sides.new.stream(name).await?))
         })
     });
-    let (mut copies, mut is_too_late) = (Vec::new(), false);
-    for (original, copy) in all(pairs).await?.into_iter().flatten() {
-        if copy.created != configs::created(&original) {
-        } else if copy.config.known.is_filling() {
-            copies.push(copy.name().to_owned());
-        } else if !configs::takes_publishes(&original) {
-            let text = "is open on the new side, and may have new messages there. Finish with \
-                        --cut-over, leave it out with --skip, or delete it there to give those up";
-            own.report.tell_of("blocked", copy.name(), text);
-            is_too_late = true;
+    for (original, copy) in all(pairs).await? {
+        let Some(copy) = copy else { continue };
+        let (name, is_filling) = (copy.name(), copy.config.known.is_filling());
+        match original {
+            None if !is_filling => {}
+            None if own.choices.streams.contains(name) => copies.push(name.to_owned()),
+            // It may have the last of its messages, or come from other servers.
+            None => {
+                let text = format!(
+                    "its unfinished copy stays, because the old side lacks the stream. Delete it \
+                     with --abort --stream {name}"
+                );
+                own.report.tell_of("note", name, text);
+            }
+            Some(original) if copy.created != configs::created(&original) => {}
+            Some(_) if is_filling => copies.push(name.to_owned()),
+            Some(original) if configs::takes_publishes(&original) => {}
+            Some(_) => {
+                let text = "is open on the new side, and may have new messages there. Finish with \
+                            --cut-over, leave it out with --skip, or delete it there to give those up";
+                own.report.tell_of("blocked", name, text);
+                is_too_late = true;
+            }
         }
     }
     if is_too_late {
-        return Ok(false);
+        return Ok(None);
     }
     take_over(own, copies.iter().map(String::as_str)).await?;
-    all(copies
-        .iter()
-        .map(|name| persist(async move || sides.delete_copy(name).await)))
-    .await?;
-    let streams = put_back(&sides.old, names.iter()).await?;
-    tell(&own.report, streams, copies.len());
-    Ok(true)
+    let each = copies.iter().map(|name| {
+        persist_aloud(&own.report, "waiting", async move || {
+            sides.delete_copy(name).await
+        })
+    });
+    Ok(Some(all(each).await?.len()))
 }
 
 /// For a new side that is out of reach. Only the user can know that it has not opened.

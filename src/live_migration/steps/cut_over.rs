@@ -10,13 +10,13 @@
 use super::follow::Follower;
 use super::migration::{Interruption, Migration};
 use super::origins::{self, Finished};
-use super::survey::Survey;
+use super::survey::{Survey, tell_of_clocks};
 use super::{old_side, watch};
 use crate::client::{ConsumerInfo, StreamInfo};
 use crate::copy::{MovedConsumer, Proof, StreamAcks, StreamCopy, configs, is_feed};
 use crate::failure::{Failure, Result};
-use crate::report::{count, counted};
-use crate::tasks::{all, persist, wall_nanos};
+use crate::report::{Report, count, counted};
+use crate::tasks::{all, persist, persist_aloud, wall_nanos};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,6 +30,14 @@ struct Closing {
     moved: Vec<MovedConsumer>,
     /// The origins of sources whose positions are not certain.
     uncertain: Vec<String>,
+}
+
+/// The streams of a cut-over. Both maps have the same keys.
+struct Streams<'a> {
+    copies: &'a mut BTreeMap<String, StreamCopy>,
+    closings: BTreeMap<String, Closing>,
+    report: &'a Report,
+    interruption: &'a Interruption,
 }
 
 /// A round that copies all within this time shows that the lag is small.
@@ -65,7 +73,8 @@ pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<
     };
     for group in &groups {
         let each = group.iter().map(async |name| {
-            let opened = persist(async || follower.copies[name].open(&own.sides).await).await;
+            let open = async || follower.copies[name].open(&own.sides).await;
+            let opened = persist_aloud(&own.report, "the opening waits", open).await;
             opened.map_err(|it| {
                 it.at(name)
                     .at("the old side stays fenced; run --cut-over again")
@@ -116,7 +125,7 @@ async fn prepare(own: &Migration) -> Result<Option<Follower<'_>>> {
             Err(failure) if failure.is_passing => own.report.warn(failure),
             Err(failure) => return Err(failure),
             Ok(_) => {
-                // Streams and consumers may have come while it was copying.
+                // Streams and consumers may have come or gone while it was copying.
                 let survey = Survey::take(own).await?;
                 if !survey.blocked.is_empty() {
                     survey.tell(own);
@@ -126,13 +135,16 @@ async fn prepare(own: &Migration) -> Result<Option<Follower<'_>>> {
                 if let Some(name) = taken.first() {
                     return Err(Failure::lasting("another run has taken over").at(name));
                 }
-                if !origins::tell_of_drained(own, &survey.movable).await {
+                let movable = || survey.movable.iter();
+                let answers = movable().filter_map(|it| Some((it.copy.as_ref()?, &it.original)));
+                if !tell_of_clocks(own, answers)
+                    || !origins::tell_of_drained(own, &survey.movable).await
+                {
                     return Ok(None);
                 }
-                if survey
-                    .movable
-                    .iter()
-                    .all(|it| follower.copies.contains_key(it.original.name()))
+                let is_followed = |name: &str| follower.copies.contains_key(name);
+                if movable().all(|it| is_followed(it.original.name()))
+                    && !survey.orphans.iter().any(|name| is_followed(name))
                 {
                     return Ok(Some(follower));
                 }
@@ -162,102 +174,80 @@ async fn close(
     interruption: &Interruption,
 ) -> Result<(BTreeMap<String, Closing>, Instant)> {
     let (own, copies) = (follower.own, &mut follower.copies);
-    let mut closings: BTreeMap<_, _> = copies
-        .keys()
-        .map(|it| (it.clone(), Closing::default()))
-        .collect();
-    own.report.tell(
-        "pausing",
-        "Pausing the consumers of the old side",
-        json!({}),
-    );
+    let closings = copies.keys().map(|it| (it.clone(), Closing::default()));
+    let mut streams = Streams {
+        closings: closings.collect(),
+        copies,
+        report: &own.report,
+        interruption,
+    };
+    let text = "Pausing the consumers of the old side";
+    own.report.tell("pausing", text, json!({}));
     let until = Instant::now() + own.choices.ack_wait;
     // First all are paused. Then they wait for their acks together.
-    for waits in [false, true] {
-        for_each(
-            copies,
-            &mut closings,
-            None,
-            interruption,
-            async |copy, closing| {
-                let waits = waits && old_side::can_pause(&own.sides.old);
-                let until = if waits { until } else { Instant::now() };
-                read_consumers(own, copy.name(), closing, until, true)
-                    .await
-                    .map(drop)
-            },
-        )
-        .await?;
+    for waits in [false, old_side::can_pause(&own.sides.old)] {
+        let pause = async |copy: &mut StreamCopy, closing: &mut Closing| {
+            let until = if waits { until } else { Instant::now() };
+            let acks = read_consumers(own, copy.name(), closing, until, true).await;
+            acks.map(drop)
+        };
+        streams.for_each(None, pause).await?;
     }
-    for_each(
-        copies,
-        &mut closings,
-        None,
-        interruption,
-        async |copy, _| {
-            copy.observe(own.sides.old.stream_with(copy.name(), &Value::Null).await?);
-            copy.copy_to(&own.sides, copy.original.state.last_seq, None)
-                .await
-        },
-    )
-    .await?;
+    let catch_up = async |copy: &mut StreamCopy, _: &mut Closing| {
+        copy.observe(own.sides.old.stream_with(copy.name(), &Value::Null).await?);
+        let last = copy.original.state.last_seq;
+        copy.copy_to(&own.sides, last, None).await
+    };
+    streams.for_each(None, catch_up).await?;
     own.report
         .tell("fencing", "Fencing the old streams", json!({}));
     let fenced_at = Instant::now();
-    for_each(
-        copies,
-        &mut closings,
-        None,
-        interruption,
-        async |copy, _| fence(own, copy).await,
-    )
-    .await?;
+    let fenced = streams.for_each(None, async |copy, _| fence(own, copy).await);
+    fenced.await?;
     let mut finished = Finished::new();
     for group in groups {
         let since = Instant::now();
-        for_each(
-            copies,
-            &mut closings,
-            Some(group),
-            interruption,
-            async |copy, closing| finish(own, copy, closing, &finished, since).await,
-        )
-        .await?;
-        finished.extend(
-            group
-                .iter()
-                .map(|name| (name.clone(), copies[name].state.last_seq)),
-        );
+        let ended = streams.for_each(Some(group), async |copy, closing| {
+            finish(own, copy, closing, &finished, since).await
+        });
+        ended.await?;
+        let end = |name: &String| (name.clone(), streams.copies[name].state.last_seq);
+        finished.extend(group.iter().map(end));
     }
-    check_origins(own, copies, &finished).await?;
-    interruption.check().map(|()| (closings, fenced_at))
+    check_origins(own, streams.copies, &finished).await?;
+    interruption.check().map(|()| (streams.closings, fenced_at))
 }
 
-/// Persists in a step for each stream of a group, or for all.
-async fn for_each(
-    copies: &mut BTreeMap<String, StreamCopy>,
-    closings: &mut BTreeMap<String, Closing>,
-    group: Option<&[String]>,
-    interruption: &Interruption,
-    step: impl AsyncFn(&mut StreamCopy, &mut Closing) -> Result<()>,
-) -> Result<()> {
-    let (step, has_failed) = (&step, &std::cell::Cell::new(false));
-    let streams = copies.iter_mut().zip(closings.values_mut());
-    let streams =
-        streams.filter(|((name, _), _)| group.is_none_or(|it| it.binary_search(name).is_ok()));
-    let each = streams.map(async |((name, copy), closing)| {
-        let result = persist(async || {
-            interruption.check()?;
-            match copy.is_void {
-                _ if has_failed.get() => Ok(()),
-                Some(why) => Err(Failure::lasting(why)),
-                None => step(copy, closing).await,
-            }
+impl Streams<'_> {
+    /// Persists in a step for each stream of a group, or for all.
+    async fn for_each(
+        &mut self,
+        group: Option<&[String]>,
+        step: impl AsyncFn(&mut StreamCopy, &mut Closing) -> Result<()>,
+    ) -> Result<()> {
+        let (report, interruption) = (self.report, self.interruption);
+        let (step, has_failed) = (&step, &std::cell::Cell::new(false));
+        let streams = self.copies.iter_mut().zip(self.closings.values_mut());
+        let streams =
+            streams.filter(|((name, _), _)| group.is_none_or(|it| it.binary_search(name).is_ok()));
+        let each = streams.map(async |((name, copy), closing)| {
+            let result = persist_aloud(
+                report,
+                "the cut-over waits, and Ctrl-C undoes it",
+                async || {
+                    interruption.check()?;
+                    match copy.is_void {
+                        _ if has_failed.get() => Ok(()),
+                        Some(why) => Err(Failure::lasting(why)),
+                        None => step(copy, closing).await,
+                    }
+                },
+            );
+            let result = result.await.inspect_err(|_| has_failed.set(true));
+            result.map_err(|it| it.at(name))
         });
-        let result = result.await.inspect_err(|_| has_failed.set(true));
-        result.map_err(|it| it.at(name))
-    });
-    all(each).await.map(drop)
+        all(each).await.map(drop)
+    }
 }
 
 /// Pauses a stream's consumers, and reads them until they are as at the last reading. With

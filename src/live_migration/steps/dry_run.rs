@@ -3,9 +3,9 @@
 use super::migration::Migration;
 use super::old_side::can_pause;
 use super::origins::tell_of_drained;
-use super::survey::{Movable, Survey};
+use super::survey::{Movable, Survey, tell_of_clocks};
 use crate::client::{Connection, Delivery};
-use crate::copy::{bytes_a_second, configs, is_feed, moves, room_for, uses_consumer};
+use crate::copy::{bytes_a_second, configs, is_feed, moves, probe, uses_consumer};
 use crate::failure::Result;
 use crate::report::{bytes, counted};
 use crate::tasks::persist;
@@ -68,6 +68,7 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
     for storage in [Storage::File, Storage::Memory] {
         is_clear &= check_room(own, &survey.movable, storage).await?;
     }
+    is_clear &= check_clocks(own, &survey.movable).await?;
     let seconds = estimate_seconds(own, &survey.movable).await?;
     let verdict = match is_clear {
         true => "Nothing stands in the way",
@@ -254,8 +255,8 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
         );
         Ok(false)
     };
-    let room = match persist(async || room_for(&own.sides.new, storage, replicas).await).await {
-        Ok(room) => room,
+    let room = match persist(async || probe(&own.sides.new, storage, replicas).await).await {
+        Ok(probe) => probe.room,
         Err(failure) => {
             let replicas = counted(replicas, "replica");
             return block(format!(
@@ -295,6 +296,23 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
         own.report.tell("note", text, json!({ "storage": kind }));
     }
     Ok(true)
+}
+
+/// Returns whether the clocks allow a cut-over.
+async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
+    let Some(first) = streams.first().map(|it| &it.original) else {
+        return Ok(true);
+    };
+    let wanted = configs::of_copy(first, &own.sides);
+    // `check_room` has said why the new side takes no stream.
+    let Ok(probe) = probe(&own.sides.new, wanted.storage, wanted.num_replicas).await else {
+        return Ok(true);
+    };
+    let original = persist(async || own.sides.old.stream(first.name()).await).await?;
+    Ok(tell_of_clocks(
+        own,
+        original.iter().map(|it| (&probe.stream, it)),
+    ))
 }
 
 /// From a short reading of the largest stream, for each of the two ways to read.

@@ -47,14 +47,22 @@ pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<
         }
         let mut has_caught_up = false;
         while !follower.is_relieved() {
-            if follower.round_with_progress().await? {
-                if !std::mem::replace(&mut has_caught_up, true) {
+            match follower.round_with_progress().await {
+                Ok(false) => continue,
+                Ok(true) if has_caught_up => {}
+                Ok(true) => {
+                    has_caught_up = true;
                     let text = "The copies have caught up, and follow. Run the command with \
                                 --cut-over when you are ready";
                     own.report.tell("following", text, json!({}));
                 }
-                sleep(ROUND_PAUSE).await;
+                // If it ended, it would miss the acks until someone has made room.
+                Err(failure) if failure.is_lack_of_room() => {
+                    own.report.warn(failure.at("waiting for room"));
+                }
+                Err(failure) => return Err(failure),
             }
+            sleep(ROUND_PAUSE).await;
         }
         own.report
             .tell("done", "Another run has taken over", json!({}));
@@ -201,7 +209,7 @@ impl<'a> Follower<'a> {
                 None => {
                     own.sides.delete_copy(name).await?;
                     self.copies.remove(name);
-                    let text = "was deleted on the old side, and so is its copy";
+                    let text = "the old side has lost or deleted it, so its copy is deleted";
                     own.report.tell_of("note", name, text);
                 }
             }
@@ -224,7 +232,7 @@ impl<'a> Follower<'a> {
         }
         match standing_of(self.own, name).await? {
             Standing::Movable(stream) => self.adopt(stream.original),
-            Standing::Absent => {}
+            Standing::Absent | Standing::Orphan => {}
             Standing::Moved(_) => drop(self.ignored.insert(name.to_owned())),
             Standing::Blocked(why) => {
                 self.own

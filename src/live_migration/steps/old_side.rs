@@ -1,6 +1,6 @@
 //! The only changes that a migration makes on the old side: pauses and fences, and their undoing.
 
-use crate::client::{ConsumerInfo, Side, StreamInfo};
+use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
 use crate::copy::{configs, is_feed, moves};
 use crate::failure::{Result, unless_absent};
 use crate::tasks::{all, persist};
@@ -16,8 +16,7 @@ const BARRIER: &[u8] = b"NATS/1.0\r\nNats-Expected-Last-Sequence: 46116860184273
 const QUIET: Duration = Duration::from_millis(500);
 
 pub(super) fn can_pause(old: &Side) -> bool {
-    let version = old.server.version.split('.');
-    version.map(|it| it.parse().unwrap_or(0)).ge([2, 11])
+    is_at_least(&old.server.version, [2, 11])
 }
 
 fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {

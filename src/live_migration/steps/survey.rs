@@ -1,12 +1,14 @@
 //! Which streams of the old side can move, have moved, or cannot.
 
 use super::migration::Migration;
-use crate::client::{ConsumerInfo, StreamInfo};
-use crate::copy::{configs, moves};
+use crate::client::{ConsumerInfo, StreamInfo, is_at_least};
+use crate::copy::{PROBE_NAME, configs, moves};
 use crate::failure::{Failure, Result};
-use crate::tasks::{all, persist};
-use serde_json::Value;
+use crate::tasks::{all, persist, persist_aloud};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
 use trunkline_jetstream::consumer::config::{self as consumers, Surroundings};
 use trunkline_jetstream::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
@@ -19,6 +21,8 @@ pub(super) struct Survey {
     pub(super) moved: Vec<StreamInfo>,
     /// Each name with the reason.
     pub(super) blocked: Vec<(String, String)>,
+    /// The old side has lost or deleted them, and the new side has their unfinished copies.
+    pub(super) orphans: Vec<String>,
     /// Those of MQTT sessions, which Trunkline keeps in another form.
     pub(super) of_mqtt: Vec<String>,
 }
@@ -26,7 +30,7 @@ pub(super) struct Survey {
 pub(super) struct Movable {
     pub(super) original: StreamInfo,
     pub(super) consumers: Vec<ConsumerInfo>,
-    /// What an earlier run has made.
+    /// What an earlier run has made. It was read before the original.
     pub(super) copy: Option<StreamInfo>,
 }
 
@@ -34,9 +38,14 @@ pub(super) enum Standing {
     Movable(Box<Movable>),
     Moved(Box<StreamInfo>),
     Blocked(String),
+    /// Only its unfinished copy is left.
+    Orphan,
     /// The old side does not have it.
     Absent,
 }
+
+/// The new side's clock may be so far ahead of the old side's.
+const CLOCK_LEAD_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn is_of_mqtt(stream: &str) -> bool {
     stream.starts_with("$MQTT_")
@@ -48,6 +57,7 @@ impl Survey {
         let mut names: BTreeSet<String> =
             persist(async || own.sides.old.stream_names().await).await?;
         names.extend(own.choices.streams.iter().cloned());
+        names.extend(unfinished_copies(own).await?);
         let mut survey = Survey::default();
         for name in own.choices.skipped.difference(&names) {
             own.report.warn(format!(
@@ -65,6 +75,7 @@ impl Survey {
                 Standing::Movable(movable) => survey.movable.push(*movable),
                 Standing::Moved(original) => survey.moved.push(*original),
                 Standing::Blocked(why) => survey.blocked.push((name, why)),
+                Standing::Orphan => survey.orphans.push(name),
                 Standing::Absent if own.choices.streams.contains(&name) => {
                     (survey.blocked).push((name, "the old side has no such stream".to_owned()));
                 }
@@ -96,19 +107,51 @@ impl Survey {
             };
             own.report.tell_of("blocked", name, text);
         }
-        self.blocked.is_empty()
+        for name in &self.orphans {
+            let text = format!(
+                "the old side has lost or deleted it, and only its unfinished copy is left. Delete \
+                 that with --abort --stream {name}, or keep it with --skip {name}"
+            );
+            own.report.tell_of("blocked", name, text);
+        }
+        self.blocked.is_empty() && self.orphans.is_empty()
     }
+}
+
+/// The streams of the new side that any migration fills.
+pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
+    let mut streams = persist_aloud(&own.report, "waiting", async || {
+        own.sides.new.streams().await
+    })
+    .await?;
+    streams.retain(|it| it.config.known.is_filling() && it.name() != PROBE_NAME);
+    Ok(streams.iter().map(|it| it.name().to_owned()).collect())
+}
+
+/// Returns whether the clocks allow a cut-over. Each pair has an answer of the new side and a later
+/// one of the old side, so a slow link cannot look like a clock that is ahead.
+pub(super) fn tell_of_clocks<'a>(
+    own: &Migration,
+    answers: impl Iterator<Item = (&'a StreamInfo, &'a StreamInfo)>,
+) -> bool {
+    let answers = answers.filter(|(_, old)| !old.ts.is_zero());
+    let nanos = answers.map(|(new, old)| new.ts.nanos().saturating_sub(old.ts.nanos()));
+    let lead = Duration::from_nanos(u64::try_from(nanos.max().unwrap_or(0)).unwrap_or(0));
+    if lead > CLOCK_LEAD_MAX {
+        let text = format!(
+            "The new side's clock is {} ahead of the old side's, so the messages would expire early, \
+             and their ids too. Correct the clock that is wrong",
+            GoDuration(Duration::from_secs(lead.as_secs())),
+        );
+        own.report.tell("blocked", text, json!({}));
+    }
+    lead <= CLOCK_LEAD_MAX
 }
 
 /// Fails unless the new side has JetStream for this user, and knows the request that fills.
 async fn check_new_side(own: &Migration) -> Result<()> {
     let new = &own.sides.new;
-    let release = new
-        .server
-        .trunkline
-        .split('.')
-        .map(|it| it.parse().unwrap_or(0));
-    if release.lt([0, 5]) {
+    if !is_at_least(&new.server.trunkline, [0, 5]) {
         let text = "the new side needs Trunkline 0.5 or later";
         return Err(Failure::lasting(text));
     }
@@ -136,10 +179,13 @@ async fn check_new_side(own: &Migration) -> Result<()> {
 
 pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing> {
     let standing = async {
-        let Some(original) = own.sides.old.stream(name).await? else {
-            return Ok(Standing::Absent);
-        };
         let copy = own.sides.new.stream(name).await?;
+        let Some(original) = own.sides.old.stream(name).await? else {
+            return Ok(match copy {
+                Some(copy) if copy.config.known.is_filling() => Standing::Orphan,
+                _ => Standing::Absent,
+            });
+        };
         if let Some(copy) = &copy {
             let is_own = copy.created == configs::created(&original);
             match copy.config.known.is_filling() {

@@ -50,6 +50,24 @@ fn a_context_with_tls_and_an_nkey_logs_in() {
 }
 
 #[test]
+fn a_secret_in_the_place_of_a_file_is_not_shown() {
+    let user = KeyPair::new_user();
+    let (seed, creds) = (user.seed().expect("a seed"), credentials("a.b.c", &user));
+    let server = StoringServer::start(trunkline());
+    let url = server.server().url();
+    for words in [
+        &["--from-nkey", &seed][..],
+        &["--from-creds", &creds],
+        &[&format!("--to-creds={creds}")],
+        &["--from-context", &format!("tls://me:{seed}@host")],
+    ] {
+        let events = Run::begin(&url, &url, words).end(2);
+        assert!(!format!("{events:?}").contains(&seed));
+        events.assert_says("error", "the name of a file");
+    }
+}
+
+#[test]
 fn creds_log_in() {
     let (operator, user) = (KeyPair::new_operator(), KeyPair::new_user());
     let (account, system) = (KeyPair::new_account(), KeyPair::new_account());

@@ -1,6 +1,7 @@
 //! `trunkline migrate --from --to` moves streams from real nats-servers that keep running.
 //! `scripts/soak/live-migration` does so under applications, with kills and a narrow link.
 
+mod bad_days;
 mod consumers;
 mod contents;
 mod filling;
