@@ -211,12 +211,16 @@ fn replicas_are_filled_through_a_failover() {
         "S",
         json!({"subjects": ["s.*"], "num_replicas": 3}),
     );
+    // Until the leader's interest has come over the route, publishes are dropped.
+    eventually("the stream refuses a publish", || {
+        let answer = client.request("s.0", &["Nats-Expected-Last-Sequence: 9"], b"");
+        require(answer.status().is_none(), "no responders")
+    });
     flood(&mut client, 6000, |number| format!("s.{}", number % 7));
     client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
     for message in client.fetch("S", "C", 5, PATIENCE) {
         client.ack(&message, "+ACK");
     }
-    // Only now, because the consumer's replica may apply a purge late.
     client.must("STREAM.PURGE.S", r#"{"filter":"s.3"}"#);
     let (from, to) = (old[0].server().url(), new[0].server().url());
     let mut follower = Run::begin(&from, &to, &["--rate", "40KB"]);
