@@ -114,6 +114,28 @@ fn damage_is_told_and_costs_what_it_hits() {
     }
 }
 
+/// Only the head of the newest segment says how long the one before it is.
+#[test]
+fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
+    let mut run = Run::new(1);
+    for (bytes_max, batches) in [(1000, 30), (1 << 20, 3)] {
+        run.log.set_segment_bytes_max(bytes_max);
+        for _ in 0..batches {
+            run.store_any();
+            run.write_batch(&mut [0; 3]);
+        }
+    }
+    run.disk.kill();
+    let mut segments = run.log.segments.iter().rev();
+    let [newest, older] = [(); 2].map(|()| segments.next().expect("a segment"));
+    let files = [older.number(), newest.number()];
+    run.disk.flip_at(files[0], older.content.end() as usize - 1);
+    run.disk.flip_at(files[1], 0);
+    assert_eq!(run.recover_what_is_there(), [0; 0]);
+    let damaged: Vec<_> = run.report.damaged.iter().map(|it| it.0).collect();
+    assert_eq!(damaged, files);
+}
+
 /// Another program has written records with valid checksums. The log opens, and takes messages.
 #[test]
 fn no_number_in_a_record_does_harm() {

@@ -73,6 +73,8 @@ pub struct Opening {
     is_copy: bool,
     /// The segments without a head, each with the first sequence that a record of it names.
     headless: BTreeMap<FileNumber, Option<Sequence>>,
+    /// The newest of them that an earlier pass has found behind all heads; 0 if none.
+    headless_end: FileNumber,
     /// The present segment has damage.
     is_damaged: bool,
     /// What the last clean stop has written.
@@ -210,6 +212,7 @@ impl Opening {
             next_before_head: None,
             is_copy: false,
             headless: BTreeMap::new(),
+            headless_end: FileNumber(0),
             is_damaged: false,
             end_mark: None,
             has_end_mark_file: false,

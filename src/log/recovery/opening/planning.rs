@@ -54,7 +54,7 @@ impl Opening {
                         false => marked.map_or(0, |marked| marked.length),
                     },
                     head,
-                    is_followed: later.is_some(),
+                    is_followed: later.is_some() || *number < self.headless_end,
                     is_headless_end,
                     resumed: None,
                     known: match head {

@@ -65,6 +65,9 @@ impl Opening {
             }
             return self.read_next();
         };
+        if file.is_headless_end && self.log.is_some() && file.number > self.headless_end {
+            return self.begin_again_before(file.number);
+        }
         let start = file.resumed.unwrap_or(HEAD_BYTES);
         let mut scan = Scan::new([file.read_from(), start, file.bytes], salt, file.known)
             .followed(file.is_followed)
@@ -90,6 +93,15 @@ impl Opening {
             done: start as usize,
         });
         Step::More
+    }
+
+    /// A file without a head has turned out to be a segment. The one before it was read as the
+    /// last, where a damaged batch looks torn, so all is read again.
+    fn begin_again_before(&mut self, headless_end: FileNumber) -> Step {
+        let quarantined = std::mem::take(&mut self.report.quarantined);
+        let step = self.begin_again();
+        (self.headless_end, self.report.quarantined) = (headless_end, quarantined);
+        step
     }
 
     fn begin_segment(&mut self, file: &File, salt: Salt) {
