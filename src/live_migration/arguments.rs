@@ -104,14 +104,14 @@ impl Arguments {
 /// A stray word may be a key or a URL with a password, so it is not repeated.
 fn mistake(error: &clap::Error) -> Failure {
     let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    match word.filter(|_| error.kind() == ErrorKind::UnknownArgument) {
-        Some(word) if word.starts_with("---") => {
-            return Failure::lasting("give the name of a file, and not what is in it");
-        }
-        Some(word) if !word.starts_with('-') => {
-            return Failure::lasting("an argument has no flag before it; see --help");
-        }
-        _ => {}
+    let (word, is_unknown) = (
+        word.unwrap_or_default(),
+        error.kind() == ErrorKind::UnknownArgument,
+    );
+    if is_unknown && word.starts_with("---") {
+        return Failure::lasting("give the name of a file, and not what is in it");
+    } else if is_unknown && !word.starts_with('-') {
+        return Failure::lasting("an argument has no flag before it; see --help");
     }
     let text = error.to_string();
     let sentences = text.split("Usage:").next().unwrap_or_default();
