@@ -115,7 +115,7 @@ impl NewClock {
         }
     }
 
-    /// What it shows at this time of ours.
+    /// Converts this machine's time of day to the new side's.
     fn at(self, nanos: u64) -> u64 {
         nanos.saturating_add_signed(self.nanos_ahead)
     }

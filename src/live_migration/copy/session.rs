@@ -118,7 +118,7 @@ impl Session {
     }
 }
 
-/// What only a stream's leader can say about the new side.
+/// The new side's room and time of day, which only the leader of a stream reports.
 pub(crate) struct Probe {
     /// The bytes that one stream could have.
     pub(crate) room: u64,

@@ -56,7 +56,7 @@ pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<
                                 --cut-over when you are ready";
                     own.report.tell("following", text, json!({}));
                 }
-                // If it ended, it would miss the acks until someone has made room.
+                // The follower keeps running, so that it sees the acks while the new side is full.
                 Err(failure) if failure.is_lack_of_room() => {
                     own.report.warn(failure.at("waiting for room"));
                 }

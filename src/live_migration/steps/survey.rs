@@ -30,7 +30,7 @@ pub(super) struct Survey {
 pub(super) struct Movable {
     pub(super) original: StreamInfo,
     pub(super) consumers: Vec<ConsumerInfo>,
-    /// What an earlier run has made. It was read before the original.
+    /// The unfinished copy on the new side, as read just before the original.
     pub(super) copy: Option<StreamInfo>,
 }
 
