@@ -65,10 +65,14 @@ fn direct_gets_avoid_a_server_that_hangs() {
     client.until("STREAM.INFO.S", EMPTY, |info| {
         (list(&info["cluster"]["replicas"]).iter()).any(|it| it["offline"] == true)
     });
-    // The routes take over the verdict a moment later.
-    let answers = (0..60).map(|_| client.request("$JS.API.DIRECT.GET.S.S.k", &[], ""));
-    let failed = answers.filter(|it| it.status().is_some()).count();
-    assert!(failed <= 2, "{failed} of 60 gets have failed");
+    // A route takes over the verdict at its next look, and then answers the get that it has carried
+    // meanwhile with 503.
+    let answers = (0..60).map(|_| {
+        let reply = client.begin("$JS.API.DIRECT.GET.S.S.k", &[], "");
+        client.answer(&reply, client.patience()).expect("an answer")
+    });
+    let failed: Vec<_> = answers.filter_map(|it| it.status()).collect();
+    assert!(matches!(failed[..], [] | [503]), "{failed:?} in 60 gets");
     cluster[hung].signal("CONT");
 }
 
