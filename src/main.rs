@@ -48,10 +48,11 @@ fn main() -> ExitCode {
         }
         Action::Doctor {
             shards,
+            memory_limit,
             pin,
             io,
             store,
-        } => doctor::run(shards, pin, io, store.as_deref()),
+        } => doctor::run(shards, memory_limit, pin, io, store.as_deref()),
         Action::Store(words) => {
             let say = &mut |line: &str| show_line(line);
             let program = &identity.program;

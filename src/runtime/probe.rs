@@ -35,8 +35,8 @@ pub struct Diagnosis {
 
 /// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
 /// is good.
-pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Diagnosis {
-    let (shards, _) = cores::shard_count(shards, None);
+pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: Io) -> Diagnosis {
+    let (shards, why_fewer) = cores::shard_count(shards, memory_limit);
     let (mut findings, mut rings) = (Vec::new(), 0);
     if wanted != Io::Epoll {
         locked_memory::prepare(shards);
@@ -50,6 +50,11 @@ pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Diagnosis {
     let is_warning = |finding: &mut Finding| wanted == Io::Auto && finding.remedy.is_some();
     let warnings: Vec<Finding> = findings.extract_if(.., is_warning).collect();
     findings.push(placement(shards, pin));
+    findings.extend(why_fewer.map(|found| Finding {
+        what: "memory",
+        found,
+        remedy: None,
+    }));
     if wanted == Io::Epoll
         || !warnings.is_empty() && !engine::gets_ring_later(ShardId(rings), wanted)
     {
@@ -219,7 +224,7 @@ mod tests {
 
     #[test]
     fn this_machine_can_run_it() {
-        let diagnosis = examine(Some(1), Pin::default(), Io::IoUring);
+        let diagnosis = examine(Some(1), None, Pin::default(), Io::IoUring);
         let mut findings = diagnosis.findings.iter();
         assert!(
             findings.all(|finding| finding.remedy.is_none()),

@@ -8,8 +8,14 @@ use trunkline_configuration::config::{Io, Pin};
 use trunkline_runtime::probe;
 
 /// Checks the machine, and measures the disk of the directory `store`.
-pub fn run(shards: Option<u8>, pin: Pin, io: Io, store: Option<&str>) -> ExitCode {
-    let mut diagnosis = probe::examine(shards, pin, io);
+pub fn run(
+    shards: Option<u8>,
+    memory_limit: Option<u64>,
+    pin: Pin,
+    io: Io,
+    store: Option<&str>,
+) -> ExitCode {
+    let mut diagnosis = probe::examine(shards, memory_limit, pin, io);
     let findings = &mut diagnosis.findings;
     findings.extend(store.into_iter().flat_map(disk::examine));
     show(&diagnosis);

@@ -46,6 +46,7 @@ pub enum Action {
     Doctor {
         /// The number of shards that the server would have, if it is given.
         shards: Option<u8>,
+        memory_limit: Option<u64>,
         pin: Pin,
         io: Io,
         /// A directory for streams whose disk is to be measured.
@@ -184,13 +185,11 @@ fn action(
         Some("version") => return Ok(Action::Version),
         Some("help") => return Ok(Action::Help(help_text(identity))),
         Some("doctor") => {
-            let Options {
-                shards, pin, io, ..
-            } = draft.options;
             return Ok(Action::Doctor {
-                shards,
-                pin,
-                io,
+                shards: draft.options.shards,
+                memory_limit: draft.options.memory_limit,
+                pin: draft.options.pin,
+                io: draft.options.io,
                 store,
             });
         }

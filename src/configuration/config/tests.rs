@@ -166,6 +166,7 @@ fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
     let doctor = |shards, store: Option<&str>| {
         Ok(Action::Doctor {
             shards,
+            memory_limit: None,
             pin: Pin::Auto,
             io: super::Io::Auto,
             store: store.map(str::to_owned),
@@ -207,6 +208,7 @@ fn commands_come_after_flags() {
         let store = None;
         Ok(Action::Doctor {
             shards,
+            memory_limit: None,
             pin,
             io: super::Io::Auto,
             store,

@@ -91,3 +91,14 @@ fn a_small_memory_limit_lowers_the_default_number_of_shards() {
         "{log}"
     );
 }
+
+#[test]
+fn the_doctor_counts_the_shards_of_a_small_memory_limit() {
+    let launch = Launch::of(env!("CARGO_BIN_EXE_trunkline").into());
+    let launch = launch.flags(["--memory_limit", "100MB", "doctor"]);
+    let doctor = launch.command().output().expect("the program runs");
+    let said = String::from_utf8_lossy(&doctor.stdout);
+    let has_more_cores = trunkline::os::machine::cores::usable_at_once() > 1;
+    assert!(doctor.status.success(), "{said}");
+    assert_eq!(said.contains("Using 1 of"), has_more_cores, "{said}");
+}
