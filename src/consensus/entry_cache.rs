@@ -35,7 +35,7 @@ pub(super) struct Digest {
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     pub(super) hard: HardState,
-    /// See `suspect_members`. It is stored with the vote.
+    /// See `votes_after_power_cut`. It is stored with the vote.
     pub(super) is_suspect: bool,
     /// The index and the term of the entry before the first one, and the members then.
     pub(super) base: (u64, u64),

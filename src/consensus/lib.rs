@@ -4,7 +4,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
-//! | `group` | one member of a group: frames in and out, proposals, writes |
+//! | `raft_node` | one member of a group: frames in and out, proposals, writes |
 //! | `timers` | when a member ticks, campaigns and quiesces |
 //! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
 //! | `stall_detection` | whether a leader's entries still move on narrow links |
@@ -13,7 +13,7 @@
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `written_index` | the entries that a majority has written, and may not have flushed |
-//! | `suspect_members` | elections among members that may have lost such entries |
+//! | `votes_after_power_cut` | elections among members that may have lost such entries |
 //! | `read_index` | how far a member must have applied before it answers a read |
 //! | `membership_change` | the leader's steps towards other members |
 //! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
@@ -40,7 +40,6 @@ mod election_priority;
 mod entry_cache;
 mod forks;
 mod frames;
-mod group;
 pub mod legacy_logs;
 pub mod link;
 mod liveness;
@@ -50,16 +49,16 @@ mod memory_budget;
 mod peers;
 mod proposal_parts;
 mod raft_log;
+mod raft_node;
 mod read_index;
 pub mod replica;
 mod stall_detection;
-mod suspect_members;
 mod timeouts;
 mod timers;
+mod votes_after_power_cut;
 mod written_index;
 
 pub use frames::{Body, Frame, SnapshotStep, VERSION};
-pub use group::{Group, Identity, Next, Progress};
 pub use liveness::{Liveness, PeerLiveness};
 pub use members::{Member, Members};
 pub use membership_change::{MembershipChange, voters_needed};
@@ -67,6 +66,7 @@ pub use memory_budget::Budget;
 pub use peers::{Peer, Peers, Presence};
 pub use proposal_parts::Proposal;
 pub use raft_log::{RaftLog, Saved};
+pub use raft_node::{Group, Identity, Next, Progress};
 pub use read_index::ReadIndex;
 
 // Another path to the module, for code outside this repository.

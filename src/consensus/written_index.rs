@@ -6,10 +6,10 @@
 //! appends, which the library and releases before 0.5 ignore. A member that sends no report counts
 //! when it has flushed.
 //!
-//! Invariant: each later leader has the entries up to the written index, unless `suspect_members`
-//! reports a loss.
+//! Invariant: each later leader has the entries up to the written index, unless
+//! `votes_after_power_cut` reports a loss.
 
-use super::group::IN_FLIGHT_MAX;
+use super::raft_node::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};
 use raft::eraftpb::MessageType;
 use trunkline_base::clock::Now;

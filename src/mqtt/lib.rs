@@ -26,7 +26,7 @@
 //! | `messages` | the users of each message, its expiry and its removal |
 //! | `agents` | the channels to the agents, and their leases |
 //! | `sessions` | the state of each client id, and the table of all |
-//! | `topic_partition` | the topics that this store has |
+//! | `owned_topics` | the topics that this store has |
 //! | `nats_outbox`, `call_context` | the messages that leave; the log and limits of a call |
 //! | `store_protocol` | the bytes of channels and of the log |
 //!
@@ -52,6 +52,7 @@ mod federation;
 mod inbound_copies;
 mod messages;
 mod nats_outbox;
+mod owned_topics;
 mod publish;
 mod retained;
 mod sessions;
@@ -60,7 +61,6 @@ mod store;
 mod store_protocol;
 pub mod stored;
 mod subscriptions;
-mod topic_partition;
 mod wills;
 
 pub use call_context::Io;

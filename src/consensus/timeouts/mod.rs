@@ -8,7 +8,7 @@
 //!
 //! Invariant: silence is counted in ticks that have run, so a pause of this server adds none.
 
-use super::group::ELECTION_TICKS;
+use super::raft_node::ELECTION_TICKS;
 use super::timers::TICK;
 use super::{Body, Group, Member, Peers, majority};
 use std::time::Duration;

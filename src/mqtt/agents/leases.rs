@@ -11,10 +11,10 @@
 use super::Agents;
 use super::filter_cover::FilterCover;
 use crate::call_context::{Io, SECOND};
+use crate::owned_topics::Partition;
 use crate::sessions::Key;
 use crate::store_protocol::lease::LEASE;
 use crate::store_protocol::records::{Briefing, QueuedFilter, Record};
-use crate::topic_partition::Partition;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::price;

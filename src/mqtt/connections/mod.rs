@@ -14,16 +14,16 @@
 //! | file | what |
 //! |---|---|
 //! | `disconnects` | connections that leave or are lost, and the expiry of sessions |
-//! | `takeovers` | claims that wait for the end of the old connection |
+//! | `pending_takeovers` | claims that wait for the end of the old connection |
 //! | `session_epochs` | the order of claims, for a session in several stores |
 //! | `spreading_backlog` | sessions that have messages from before the last spreading |
 //!
 //! Invariant: only the connection that holds a session acts in it.
 
 mod disconnects;
+mod pending_takeovers;
 mod session_epochs;
 pub(crate) mod spreading_backlog;
-mod takeovers;
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -32,9 +32,9 @@ use crate::sessions::Key;
 use crate::store_protocol::records::{Added, Claim, Join, News, Note, Record};
 use crate::subscriptions::Subscriptions;
 use crate::wills::Wills;
+use pending_takeovers::Takeovers;
 use session_epochs::{Stamps, refuse_join};
 use spreading_backlog::LaggingSessions;
-use takeovers::Takeovers;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
 use trunkline_protocols::protocol::mqtt::Reason;
@@ -51,7 +51,7 @@ pub(crate) struct Connections {
 /// How a claim has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// It may be answered later (`takeovers`).
+    /// It may be answered later (`pending_takeovers`).
     New,
     /// It has waited already.
     Deferred,

@@ -15,7 +15,7 @@ use crate::messages::stored_message::Loaded;
 use crate::sessions::{Key, Session, Subscribed};
 use crate::store_protocol::records::{Addition, Delivery, News, Note, Retain, Sent};
 use crate::store_protocol::stream_schema::RETAINED;
-use crate::subscriptions::retained_scans::end_scan;
+use crate::subscriptions::scan_lifecycle::end_scan;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::fnv;

@@ -8,11 +8,11 @@ mod expiry;
 pub(crate) mod stored_message;
 
 use crate::call_context::Io;
+use crate::owned_topics::Partition;
 use crate::sessions::Key;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::records::{Content, Note, Sent};
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
-use crate::topic_partition::Partition;
 use expiry::Expiries;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};

@@ -6,7 +6,7 @@
 //!
 //! Invariant: each subscription in the log is counted, for the memory of its account.
 
-pub(crate) mod retained_scans;
+pub(crate) mod scan_lifecycle;
 mod unqueued_members;
 
 use crate::call_context::Io;
@@ -16,7 +16,7 @@ use crate::sessions::shared::QUESTIONS_MAX;
 use crate::sessions::table::SessionTable;
 use crate::sessions::{Key, Subscribed, group_id};
 use crate::store_protocol::records::{NEVER, Note, Record, Subscription};
-use retained_scans::begin_scan;
+use scan_lifecycle::begin_scan;
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;

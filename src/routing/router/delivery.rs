@@ -10,8 +10,8 @@ use super::delivery_hooks::{Miss, Watch};
 use super::observed_deliveries::{Asked, Observed};
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
 use super::queue_batch::Shares;
-use super::queue_choice::{LinkScope, RemoteMember};
 use super::relay::{NotedTail, imports_copy};
+use super::remote_queue_choice::{LinkScope, RemoteMember};
 use super::{Counters, Links, Outboxes};
 use crate::interest::{
     Answer, Audience, DeliveryCounts, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId,

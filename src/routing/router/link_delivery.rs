@@ -19,7 +19,7 @@
 use super::delivery::{Copy, Delivering, delivering};
 use super::delivery_hooks::{Onward, Shown, Unwatched, Watch};
 use super::outbox::Delivered;
-use super::queue_choice::{LinkScope, RemoteMember};
+use super::remote_queue_choice::{LinkScope, RemoteMember};
 use super::{API_GROUP_PREFIX, OpenLink, Oversized, Publisher, Router};
 use crate::interest::{
     Answer, Fanout, GroupFanout, Known, Memo, Recipients, RemoteStream, Scope, is_for_replicas,

@@ -12,7 +12,7 @@
 //! | `queue_batch` | uniform batches for a queue group |
 //! | `delivery_batch` | consecutive messages of streams for one recipient |
 //! | `links`, `announcer`, `link_delivery` | interest and messages between this server and others |
-//! | `queue_choice` | the shard or the link that gets a message for a queue group |
+//! | `remote_queue_choice` | the shard or the link that gets a message for a queue group |
 //! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
 //! | `link_preparation` | a shard learns what it needs for its first link |
 //! | `standby` | shards without sessions share one table of subscriptions |
@@ -67,9 +67,9 @@ mod outbox;
 mod publish;
 mod publish_batch;
 mod queue_batch;
-mod queue_choice;
 pub mod relay;
 mod remote_backpressure;
+mod remote_queue_choice;
 mod send_batch;
 pub mod standby;
 

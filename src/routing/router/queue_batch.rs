@@ -12,7 +12,7 @@
 use super::delivery::{Copy, Delivering};
 use super::delivery_hooks::Watch;
 use super::link_delivery::HOPS_PER_SERVER;
-use super::queue_choice::{LinkScope, RemoteMember};
+use super::remote_queue_choice::{LinkScope, RemoteMember};
 use crate::interest::{Fanout, GroupFanout};
 use crate::lanes::Routing;
 use trunkline_base::ids::ShardId;

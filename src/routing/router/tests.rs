@@ -2,7 +2,7 @@
 //! are nearly full.
 
 use super::link_directory;
-use super::queue_choice::draw;
+use super::remote_queue_choice::draw;
 use super::*;
 use crate::interest::{Memo, Scope};
 use crate::lanes;
