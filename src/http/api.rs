@@ -41,8 +41,12 @@ enum Call {
     Key(Key),
 }
 
-pub(super) async fn answer(request: Request<Incoming>, client: &HttpClient) -> Response {
-    let (head, body) = request.into_parts();
+pub(super) async fn answer(
+    request: Request<()>,
+    body: &mut Incoming,
+    client: &HttpClient,
+) -> Response {
+    let (head, ()) = request.into_parts();
     let origin = text(&head, header::ORIGIN);
     let allowed = client
         .policy
@@ -89,7 +93,11 @@ fn preflight(head: &Parts) -> Response {
     response
 }
 
-async fn perform(head: &Parts, body: Incoming, client: &HttpClient) -> Result<Response, Failure> {
+async fn perform(
+    head: &Parts,
+    body: &mut Incoming,
+    client: &HttpClient,
+) -> Result<Response, Failure> {
     // A foreign page can embed a URL without naming its origin, and take the messages of a queue.
     let mode = text(head, HeaderName::from_static("sec-fetch-site"));
     if matches!(mode, Some("cross-site" | "same-site"))
@@ -127,7 +135,7 @@ impl Call {
     async fn perform(
         self,
         head: &Parts,
-        body: Incoming,
+        body: &mut Incoming,
         session: &mut Session,
     ) -> Result<Response, Failure> {
         let content = Content::read(&head.headers, body, session.info.max_payload).await?;

@@ -3,9 +3,10 @@
 //! On the WebSocket port, this thread only peeks at the ClientHello. If the client does not ask for
 //! HTTP/2, a shard gets the untouched socket. So those clients pay nothing for each message.
 
-use super::{HttpClient, api, console, websocket};
+use super::{HttpClient, api, console, unread, websocket};
 use futures_lite::future::or;
 use hyper::body::Incoming;
+use hyper::header::EXPECT;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Method, Request};
@@ -136,6 +137,9 @@ async fn talk(
         let (client, asking) = (Rc::clone(&client), own_permit.asks());
         async move {
             let wants_no_body = is_http2 && request.method() == Method::HEAD;
+            let has_expect = request.headers().contains_key(EXPECT);
+            let (head, mut body) = request.into_parts();
+            let request = Request::from_parts(head, ());
             let mut response = match (client.console(), &client.policy.websocket) {
                 (Some(own), Some(login)) => {
                     console::answer(request, &client, (&own, login), asking).await
@@ -145,7 +149,7 @@ async fn talk(
                     response.map(|body| body.map_guard(|()| None))
                 }
                 (_, None) => {
-                    let mut response = api::answer(request, &client).await;
+                    let mut response = api::answer(request, &mut body, &client).await;
                     // A client that never reads a whole body counts as idle.
                     if response.body().is_stream() {
                         response.body_mut().asked_by(asking);
@@ -155,6 +159,9 @@ async fn talk(
             };
             if wants_no_body {
                 response.body_mut().leave_out();
+            }
+            if !is_http2 {
+                unread::discard(body, has_expect, &mut response);
             }
             Ok::<_, Infallible>(response)
         }

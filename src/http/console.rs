@@ -4,7 +4,6 @@
 //! Invariant: no page is made and no session begins before `Host` and `Origin` are checked.
 
 use super::{HttpClient, websocket};
-use hyper::body::Incoming;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, ORIGIN,
 };
@@ -21,7 +20,7 @@ use trunkline_protocols::wire::websocket::Policy;
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 pub(super) async fn answer(
-    request: Request<Incoming>,
+    request: Request<()>,
     client: &HttpClient,
     (console, login): (&Console, &Arc<Policy>),
     asking: Asking,
@@ -74,14 +73,14 @@ pub(super) async fn answer(
 }
 
 /// The page has a header of its own, because a proxy may need `Authorization` for its password.
-fn credentials(request: &Request<Incoming>) -> Option<&HeaderValue> {
+fn credentials(request: &Request<()>) -> Option<&HeaderValue> {
     let headers = request.headers();
     headers
         .get("nats-authorization")
         .or_else(|| headers.get(AUTHORIZATION))
 }
 
-fn check(request: &Request<Incoming>, is_login: bool, console: &Console) -> Result<(), String> {
+fn check(request: &Request<()>, is_login: bool, console: &Console) -> Result<(), String> {
     // A header that is repeated, or is no text, must not count as absent.
     let header = |name: HeaderName| {
         let mut values = request.headers().get_all(name).iter();

@@ -14,6 +14,7 @@
 //! | file | what |
 //! |---|---|
 //! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
+//! | `unread` | the body of a request that was answered without it |
 //! | `websocket` | a stream of HTTP/2, or a connection to the console, as a WebSocket |
 //! | `console` | the requests of the console's port, and the checks of their host and origin |
 //! | `api` | the requests of the gateway, and CORS |
@@ -39,6 +40,7 @@ mod refusals;
 mod replay;
 mod response;
 mod session;
+mod unread;
 mod websocket;
 
 use futures_lite::future::or;

@@ -19,7 +19,7 @@ const OWN: &str = "nats-";
 const OTHER: &str = "x-nats-header-";
 /// Headers of a message that a response shows.
 const SHOWN_MAX: usize = 100;
-const BODY_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const BODY_WITHIN: Duration = Duration::from_secs(30);
 
 /// A subject or a queue name that can stand in a protocol line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Content {
     /// Reads a request. Headers and payload together may have `bytes_max`.
     pub(super) async fn read(
         http: &HeaderMap,
-        mut body: Incoming,
+        body: &mut Incoming,
         bytes_max: usize,
     ) -> Result<Content, Failure> {
         let mut content = Content {
@@ -74,7 +74,7 @@ impl Content {
                     let text = format!("a message may have {bytes_max} bytes");
                     return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text));
                 }
-                match poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+                match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
                     None => return Ok(content),
                     Some(Err(error)) => return Err(Failure::bad(error.to_string())),
                     Some(Ok(frame)) => content

@@ -7,7 +7,6 @@
 use super::HttpClient;
 use super::response::{Failure, Response, empty, set};
 use futures_lite::future::or;
-use hyper::body::Incoming;
 use hyper::ext::Protocol;
 use hyper::header::{self, HeaderName};
 use hyper::upgrade::OnUpgrade;
@@ -29,14 +28,14 @@ const UPGRADE: &str =
     "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
 /// Whether a request asks for a WebSocket instead of a page, correctly or not.
-pub(super) fn is_asked_for(request: &Request<Incoming>) -> bool {
+pub(super) fn is_asked_for(request: &Request<()>) -> bool {
     let mut upgrades = request.headers().get_all(header::UPGRADE).iter();
     request.method() == Method::CONNECT
         || upgrades.any(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 pub(super) async fn answer(
-    request: Request<Incoming>,
+    request: Request<()>,
     client: &HttpClient,
     policy: &Arc<Policy>,
     asking: Asking,
@@ -50,7 +49,7 @@ pub(super) async fn answer(
 }
 
 async fn open(
-    request: Request<Incoming>,
+    request: Request<()>,
     client: &HttpClient,
     policy: &Arc<Policy>,
     asking: Asking,
@@ -93,7 +92,7 @@ async fn open(
 }
 
 /// The response that accepts a checked request of HTTP/1.1.
-fn switch_protocols(request: &Request<Incoming>) -> Response {
+fn switch_protocols(request: &Request<()>) -> Response {
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
     let proof = upgrade::proof_of(key.and_then(|key| key.to_str().ok()).unwrap_or_default());
     let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
@@ -104,7 +103,7 @@ fn switch_protocols(request: &Request<Incoming>) -> Response {
 }
 
 /// hyper has refused line ends in all of these texts.
-fn as_http1(request: &Request<Incoming>) -> Vec<u8> {
+fn as_http1(request: &Request<()>) -> Vec<u8> {
     let uri = request.uri();
     let host = uri.authority().map_or("", |host| host.as_str());
     let path = uri.path();

@@ -413,6 +413,44 @@ fn bad_requests_have_no_effect() {
 }
 
 #[test]
+fn a_connection_outlasts_a_refusal_that_comes_before_the_body() {
+    let server = start(1, "max_payload: 100");
+    let mut http = Http::to(&server, "");
+    for (path, bytes, status) in [
+        ("/v1/publish/a..b", 5, 400),
+        ("/v1/nothing", 5, 404),
+        // More than the sockets hold.
+        ("/v1/publish/a", 16 << 20, 413),
+    ] {
+        let body = "x".repeat(bytes);
+        let chunked = format!("{bytes:x}\r\n{body}\r\n0\r\n\r\n");
+        let head = format!("POST {path} HTTP/1.1\r\nContent-Length: {bytes}\r\n\r\n");
+        http.0.send(head.as_bytes()).expect("the server reads");
+        assert_eq!(http.reply().status, status, "{path}");
+        http.0.send(body.as_bytes()).expect("the server reads on");
+        assert_eq!(http.publish("a"), 204, "after {path}");
+
+        let whole = format!("POST {path} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{chunked}");
+        http.0.send(whole.as_bytes()).expect("the server reads");
+        assert_eq!(http.reply().status, status, "{path} in chunks");
+        assert_eq!(http.publish("a"), 204, "after {path} in chunks");
+    }
+}
+
+#[test]
+fn a_refusal_ends_the_connection_of_a_client_that_may_withhold_its_body() {
+    let server = start(1, "max_payload: 100");
+    let mut http = Http::to(&server, "");
+    let head = "POST /v1/publish/a HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 101\r\n\r\n";
+    http.0.send(head.as_bytes()).expect("the server reads");
+    let reply = http.reply();
+    assert_eq!(
+        (reply.status, reply.header("connection")),
+        (413, Some("close"))
+    );
+}
+
+#[test]
 fn a_connection_keeps_16_idle_sessions() {
     let server = start(1, "");
     let mut http = Http::to(&server, "");
