@@ -445,7 +445,7 @@ impl Server {
     fn await_ports_file(&mut self) -> Result<(), String> {
         let mut found = None;
         let mut ended = None;
-        wait_until(Duration::from_secs(15), || {
+        wait_until(START_PATIENCE, || {
             found = self.port_in_ports_file();
             ended = self.child.try_wait().ok().flatten();
             found.is_some() || ended.is_some()
@@ -551,6 +551,8 @@ pub(crate) fn wait_until(within: Duration, mut done: impl FnMut() -> bool) -> bo
     }
 }
 
+/// An emulated server needs a quarter of this to derive the key of an encrypted store.
+const START_PATIENCE: Duration = Duration::from_secs(60);
 const CONFIG_FILE: &str = "server.conf";
 const LAST_WORDS: usize = 4000;
 
