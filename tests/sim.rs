@@ -95,6 +95,8 @@ fn seeds_that_have_found_mistakes_pass() {
         8_266_548_991_126,
         // A client ended while it moved, and no shard counted the messages that it missed.
         166_889_401_847_353,
+        // The oracle expected a trace to go on in an account that a response only passes.
+        141_647_882,
     ] {
         run_or_panic(seed);
     }

@@ -55,7 +55,8 @@ pub(super) fn has_headers(
     found: Option<&[u8]>,
     understands: bool,
 ) -> bool {
-    let crosses = matches!(place.way, Way::Service { .. } | Way::Response { .. });
+    let is_response = matches!(place.way, Way::Response { .. } | Way::Passing);
+    let crosses = is_response || matches!(place.way, Way::Service { .. });
     if !understands || !crosses {
         return found == headers.filter(|_| understands);
     }
@@ -65,14 +66,14 @@ pub(super) fn has_headers(
     let was_traced = start != sent;
     start.truncate(start.len() - "\r\n".len());
     let Some(found) = found.map(text) else {
-        return headers.is_none() && matches!(place.way, Way::Response { .. });
+        return headers.is_none() && is_response;
     };
     // The line may stand before or behind the one that says who asks.
     let others = found.replace("Nats-Trace-Dest: trace disabled\r\n", "");
     if was_traced != (others != found) {
         return false;
     }
-    if matches!(place.way, Way::Response { .. }) {
+    if is_response {
         return others == start + "\r\n";
     }
     start += &format!(
