@@ -78,6 +78,9 @@ fn seeds_that_have_found_mistakes_pass() {
     run_or_panic(362_336_933);
     // A start in the middle of a spreading filled a lane.
     run_or_panic(362_337_063);
+    // A repeated `SUBSCRIBE` gave a member a live copy of a message that the group's queue had too.
+    run_or_panic(941_586_236);
+    run_or_panic(941_592_293);
 }
 
 fn run_or_panic(seed: u64) -> BTreeMap<&'static str, u64> {

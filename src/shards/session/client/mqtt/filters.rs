@@ -28,6 +28,8 @@ pub(super) struct Filter {
     pub(super) queued: Queued,
     pub(super) identifier: u32,
     pub(super) number: u32,
+    /// While it is suspended: the number that it had when that began.
+    pub(super) suspended_as: Option<u32>,
     /// It was made while the server was cut off, and has yet to get its retained messages.
     pub(super) misses_retained: bool,
 }
@@ -106,6 +108,7 @@ impl FilterSet {
             },
             identifier: wanted.identifier,
             number: self.made,
+            suspended_as: None,
             misses_retained: false,
         };
         self.made = self.made.wrapping_add(1);
@@ -168,16 +171,20 @@ impl FilterSet {
     /// Takes a shared filter without a queue out of the router, and returns whether it has. If the
     /// other members have a queue, it would get their messages too until the session store says so.
     pub(super) fn suspend(
-        &self,
+        &mut self,
         user: &mut ConnectedUser,
-        group: &[u8],
-        pattern: &[u8],
+        (group, pattern): (&[u8], &[u8]),
+        first_number: u32,
         context: &mut Context<'_>,
     ) -> bool {
-        let own = self
-            .get(group, pattern)
-            .filter(|own| own.queued == Queued::None);
-        own.inspect(|own| own.unsubscribe(user, context)).is_some()
+        let place = self.place_of(group, pattern).expect("the filter was added");
+        let own = &mut self.all[place];
+        if own.queued != Queued::None {
+            return false;
+        }
+        own.suspended_as = Some(first_number);
+        own.unsubscribe(user, context);
+        true
     }
 
     pub(super) fn misses_retained(&self) -> bool {

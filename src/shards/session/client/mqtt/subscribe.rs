@@ -66,7 +66,7 @@ impl Device {
         Ok(())
     }
 
-    /// Undoes `FilterSet::suspend`, unless the filter has been replaced or removed.
+    /// Undoes `FilterSet::suspend`, unless the filter has been woken or removed.
     pub(super) fn wake_filter(
         &mut self,
         user: &mut ConnectedUser,
@@ -75,7 +75,8 @@ impl Device {
     ) -> Result<(), Reason> {
         let filters = &self.filters;
         context.router.charge(filters.iter().len() / 8);
-        match filters.iter().find(|own| own.number == number).cloned() {
+        let is_it = |own: &&Filter| own.number == number || own.suspended_as == Some(number);
+        match filters.iter().find(is_it).cloned() {
             Some(own) => self.add_filter(user, own.subscription(), context).map(drop),
             None => Ok(()),
         }
@@ -280,6 +281,7 @@ impl Device {
         let (had_queue, has_missed) = before.map_or((false, false), |own| {
             (own.queued != Queued::None, own.misses_retained)
         });
+        let suspended_as = before.and_then(|own| own.suspended_as);
         let is_alone = !had_queue && self.is_served_alone(user, context);
         if !is_alone && self.wants_queue(user, group, &pattern, options.qos(), context) {
             options.0 |= SubscriptionOptions::QUEUED;
@@ -304,8 +306,11 @@ impl Device {
             let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
             return self.answer_in_turn(user, granted, context);
         }
-        let is_dormant =
-            is_new && !group.is_empty() && self.filters.suspend(user, group, &pattern, context);
+        // A repeated `SUBSCRIBE` must not wake the filter before the first one has its answer.
+        let is_dormant = (is_new && !group.is_empty())
+            .then_some(number)
+            .or(suspended_as)
+            .is_some_and(|it| self.filters.suspend(user, (group, &pattern), it, context));
         let pending = Pending::now(
             Answer::Subscribed {
                 number,
