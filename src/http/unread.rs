@@ -18,8 +18,8 @@ pub(super) fn discard<B>(mut body: Incoming, has_expect: bool, response: &mut Re
     if body.is_end_stream() {
         return;
     }
-    // That client may withhold its body, so its next request could be taken for it.
-    if has_expect {
+    // If it is refused, a client may withhold its body, so its next request could be taken for it.
+    if has_expect && !response.status().is_success() {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
     }
