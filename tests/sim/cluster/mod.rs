@@ -61,6 +61,13 @@ fn leaf_nodes_and_gateways_keep_their_promises() {
 }
 
 #[test]
+fn seeds_that_have_found_mistakes_pass() {
+    // A leaf node moved to a newly prepared shard while the names of a lost hub were ending.
+    let outcome = World::new(295_664_809, Map::with_edges, Mutant::None).run(&mut Work::default());
+    assert_eq!(outcome.map_err(|violation| violation.to_string()), Ok(()));
+}
+
+#[test]
 fn faults_of_links_are_noticed() {
     for (mutant, promise) in [
         (Mutant::TwoLinksInOneSlot, Promise::Integrity),

@@ -138,9 +138,14 @@ pub fn relay(
 /// Takes back what a link has announced, as far as the budget allows. Returns whether that was
 /// all.
 pub fn end_some_relayed(router: &mut Router, relayed: &mut Relayed) -> bool {
-    while let Some((key, before)) = relayed.weights.pop_first() {
-        router.interest.budget.charge(price::OPERATION);
-        share_shift(router, relayed, &key, [before, 0], relayed.readers_of(&key));
+    while !relayed.weights.is_empty() {
+        if router.links.owes_readers(relayed) {
+            // A link that knows these names may move to a new reader, which must see them end.
+            inform_readers(router, relayed);
+        } else if let Some((key, before)) = relayed.weights.pop_first() {
+            router.interest.budget.charge(price::OPERATION);
+            share_shift(router, relayed, &key, [before, 0], relayed.readers_of(&key));
+        }
         if router.interest.budget.is_spent() {
             break;
         }
