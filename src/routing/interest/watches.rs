@@ -2,9 +2,9 @@
 //! shard or behind a link. *Off the hot path.*
 
 use super::prefixed::Prefixed;
-use super::{Interest, Layer, LinkLayer, NONE};
+use super::{Interest, Layer, NONE};
 use std::collections::BTreeSet;
-use trunkline_base::ids::{AccountId, ShardSet};
+use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
 #[derive(Debug, Default)]
@@ -61,12 +61,6 @@ impl Interest {
             let wanted = &self.patterns[id];
             !is_plain || wanted.plain != NONE || !wanted.shards.is_empty()
         })
-    }
-
-    /// The other shards on which a gateway has announced exactly this subject.
-    pub fn shards_with_gateway_for(&self, account: AccountId, subject: &[u8]) -> ShardSet {
-        let layer = LinkLayer::Gateways.of(account);
-        self.remote.digest.find(layer, Prefixed::literal(subject))
     }
 
     /// Whether another server has announced exactly this pattern, to any shard.

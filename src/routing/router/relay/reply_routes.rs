@@ -125,12 +125,11 @@ pub fn begin_reply_route(
     let (name, is_gateway) = (link.name(), leaf.is_none());
     // nats-server does not do that with the responses of service imports.
     let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
-    // Only the shard of the link knows whether the reply route has been replaced.
+    // Only the shard of the link knows whether the reply route has been replaced. What it has
+    // announced to this shard may not be on the lane to the responder's shard yet.
     let is_here = router.links.named(name).is_some();
     let routes = router.links.reply_routes();
-    if routes.is_none_or(|routes| is_here && routes.find(name, account, reply).is_some())
-        || !is_here && is_told_elsewhere(router, name, account, reply)
-    {
+    if routes.is_none_or(|routes| is_here && routes.find(name, account, reply).is_some()) {
         return;
     }
     // A wildcard that is known may be of another client than the requester.
@@ -145,19 +144,6 @@ pub fn begin_reply_route(
     let wants = InterestUpdate::new(Layer::reply_routes(account), reply, &facts, 1);
     router.lanes.announce_change(&wants);
     note_reply_route(router, &wants);
-}
-
-/// Whether the gateway of another shard is known to have told of exactly this subject. That
-/// shard announces what its gateways want together, so it must have no other one.
-fn is_told_elsewhere(router: &Router, gateway: LinkName, account: AccountId, reply: &[u8]) -> bool {
-    let shard = router.links.shard_of(gateway);
-    let dialled = router
-        .links
-        .peers()
-        .filter(|it| it.kind == LinkKind::GatewayOut);
-    let there = dialled.filter(|link| router.links.shard_of(link.name()) == shard);
-    let wanting = router.interest.shards_with_gateway_for(account, reply);
-    shard.is_some_and(|shard| wanting.contains(shard)) && there.count() == 1
 }
 
 /// Whether a link is known to get a reply, and whether the reply may have other recipients.
