@@ -86,7 +86,7 @@ impl Core {
     /// Sends the answers that need not wait any more.
     #[inline]
     pub(crate) fn review_leases(&mut self, io: &Io<'_>) {
-        for (key, reasons) in self.leases.take_confirmed(io) {
+        for (key, reasons) in self.leases.take_confirmed(&mut self.agents, io) {
             io.log.meter.count(price::LOOK_UP + reasons.len());
             (reasons.into_iter()).for_each(|reason| self.answer(key, reason));
             self.sessions.wake_with_groups(key);

@@ -24,7 +24,7 @@
 //! | `core` | owns the state below, which the modules above work on |
 //! | `retained` | retained messages |
 //! | `messages` | the users of each message, its expiry and its removal |
-//! | `agents` | the channels to the agents, and their leases |
+//! | `agents` | the channels to the agents, their leases and barriers |
 //! | `sessions` | the state of each client id, and the table of all |
 //! | `owned_topics` | the topics that this store has |
 //! | `nats_outbox`, `call_context` | the messages that leave; the log and limits of a call |

@@ -92,3 +92,25 @@ fn the_only_member_of_a_large_group_that_is_online_gets_all() {
         assert_eq!(online.take().payload, payload);
     }
 }
+
+#[test]
+fn a_subscription_gets_the_retained_messages_that_another_shard_is_publishing() {
+    const TOPICS: u16 = 100;
+    let node = plain(OURS[1]);
+    let mut devices = ["a", "b"].map(|id| Hello::clean(id).at(&node));
+    for round in 0..40 {
+        // Either of them may be on the shard of the session store.
+        devices.reverse();
+        let [publisher, subscriber] = &mut devices;
+        for id in 1..=TOPICS {
+            publisher.offer(QOS_1 | RETAIN, id, &format!("{round}/{id}"), &[], "on");
+        }
+        subscriber.subscribe_with(&format!("{round}/+"), 0, &[]);
+        (1..=TOPICS).for_each(|id| assert_eq!(publisher.expect(PUBACK), id.to_be_bytes()));
+        let end = format!("{round}/end");
+        publisher.publish(QOS_1, &end, "");
+        let topics = std::iter::repeat_with(|| subscriber.take().topic);
+        let topics: BTreeSet<_> = topics.take_while(|it| *it != end).collect();
+        assert_eq!(topics.len(), usize::from(TOPICS), "round {round}");
+    }
+}

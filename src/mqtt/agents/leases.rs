@@ -6,9 +6,10 @@
 //!   no lease any more. That includes the leases of an earlier run, which this one does not know.
 //! - An agent gets a lease only behind the filters, and then each change until its channel ends.
 //! - Nothing is delivered to a connection, and none of its later requests is answered, while such
-//!   an answer waits.
+//!   an answer waits. A subscription that awaits a barrier is kept back in the same way.
 
 use super::Agents;
+use super::barrier::Barriers;
 use super::filter_cover::FilterCover;
 use crate::call_context::{Io, SECOND};
 use crate::owned_topics::Partition;
@@ -44,6 +45,7 @@ pub(crate) struct Leases {
     inherited_until: Now,
     /// Until when all messages are needed for other JetStreams.
     peers_until: Option<Now>,
+    pub(crate) barriers: Barriers,
     waiting: BTreeMap<Key, Waiting>,
     /// When the first lease ends for which an answer waits.
     review_at: Option<Now>,
@@ -61,10 +63,12 @@ struct Holder {
     is_briefed: bool,
 }
 
-/// The answers to a connection that wait until all holders have this version.
+/// The answers to a connection that wait until all holders have this version, and this barrier is
+/// passed.
 #[derive(Debug, Default)]
 struct Waiting {
-    version: u64,
+    version: Option<u64>,
+    barrier: u64,
     reasons: Vec<Reason>,
 }
 
@@ -98,6 +102,7 @@ impl Leases {
     }
 
     pub(crate) fn forget_channel(&mut self, agent: u64) {
+        self.barriers.forget_channel(agent);
         if let Some(holder) = self.holders.get_mut(&agent) {
             (holder.is_briefed, holder.owed) = (false, 0);
         }
@@ -109,16 +114,20 @@ impl Leases {
 
     /// The answers that need not wait any more, by connection.
     #[inline]
-    pub(crate) fn take_confirmed(&mut self, io: &Io<'_>) -> Vec<(Key, Vec<Reason>)> {
+    pub(crate) fn take_confirmed(
+        &mut self,
+        agents: &mut Agents,
+        io: &Io<'_>,
+    ) -> Vec<(Key, Vec<Reason>)> {
         let (now, mut due) = (io.time.now, Vec::new());
         self.review_at = None;
         if self.waiting.is_empty() {
             return due;
         }
         io.log.meter.count(self.holders.len() + self.waiting.len());
-        let confirmed = self.confirmed(now);
+        let (confirmed, passed) = (self.confirmed(now), self.barriers.advance(agents));
         self.waiting.retain(|key, waiting| {
-            let is_due = Some(waiting.version) <= confirmed;
+            let is_due = waiting.version <= confirmed && waiting.barrier <= passed;
             due.extend(is_due.then(|| (*key, std::mem::take(&mut waiting.reasons))));
             !is_due
         });
@@ -255,7 +264,14 @@ impl Leases {
     pub(crate) fn await_agents(&mut self, key: Key, io: &Io<'_>) {
         io.log.meter.count(self.holders.len());
         if self.confirmed(io.time.now) < Some(self.version) {
-            self.waiting.entry(key).or_default().version = self.version;
+            self.waiting.entry(key).or_default().version = Some(self.version);
+        }
+    }
+
+    /// Keeps them back until the messages that other shards have routed so far are stored.
+    pub(crate) fn await_barrier(&mut self, agents: &Agents, key: Key) {
+        if let Some(barrier) = self.barriers.request(agents) {
+            self.waiting.entry(key).or_default().barrier = barrier;
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: an agent lists exactly the sessions whose addresses name it.
 
+mod barrier;
 mod filter_cover;
 pub(crate) mod leases;
 

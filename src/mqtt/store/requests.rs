@@ -131,6 +131,7 @@ impl SessionStore {
                 return take_retained(&mut self.core, from, content, io);
             }
             Request::Given { from } => return finish_transfer(&mut self.core, from, io),
+            Request::PassBarrier {} => return self.core.leases.barriers.pass(agent),
             _ if !self.core.partition.is_serving() => return,
             Request::Join { claim, join } => {
                 return self.connections.claim(

@@ -109,6 +109,7 @@ impl Lease {
                 self.until =
                     Now::from_duration(Duration::from_nanos(asked_at)).after(LEASE - MARGIN);
             }
+            Briefing::Barrier {} => {}
         }
     }
 

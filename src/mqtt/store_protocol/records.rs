@@ -459,6 +459,8 @@ record! {
         GiveSession = 14 { from: u8, transferred: TransferredSession<'a> },
         GiveRetained = 15 { from: u8, content: Content<'a> },
         Given = 16 { from: u8 },
+        /// Answers [`Briefing::Barrier`]. The first one on a channel asks to get those.
+        PassBarrier = 17 {},
     }
 }
 
@@ -483,6 +485,8 @@ record! {
         Removed = 67 { filter: QueuedFilter<'a> },
         /// The lease that was asked for at this time.
         Granted = 68 { asked_at: u64 },
+        /// A scan for retained messages waits for the requests that the agent has made so far.
+        Barrier = 69 {},
     }
 }
 

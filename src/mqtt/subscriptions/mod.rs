@@ -79,6 +79,7 @@ impl Subscriptions {
             self.unqueued.add(core, key, group, pattern, io);
         }
         if wants_retained {
+            core.leases.await_barrier(&core.agents, key);
             begin_scan(core, key, subscription, io);
         }
         Reason::SUCCESS

@@ -81,6 +81,8 @@ fn seeds_that_have_found_mistakes_pass() {
     // A repeated `SUBSCRIBE` gave a member a live copy of a message that the group's queue had too.
     run_or_panic(941_586_236);
     run_or_panic(941_592_293);
+    // A retained message passed the router before a subscription, and was stored after its scan.
+    run_or_panic(941_587_201);
 }
 
 fn run_or_panic(seed: u64) -> BTreeMap<&'static str, u64> {

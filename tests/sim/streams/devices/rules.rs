@@ -168,11 +168,12 @@ impl World {
         }
         let own = &self.connections[connection];
         let mut all = self.devices[own.device].session.subscriptions.iter();
-        let first =
-            all.find(|it| it.connection == connection && matches(it.filter, &publish.topic));
-        // With a QoS, it may be the rest of what an earlier connection has asked for.
-        let otherwise = if publish.qos > 0 { 0 } else { u64::MAX };
-        let asked_at = first.map_or(otherwise, |it| it.said_at);
+        let first = all.find(|it| {
+            // With a QoS, it may be the rest of what an earlier connection has asked for.
+            let may_ask = it.connection == connection || it.qos.min(publish.qos) > 0;
+            may_ask && matches(it.filter, &publish.topic)
+        });
+        let asked_at = first.map_or(u64::MAX, |it| it.said_at);
         let mut fresh = Vec::new();
         for (later, message) in self.successors(number) {
             let is_stale = message.acked_at.is_some_and(|at| at < asked_at);

@@ -27,7 +27,7 @@ use trunkline_mqtt::channel::{
 };
 use trunkline_mqtt::layout::{each, stream_of};
 use trunkline_mqtt::lease::CUT_OFF_SILENCE_MIN;
-use trunkline_mqtt::records::{Layout, Notice};
+use trunkline_mqtt::records::{Layout, Notice, Request};
 use trunkline_mqtt::stream_config_of;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
@@ -343,6 +343,10 @@ impl Agent {
         if !std::mem::replace(&mut store.is_open, true) {
             // The welcome comes for the first beat.
             store.next_at = context.now;
+            let name = context.settings.accounts.name(self.account);
+            if !context.settings.options.can_lose_mqtt_session_store(name) {
+                store.channel.push(&Request::PassBarrier {});
+            }
             if uplink.is_open() {
                 uplink.refusals = 0;
                 uplink.trouble.clear();

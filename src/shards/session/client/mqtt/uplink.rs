@@ -330,7 +330,9 @@ impl Uplink {
     }
 
     pub(crate) fn handle_briefing(&mut self, index: u8, briefing: Briefing<'_>) {
-        if index == 0 {
+        if matches!(briefing, Briefing::Barrier {}) {
+            self.store(index).channel.push(&Request::PassBarrier {});
+        } else if index == 0 {
             self.outage.has_old_store = false;
             self.lease.handle_briefing(briefing);
         }

@@ -1,0 +1,63 @@
+//! A round trip to the agents before a scan for retained messages. *Per subscription.*
+//!
+//! A shard gives a retained message to the subscribers that it knows, and then sends it to the
+//! session store. A subscription on another shard can fall between the two: it is too late for the
+//! router, and its scan is too early for the log. An agent that has passed a barrier knows the
+//! subscription, and its earlier messages are stored.
+//!
+//! An agent takes part only if no link can lie between it and the store. Another server may learn
+//! of the subscription after the barrier, so there a subscription with QoS 1 or 2 gets a queue.
+//!
+//! Invariant: one barrier is open at a time. All who come meanwhile share the next one.
+
+use super::Agents;
+use crate::store_protocol::records::Briefing;
+use std::collections::BTreeSet;
+
+/// Barriers are numbered from 1.
+#[derive(Debug, Default)]
+pub(crate) struct Barriers {
+    members: BTreeSet<u64>,
+    /// The members that have yet to pass the barrier `opened`.
+    awaited: BTreeSet<u64>,
+    opened: u64,
+    wanted: u64,
+}
+
+impl Barriers {
+    /// Follows [`crate::records::Request::PassBarrier`].
+    pub(crate) fn pass(&mut self, agent: u64) {
+        self.members.insert(agent);
+        self.awaited.remove(&agent);
+    }
+
+    pub(super) fn forget_channel(&mut self, agent: u64) {
+        self.members.remove(&agent);
+        self.awaited.remove(&agent);
+    }
+
+    /// The barrier for a scan that begins now. One channel keeps its order without any.
+    pub(super) fn request(&mut self, agents: &Agents) -> Option<u64> {
+        self.with_connections(agents).nth(1)?;
+        self.wanted = self.opened + 1;
+        Some(self.wanted)
+    }
+
+    /// Opens the next barrier if it is time. Returns the last one that all have passed.
+    pub(super) fn advance(&mut self, agents: &mut Agents) -> u64 {
+        if self.awaited.is_empty() && self.opened < self.wanted {
+            self.opened += 1;
+            self.awaited = self.with_connections(agents).collect();
+            for agent in &self.awaited {
+                agents.send(*agent, &Briefing::Barrier {});
+            }
+        }
+        self.opened - u64::from(!self.awaited.is_empty())
+    }
+
+    /// Any other member may have ended without a word.
+    fn with_connections(&self, agents: &Agents) -> impl Iterator<Item = u64> {
+        let members = self.members.iter().copied();
+        members.filter(|id| !agents.by_id[id].sessions.is_empty())
+    }
+}
