@@ -451,6 +451,21 @@ fn a_refusal_ends_the_connection_of_a_client_that_may_withhold_its_body() {
 }
 
 #[test]
+fn a_chunked_upload_that_has_waited_for_continue_keeps_its_connection() {
+    let server = start(1, "");
+    let mut http = Http::to(&server, "");
+    let head =
+        "POST /v1/publish/a HTTP/1.1\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n";
+    http.0.send(head.as_bytes()).expect("the server reads");
+    assert_eq!(http.reply().status, 100);
+    http.0
+        .send(b"1\r\nx\r\n0\r\n\r\n")
+        .expect("the server reads");
+    assert_eq!(http.reply().status, 204);
+    assert_eq!(http.publish("a"), 204);
+}
+
+#[test]
 fn a_connection_keeps_16_idle_sessions() {
     let server = start(1, "");
     let mut http = Http::to(&server, "");
