@@ -218,8 +218,14 @@ fn replicas_are_filled_through_a_failover() {
     });
     flood(&mut client, 6000, |number| format!("s.{}", number % 7));
     client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
-    for message in client.fetch("S", "C", 5, PATIENCE) {
-        client.ack(&message, "+ACK");
+    // So are pulls, until that of the consumer's leader has come.
+    let fetched = eventually("the consumer takes a pull", || {
+        let fetched = client.fetch("S", "C", 5, PATIENCE);
+        require(!fetched.is_empty(), "no responders").map(|_| fetched)
+    });
+    assert_eq!(fetched.len(), 5);
+    for message in &fetched {
+        client.ack(message, "+ACK");
     }
     client.must("STREAM.PURGE.S", r#"{"filter":"s.3"}"#);
     let (from, to) = (old[0].server().url(), new[0].server().url());
