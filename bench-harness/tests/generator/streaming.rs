@@ -27,7 +27,10 @@ fn a_server_that_drops_messages_has_no_result() {
     let table = r#"
         [trunkline-streaming]
         protocol = "nats"
-        command = ["trunkline", "-a", "127.0.0.1", "-p", "{port}", "-st", "memory", "-mm", "5"]
+        command = [
+            "trunkline", "-a", "127.0.0.1", "-p", "{port}", "-sd", "{directory}",
+            "-st", "memory", "-mm", "5",
+        ]
     "#;
     fs::write(&file, table).unwrap();
     let text = refusal(&format!("streaming --count 9 --servers {}", file.display()));
