@@ -49,7 +49,7 @@ pub mod jetstream {
 
     #[doc(hidden)]
     pub mod foreign {
-        pub use trunkline_jetstream::archive::nats_files::*;
+        pub use trunkline_jetstream::snapshot::nats_files::*;
         pub use trunkline_migration::nats_mqtt::format as mqtt;
         pub use trunkline_migration::nats_server::{sealing, sources, survey};
         pub use trunkline_migration::streaming_server as streaming;

@@ -9,7 +9,7 @@
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `coordinator` | keeps a server in its cluster, and has its replica of the cluster's catalog |
 //! | `cluster` | the vocabulary that hosts and coordinators share |
-//! | `archive` | the formats of backups, among them the files of nats-server |
+//! | `snapshot` | the formats of backups, among them the files of nats-server |
 //! | `portable` | a stream without its messages, as values that move between stores |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
@@ -35,7 +35,6 @@ pub mod account_directory;
 pub mod advisory;
 pub mod answers;
 pub mod api;
-pub mod archive;
 pub mod capacity;
 pub mod catalog;
 pub mod cluster;
@@ -54,11 +53,15 @@ pub mod portable;
 pub mod restored;
 pub mod room;
 pub mod schedule;
+pub mod snapshot;
 pub mod stream;
 
 // The paths that these had inside this crate, for code outside this repository.
 #[doc(hidden)]
-pub use {trunkline_consensus as consensus, trunkline_consensus::replica, trunkline_log as store};
+pub use {
+    snapshot as archive, trunkline_consensus as consensus, trunkline_consensus::replica,
+    trunkline_log as store,
+};
 
 #[cfg(test)]
 mod tests;

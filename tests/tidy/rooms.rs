@@ -44,7 +44,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "capacity consumer",
             "owners",
             "api portable",
-            "advisory archive",
+            "advisory snapshot",
             "stream",
             "catalog",
             "restored",

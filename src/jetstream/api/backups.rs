@@ -36,7 +36,7 @@ pub struct SnapshotShown {
 #[serde(default, rename = "JSApiStreamRestoreRequest")]
 pub struct RestoreRequest {
     pub config: StreamConfig,
-    /// The archive has it too.
+    /// The snapshot has it too.
     pub state: Option<IgnoredAny>,
 }
 
@@ -45,7 +45,7 @@ pub struct RestoreShown {
     pub deliver_subject: String,
 }
 
-/// What a restore uses of the state in an archive.
+/// What a restore uses of the state in a snapshot.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct ArchivedState {

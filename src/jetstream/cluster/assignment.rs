@@ -42,7 +42,7 @@ pub(crate) struct Assignment {
     pub(crate) founder: Option<(Peer, u64)>,
     /// Where it was before a move or a scaling that is not over, and its configuration then.
     pub(crate) origin: Option<(Vec<Peer>, StreamConfig)>,
-    /// While its founder fills it from an archive: the reply subject of that request.
+    /// While its founder fills it from a snapshot: the reply subject of that request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) restore_for: Option<Base64Bytes>,
     /// If it was adopted: its last sequence then.

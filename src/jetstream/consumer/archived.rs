@@ -1,4 +1,4 @@
-//! The progress of a consumer as nats-server has it in archives. *Control path.*
+//! The progress of a consumer as nats-server has it in snapshots. *Control path.*
 
 use super::config::{ConsumerConfig, KeyRule};
 use super::portable::{PortablePending, PortableProgress};

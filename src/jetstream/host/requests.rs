@@ -267,7 +267,7 @@ impl StreamView<'_> {
         self.touch();
     }
 
-    /// Answers with the present state of a stream. A new one may wait for its archive instead.
+    /// Answers with the present state of a stream. A new one may wait for its snapshot instead.
     pub(super) fn show(&mut self, request: &Forwarded, is_change: bool) {
         let slot = &mut *self.slot;
         let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {

@@ -207,7 +207,7 @@ impl Stream {
         )
     }
 
-    /// Sends and takes archives.
+    /// Sends and takes snapshots.
     #[inline]
     pub fn transfers(&mut self) -> Transfers<'_> {
         Transfers::new(&mut self.core, &mut self.backups)

@@ -59,7 +59,7 @@ impl Stream {
         self.core.is_restoring
     }
 
-    /// Lets a new stream wait for its archive, and tells the client where to send that.
+    /// Lets a new stream wait for its snapshot, and tells the client where to send that.
     pub fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         self.sourcing = None;
         self.transfers().begin_restore(reply, time);

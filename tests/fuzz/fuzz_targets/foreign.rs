@@ -6,7 +6,7 @@
 use libfuzzer_sys::fuzz_target;
 use std::io::Cursor;
 use trunkline::config::{StoreCipher, StoreKeys};
-use trunkline::jetstream::archive::{self, Next};
+use trunkline::jetstream::snapshot::{self, Next};
 use trunkline::jetstream::config::StreamConfig;
 use trunkline::jetstream::consumer::config::ConsumerConfig;
 use trunkline::jetstream::foreign::block::{self, Content, Records};

@@ -1,12 +1,12 @@
-//! Backups through the API: a stream sends its archive to a client, or is made from one. *Off the
+//! Backups through the API: a stream sends its snapshot to a client, or is made from one. *Off the
 //! hot path.*
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `snapshot` | sends the archive of a stream in chunks |
-//! | `restore` | fills a new stream from the chunks of an archive |
+//! | `snapshot` | sends the snapshot of a stream in chunks |
+//! | `restore` | fills a new stream from the chunks of a snapshot |
 //! | `fill` | takes the records of a live migration |
-//! | `older` | restores the archives of nats-server 2.10 to 2.14 |
+//! | `older` | restores the snapshots of nats-server 2.10 to 2.14 |
 //! | `patience` | decides how long a transfer waits for its client |
 //!
 //! Invariants

@@ -1,23 +1,23 @@
-//! Restores an archive of nats-server 2.10 to 2.14, which has the files of a stream's directory:
+//! Restores a snapshot of nats-server 2.10 to 2.14, which has the files of a stream's directory:
 //! its configuration, its blocks in order, its index, and then its consumers. Early versions of
 //! 2.10 have the index before the blocks.
 //!
 //! Tombstones remove messages as they come. The index then removes those that have left no trace.
-//! One that is newer than the blocks does not: the archive lacks what has replaced its messages.
+//! One that is newer than the blocks does not: the snapshot lacks what has replaced its messages.
 //!
-//! Invariant: a name in the archive is compared, and never used as a path.
+//! Invariant: a name in the snapshot is compared, and never used as a path.
 
 use super::ArchivedConsumer;
 use super::restore::{Content, failure, refusal};
 use crate::api::ArchivedState;
-use crate::archive::Entry;
-use crate::archive::nats_files::block::{self, Records};
-use crate::archive::nats_files::index::Index;
-use crate::archive::nats_files::{meta, progress};
 use crate::consumer::ArchivedProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::ApiError;
 use crate::json::Time;
+use crate::snapshot::Entry;
+use crate::snapshot::nats_files::block::{self, Records};
+use crate::snapshot::nats_files::index::Index;
+use crate::snapshot::nats_files::{meta, progress};
 use crate::stream::Rest;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
@@ -209,7 +209,7 @@ impl Older {
         Ok(Rest::More)
     }
 
-    /// The archive has ended.
+    /// The snapshot has ended.
     pub(super) fn finish(mut self, content: &mut Content, stream: &Core) -> Result<(), ApiError> {
         self.add_consumer(content, stream, &[])?;
         let indexed = self.index.map(|index| (index.last, index.last_time));

@@ -1,4 +1,4 @@
-//! Fills a new stream from the chunks of an archive.
+//! Fills a new stream from the chunks of a snapshot.
 //!
 //! Messages go into the log as on a follower: no limit removes any before the end. A chunk is
 //! answered when it is read and the disk keeps up. The last answer waits until all is durable.
@@ -10,12 +10,12 @@ use super::{
 };
 use crate::advisory::Transfer;
 use crate::api::{self, ArchivedState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
-use crate::archive::{Entry, Next, Reader};
 use crate::config::{Storage, is_asset_name, memory_of};
 use crate::consumer::config::{self, ConsumerConfig};
 use crate::consumer::{Moment, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
+use crate::snapshot::{Entry, Next, Reader};
 use crate::stream::admission::STORED_TOKENS_MAX;
 use crate::stream::consumer_api::Definitions;
 use crate::stream::core::Core;
@@ -36,7 +36,7 @@ pub(super) struct Restore {
     step: Step,
     reader: Reader,
     content: Content,
-    /// If the archive is one of nats-server 2.14 or older.
+    /// If the snapshot is one of nats-server 2.14 or older.
     older: Option<Box<Older>>,
     /// The reply subjects of the chunks that are not answered. After the empty chunk, its own.
     owed: Vec<Vec<u8>>,
@@ -51,7 +51,7 @@ pub(super) struct Restore {
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Entries,
-    /// The archive has ended, and its consumers are added.
+    /// The snapshot has ended, and its consumers are added.
     Consumers,
     /// The stream is whole, and waits until it may serve.
     Whole,
@@ -92,7 +92,7 @@ pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
 }
 
 impl Transfers<'_> {
-    /// Lets a new stream wait for its archive, and tells the client where to send that.
+    /// Lets a new stream wait for its snapshot, and tells the client where to send that.
     pub(in crate::stream) fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         let subject = format!(
             "$JS.SNAPSHOT.RESTORE.{}.{}",
@@ -489,7 +489,7 @@ impl Content {
         self.add_consumer(stream, name, own, entry.payload.len())
     }
 
-    /// `bytes` is its length in the archive.
+    /// `bytes` is its length in the snapshot.
     pub(super) fn add_consumer(
         &mut self,
         stream: &Core,

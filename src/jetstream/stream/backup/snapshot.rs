@@ -1,5 +1,5 @@
-//! Sends the archive of a stream in chunks. It reads only as far as the client's acks allow, from a
-//! view of the log: so the archive has the messages of one moment.
+//! Sends the snapshot of a stream in chunks. It reads only as far as the client's acks allow, from
+//! a view of the log: so the snapshot has the messages of one moment.
 
 use super::patience::Patience;
 use super::{
@@ -7,11 +7,11 @@ use super::{
 };
 use crate::advisory::Transfer;
 use crate::api::{self, SnapshotRequest, SnapshotShown, StreamState};
-use crate::archive::{Entry, Writer};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ArchivedProgress, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
+use crate::snapshot::{Entry, Writer};
 use crate::stream::core::Core;
 use crate::stream::{OutboundMessage, Quota, Request, Rest, StreamEffect, StreamSubscription};
 use std::fmt::Debug;

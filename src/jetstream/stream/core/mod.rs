@@ -107,7 +107,7 @@ pub(super) struct Core {
     pub(super) log: Log,
     pub(super) timers: Timers,
     pub(super) consumers: Consumers,
-    /// It is filled from an archive, and not whole yet.
+    /// It is filled from a snapshot, and not whole yet.
     pub(super) is_restoring: bool,
     /// The configuration says that a live migration fills it.
     pub(super) is_filling: bool,

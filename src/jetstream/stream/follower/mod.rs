@@ -1,4 +1,4 @@
-//! A stream that takes changes as they are: from its leader, or from an archive. *Hot path* of
+//! A stream that takes changes as they are: from its leader, or from a snapshot. *Hot path* of
 //! followers.
 //!
 //! Invariant: the ids and the lifetimes of the messages stay current, so a takeover reads no

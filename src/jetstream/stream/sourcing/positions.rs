@@ -253,7 +253,7 @@ impl Feeds<'_> {
         }
     }
 
-    /// Makes the feeds of a stream that was restored from an archive.
+    /// Makes the feeds of a stream that was restored from a snapshot.
     pub(in crate::stream) fn begin_feeds_at(&mut self, learned: Learned) {
         let positions = Positions {
             retired: learned.0,

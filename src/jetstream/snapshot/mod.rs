@@ -1,9 +1,9 @@
-//! The archive of a stream, as nats-server 2.15 writes it for a backup. *Off the hot path.*
+//! The snapshot of a stream, as nats-server 2.15 writes it for a backup. *Off the hot path.*
 //!
 //! ```text
-//! archive: an S2 stream of "NATSARC1", then entries, then an entry of five zeros
-//! entry:   name length, time (signed), sequence, header bytes, payload bytes |
-//!          name, headers, payload
+//! snapshot: an S2 stream of "NATSARC1", then entries, then an entry of five zeros
+//! entry:    name length, time (signed), sequence, header bytes, payload bytes |
+//!           name, headers, payload
 //! ```
 //!
 //! Versions up to 2.14 write an S2 stream of a tar file of the stream's directory, which is read.
@@ -40,7 +40,7 @@ const TAR_BLOCK: usize = 512;
 pub struct Writer {
     s2: S2,
     plain: Vec<u8>,
-    /// The next bytes of the archive. The owner takes them from the front.
+    /// The next bytes of the snapshot. The owner takes them from the front.
     pub packed: Vec<u8>,
 }
 
@@ -151,7 +151,7 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Adds the next bytes of the archive.
+    /// Adds the next bytes of the snapshot.
     pub fn take(&mut self, bytes: &[u8]) {
         self.packed.drain(..std::mem::take(&mut self.unpacked));
         self.packed.extend_from_slice(bytes);
@@ -165,7 +165,7 @@ impl Reader {
     /// Reads on. The headers and the payload of an entry may have `bytes_max` together.
     ///
     /// # Errors
-    /// If the archive is damaged or of another version, with a text for the user.
+    /// If the snapshot is damaged or of another version, with a text for the user.
     #[inline]
     pub fn next(&mut self, bytes_max: u64) -> Result<Next<'_>, String> {
         if self.version == Version::Unknown {
