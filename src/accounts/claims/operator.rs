@@ -82,7 +82,7 @@ impl Signed<Operator> {
 /// A time in the server's time zone, as Go prints it.
 fn date(seconds: i64) -> String {
     let date = Timestamp::from_second(seconds).unwrap_or_default();
-    let date = date.to_zoned(TimeZone::system());
+    let date = date.to_zoned_datetime(TimeZone::system());
     date.strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }
 

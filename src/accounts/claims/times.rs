@@ -3,7 +3,7 @@
 use super::issues::Issues;
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ToSpan, Zoned};
+use jiff::{Timestamp, ToSpan, ZonedDateTime};
 use serde::Deserialize;
 use std::time::Duration;
 use trunkline_base::go_text::go_quote;
@@ -29,17 +29,17 @@ impl Window {
     }
 
     /// The time from `now` to the end. `None` if `now` is outside.
-    fn left(&self, now: &Zoned) -> Option<Duration> {
+    fn left(&self, now: &ZonedDateTime) -> Option<Duration> {
         let today = |time: Time| {
             now.date()
                 .to_datetime(time)
-                .to_zoned(now.time_zone().clone())
+                .to_zoned_datetime(now.time_zone().clone())
         };
         let (start, end) = (
             today(time(&self.start)?).ok()?,
             today(time(&self.end)?).ok()?,
         );
-        let until = |end: &Zoned| Duration::try_from(now.duration_until(end)).ok();
+        let until = |end: &ZonedDateTime| Duration::try_from(now.duration_until(end)).ok();
         let has_begun = start < *now;
         match (start > end, end > *now) {
             // A window over midnight that began yesterday.
@@ -59,7 +59,7 @@ pub fn time_left(windows: &[Window], zone: &str, now: Duration) -> Option<Durati
     }
     let seconds = i64::try_from(now.as_secs()).ok()?;
     let now = Timestamp::new(seconds, now.subsec_nanos().cast_signed()).ok()?;
-    let now = now.to_zoned(zone_named(zone)?);
+    let now = now.to_zoned_datetime(zone_named(zone)?);
     windows.iter().filter_map(|window| window.left(&now)).max()
 }
 

@@ -3,7 +3,7 @@
 use super::nanos;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, ToSpan, Zoned};
+use jiff::{Timestamp, ToSpan, ZonedDateTime};
 
 #[derive(Clone, Debug)]
 pub struct Cron {
@@ -57,7 +57,7 @@ impl Cron {
         let second = i64::try_from(after / super::NANOS_PER_SECOND).ok()? + 1;
         let mut time = Timestamp::from_second(second)
             .ok()?
-            .to_zoned(self.zone.clone());
+            .to_zoned_datetime(self.zone.clone());
         let last_year = time.year() + YEARS_MAX;
         while time.year() <= last_year {
             let (minute, second) = (i64::from(time.minute()), i64::from(time.second()));
@@ -79,12 +79,12 @@ impl Cron {
         None
     }
 
-    fn start_of(&self, day: Date) -> Option<Zoned> {
-        day.to_zoned(self.zone.clone()).ok()
+    fn start_of(&self, day: Date) -> Option<ZonedDateTime> {
+        day.to_zoned_datetime(self.zone.clone()).ok()
     }
 
     /// With a `*`, the other field decides. Without one, either of them.
-    fn has_day(&self, time: &Zoned) -> bool {
+    fn has_day(&self, time: &ZonedDateTime) -> bool {
         let by_month = self.days.has(time.day());
         let by_week = self.weekdays.has(time.weekday().to_sunday_zero_offset());
         match self.days.is_any || self.weekdays.is_any {
