@@ -12,6 +12,7 @@
 //! | `recovery` | makes a log of its files: [`Opening`] |
 //! | `log` | passes each change to the parts below: [`Log`] |
 //! | `files` | writes, reads, caches, compacts, erases, and takes checkpoints |
+//! | [`tap`] | notes changes for the archive |
 //! | `replication` | knows which changes of a replica are committed: [`Replication`] |
 //! | `entry_parts` | has the changes of a leader's next entry: [`EntryParts`] |
 //! | `messages` | indexes the messages by sequence and subject, and searches: [`Messages`] |
@@ -71,6 +72,7 @@ mod recovery;
 mod replication;
 mod report;
 mod states;
+pub mod tap;
 pub mod testing;
 
 pub use entry_parts::EntryParts;

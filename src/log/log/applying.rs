@@ -51,6 +51,7 @@ impl Log {
             .first_in(from, last)
             .unwrap_or_else(|| last.min(self.messages.next - 1) + 1);
         if end > from {
+            self.tap_removal(from, end - 1);
             self.changes += 1;
             if let Some(files) = &mut self.files {
                 files.writer.removed.add(from, end - 1);

@@ -1,6 +1,7 @@
 //! Reads a log as changes, for a replica that is too far behind for entries. *Control path.*
 
 use super::Log;
+use super::tapping::write_state;
 use crate::format::changes::Change;
 use crate::replication::MARK_STATE;
 use crate::{Lookup, Sequence};
@@ -86,10 +87,7 @@ impl Log {
             .iter()
             .filter(|(name, _)| &***name != MARK_STATE)
         {
-            Change::PutState(name, &state.value).write(out);
-            for change in &state.changes {
-                Change::ChangeState(name, change).write(out);
-            }
+            write_state(name, Some(state), out);
         }
         self.messages.meter.count(out.len() / price::COPIED);
     }

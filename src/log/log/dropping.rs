@@ -42,6 +42,7 @@ impl Log {
         if is_dropped {
             self.look_at(index);
             self.record(&Change::Remove(0, last));
+            self.tap_removal(0, last);
         }
         self.changes += u64::from(is_dropped);
         is_dropped
@@ -54,6 +55,7 @@ impl Log {
             "a rollback or a view would lack them"
         );
         self.record(&Change::Remove(0, self.messages.next - 1));
+        self.tap_removal(0, self.messages.next - 1);
         let segments = self.files.is_none().then(|| {
             let empty = Segments::new(Segment::new(self.messages.next, None));
             std::mem::replace(&mut self.messages.segments, empty)

@@ -13,6 +13,7 @@
 //! | `retiring.rs` | prepares the removal of files without messages |
 //! | `replicating.rs`, `applying.rs` | record the changes of a leader, and apply them |
 //! | `copying.rs` | reads the log as changes, for a follower that is far behind |
+//! | `tapping.rs` | reads the log for the archive |
 //! | `rollback.rs` | takes back the changes of a deposed leader in memory |
 //! | `rest.rs` | says why a slice of work has ended |
 
@@ -28,6 +29,7 @@ mod retiring;
 pub(crate) mod rollback;
 mod segmenting;
 mod states;
+mod tapping;
 
 use crate::files::Files;
 use crate::files::cache::LogCache;
@@ -42,6 +44,7 @@ use crate::format::record;
 use crate::messages::Messages;
 use crate::messages::segment::{self, InFiles, Segment};
 use crate::replication::{Replication, Replicator};
+use crate::tap::Tap;
 use crate::{LogMemory, Lookup, NewMessage, Removal, Removed, Sequence};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -62,6 +65,8 @@ pub struct Log {
     /// `None` unless it is one of several replicas.
     replication: Option<Box<Replication>>,
     views: Views,
+    /// `None` unless the archive reads it.
+    tap: Option<Box<Tap>>,
 }
 
 impl Log {
@@ -88,6 +93,7 @@ impl Log {
             files,
             replication: None,
             views: Views::default(),
+            tap: None,
         }
     }
 
@@ -157,6 +163,7 @@ impl Log {
             Removal::Plain => None,
         };
         let removed = self.forget(sequence)?;
+        self.tap_removal(sequence, sequence);
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.writer.removed.add(sequence, sequence);

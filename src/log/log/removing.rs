@@ -23,6 +23,7 @@ impl Log {
         let end = self.messages.remove_range_at(index, first, last);
         self.look_at(index);
         self.record(&Change::Remove(first, end));
+        self.tap_removal(first, end);
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.writer.removed.add(first, end);

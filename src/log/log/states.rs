@@ -11,17 +11,20 @@ impl Log {
     /// restart the log gives it back, with the changes since.
     pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
         self.record(&Change::PutState(name, value));
+        self.tap_state_change(name);
         self.write_state(&Record::PutState { name, value });
     }
 
     /// Adds a change to a state. The log does not look into it.
     pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
         self.record(&Change::ChangeState(name, change));
+        self.tap_state_change(name);
         self.write_state(&Record::ChangeState { name, change });
     }
 
     pub fn remove_state(&mut self, name: &[u8]) {
         self.record(&Change::RemoveState(name));
+        self.tap_state_change(name);
         self.write_state(&Record::RemoveState { name });
         if let Some(files) = &mut self.files {
             files.states.note_removed_by(name, self.changes);
