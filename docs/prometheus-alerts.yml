@@ -128,6 +128,15 @@ groups:
         expr: trunkline_trouble{kind=~"not_encrypted"}
         annotations:
           summary: "{{ $labels.server_name }} has an empty encryption key"
+      - alert: TrunklineArchiveBehind
+        expr: trunkline_archive_lag_seconds > 900
+        annotations:
+          summary: "{{ $labels.server_name }} has changes older than 15 minutes that are not archived"
+      - alert: TrunklineArchiveTrouble
+        expr: trunkline_trouble{kind=~"archive_unreachable|archive_behind|archive_damaged|archive_forked"}
+        for: 5m
+        annotations:
+          summary: "{{ or $labels.about $labels.stream_name }}: {{ $labels.kind }}"
       - alert: TrunklineSlowConsumers
         expr: trunkline_trouble{kind=~"slow_consumers|slow_drops"}
         annotations:

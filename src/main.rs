@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 use trunkline::commands::output::{exit_status, show, show_line};
-use trunkline::commands::{doctor, explain, health, jwt, migrate, signal, store, top};
+use trunkline::commands::{archive, doctor, explain, health, jwt, migrate, signal, store, top};
 use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
 };
@@ -52,7 +52,17 @@ fn main() -> ExitCode {
             pin,
             io,
             store,
-        } => doctor::run(shards, memory_limit, pin, io, store.as_deref()),
+            config,
+        } => doctor::run(
+            &identity,
+            shards,
+            memory_limit,
+            pin,
+            io,
+            store.as_deref(),
+            config.as_deref(),
+        ),
+        Action::Archive(words) => ExitCode::from(archive::run(&identity, &words)),
         Action::Store(words) => {
             let say = &mut |line: &str| show_line(line);
             let program = &identity.program;

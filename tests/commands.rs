@@ -7,6 +7,8 @@
 #[macro_use]
 mod support;
 
+#[path = "commands/archive/mod.rs"]
+mod archive;
 mod clients;
 #[path = "commands/command_line.rs"]
 mod command_line;

@@ -10,6 +10,7 @@
 //! | [`doctor`] | `trunkline doctor`: whether this machine can run the broker |
 //! | [`store`] | `trunkline store`: checks, repairs and converts the store of a stopped server |
 //! | [`migrate`] | `trunkline migrate`: converts the store of another server in its place |
+//! | [`archive`] | `trunkline archive`: lists, checks and restores the archive in a bucket |
 //! | [`explain`] | `trunkline explain`: why a user may publish or subscribe, or may not |
 //! | [`jwt`] | `trunkline jwt`: shows and verifies tokens |
 //! | [`output`] | what they all print with |
@@ -17,6 +18,7 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+pub mod archive;
 pub mod doctor;
 pub mod explain;
 pub mod health;

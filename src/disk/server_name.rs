@@ -22,7 +22,11 @@ pub(super) fn is_file(name: &str) -> bool {
 
 /// `None` if the store has no such file.
 pub(super) fn read(store: &Path) -> io::Result<Option<String>> {
-    match fs::read(store.join(NAME)) {
+    read_line(store, NAME)
+}
+
+pub(super) fn read_line(store: &Path, file: &str) -> io::Result<Option<String>> {
+    match fs::read(store.join(file)) {
         Ok(bytes) => {
             let name = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
             Ok(Some(String::from_utf8_lossy(name).into_owned()))
@@ -32,14 +36,19 @@ pub(super) fn read(store: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// A crash leaves the whole name, or what was there before.
 pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
+    write_line(store, NAME, name)
+}
+
+/// A crash leaves the whole line, or what was there before.
+pub(super) fn write_line(store: &Path, name: &str, line: &str) -> io::Result<()> {
+    let unfinished = store.join(format!("{name}.new"));
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(store.join(UNFINISHED))?;
-    file.write_all(format!("{name}\n").as_bytes())?;
+    let mut file = options.open(&unfinished)?;
+    file.write_all(format!("{line}\n").as_bytes())?;
     file.sync_all()?;
-    fs::rename(store.join(UNFINISHED), store.join(NAME))?;
+    fs::rename(unfinished, store.join(name))?;
     File::open(store)?.sync_all()
 }
 

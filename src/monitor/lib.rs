@@ -24,7 +24,7 @@
 //! | `requests` | from a request to its answer |
 //! | `relay` | pages for the console's port, which another thread has |
 //! | `site` | which pages there are during the start |
-//! | `context`, `server_state` | what a page may ask |
+//! | `context`, `server_state`, `archive_status` | what a page may ask |
 //! | `query` | arguments, and nats-server's texts for wrong ones |
 //! | `reply` | sends pages |
 //! | `exposition` | metrics in the format that a scraper prefers |
@@ -39,6 +39,7 @@
 #![forbid(unsafe_code)]
 
 mod answers;
+pub mod archive_status;
 pub mod context;
 pub mod dials;
 mod exposition;

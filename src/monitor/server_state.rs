@@ -1,7 +1,9 @@
 //! What the monitor knows of the server without asking the shards. *Control path.*
 
+use crate::archive_status::ArchiveStatus;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tokio::sync::watch;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Io, Options};
 use trunkline_disk::figures::StoreFigures;
@@ -36,6 +38,7 @@ pub struct ServerState {
     pub logger: Logger,
     /// With JetStream.
     pub store: Option<Arc<StoreFigures>>,
+    pub archive: Option<watch::Receiver<ArchiveStatus>>,
     pub capacity: Arc<Capacity>,
     /// TLS for clients' connections.
     pub tls: Option<Arc<Acceptor>>,

@@ -22,6 +22,7 @@ use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::links::{LinkFacts, LinkOrder, ReplicaLinkFacts};
 use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::session::settings::Settings;
+use trunkline_shards::shard::Shard;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::connection_move::Rest;
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
@@ -65,6 +66,8 @@ pub enum Directive {
     /// The rest of the outbox of such a connection.
     Complete(Box<Rest>),
     Answer(SurveyRequest),
+    /// Let the archive list or read streams.
+    Call(ShardCall),
     /// Send [`Report::Alive`].
     SignOfLife,
     /// Do the next step of deleting all streams of the account with this name, and say how far that
@@ -102,6 +105,7 @@ impl Directive {
             | Self::Move(_)
             | Self::Complete(_)
             | Self::Answer(_)
+            | Self::Call(_)
             | Self::SignOfLife
             | Self::PurgeAccount(..)
             | Self::Inherit(..)
@@ -198,6 +202,15 @@ pub type SurveyReply = Box<dyn FnOnce(SurveyPage, &Pulse) + Send>;
 impl fmt::Debug for SurveyRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.survey_query.fmt(f)
+    }
+}
+
+/// A function that runs on the shard's thread, between the steps of a turn. It must not wait.
+pub struct ShardCall(pub Box<dyn FnOnce(&mut Shard) + Send>);
+
+impl fmt::Debug for ShardCall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ShardCall")
     }
 }
 

@@ -3,6 +3,7 @@
 //!
 //! | module | what is in it |
 //! |---|---|
+//! | [`archive`] | the threads of the continuous archive, and its client of S3 |
 //! | [`lookup`] | what logins and grants need from elsewhere: tokens, keys, callouts, JetStream |
 //! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
 //! | [`system`] | the services of the system account, from what the monitor knows |
@@ -11,6 +12,7 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+pub mod archive;
 pub mod lookup;
 pub mod peering;
 pub mod supervisor;

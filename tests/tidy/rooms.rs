@@ -30,6 +30,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "buffers format",
             "entry_parts messages report states",
             "files replication",
+            "tap",
             "log",
             "recovery",
             "testing",
@@ -68,7 +69,10 @@ const ORDERS: &[(&str, &[&str])] = &[
             "steps",
         ],
     ),
-    ("server", &["lookup peering", "system", "supervisor"]),
+    (
+        "server",
+        &["archive lookup peering", "system", "supervisor"],
+    ),
 ];
 
 /// In the crates of [`ORDERS`], each room has a place, and uses only rooms below it.

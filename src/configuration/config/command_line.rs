@@ -51,9 +51,13 @@ pub enum Action {
         io: Io,
         /// A directory for streams whose disk is to be measured.
         store: Option<String>,
+        /// A configuration file whose archive is to be tried.
+        config: Option<String>,
     },
     /// Run `trunkline store` with these words.
     Store(Vec<String>),
+    /// Run `trunkline archive` with these words.
+    Archive(Vec<String>),
     /// Run `trunkline migrate` with these words.
     Migrate(Vec<String>),
     /// Run `trunkline health` with these words.
@@ -191,9 +195,11 @@ fn action(
                 pin: draft.options.pin,
                 io: draft.options.io,
                 store,
+                config: requests.config,
             });
         }
         Some("store") => return Ok(Action::Store(words.split_off(1))),
+        Some("archive") => return Ok(Action::Archive(words.split_off(1))),
         Some("migrate") => return Ok(Action::Migrate(words.split_off(1))),
         Some("health") => return Ok(Action::Health(words.split_off(1))),
         Some("top") => return Ok(Action::Top(words.split_off(1))),

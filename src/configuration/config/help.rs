@@ -11,7 +11,7 @@ use std::fmt::Write;
 pub(super) fn help_text(identity: &Identity) -> String {
     let program = &identity.program;
     let mut text = format!(
-        "\nUsage: {program} [options]\n       {program} doctor [--store DIR]\n       {program} health [URL]\n       {program} store check|repair|detach|downgrade DIR\n       {program} store import|export FROM TO\n       {program} migrate -c FILE [--back] [--dry-run]\n       {program} migrate --from URL --to URL [--dry-run|--cut-over|--abort]\n       {program} top [URL]\n       {program} jwt FILE|TOKEN...\n       {program} explain -c FILE --user USER --publish|--subscribe SUBJECT\n"
+        "\nUsage: {program} [options]\n       {program} doctor [--store DIR] [-c FILE]\n       {program} health [URL]\n       {program} store check|repair|detach|downgrade DIR\n       {program} store import|export FROM TO\n       {program} migrate -c FILE [--back] [--dry-run]\n       {program} migrate --from URL --to URL [--dry-run|--cut-over|--abort]\n       {program} archive list|verify|restore|export|resolve -c FILE\n       {program} top [URL]\n       {program} jwt FILE|TOKEN...\n       {program} explain -c FILE --user USER --publish|--subscribe SUBJECT\n"
     );
     for (group, title) in HEADINGS {
         let _ = write!(text, "\n{title}:\n");

@@ -4,6 +4,7 @@
 //! each option costs.
 
 use super::StoreKeys;
+use super::archive::Archive;
 use super::duration::GoDuration;
 use crate::model::{Account, Destination, Durability, ImportKind, Mapping};
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ pub struct Jetstream {
     /// Those shares, as the server has found them at its start.
     pub found: FoundStores,
     pub keys: StoreKeys,
+    pub archive: Option<Archive>,
     /// The configuration has a `key` without any text, which encrypts nothing.
     pub has_empty_key: bool,
     /// Empty: none.
@@ -173,6 +175,11 @@ impl Jetstream {
         if self.keys.key.is_some() {
             lines.push(format!("  Encryption:      {}", self.keys.cipher.name()));
         }
+        lines.extend(
+            self.archive
+                .iter()
+                .map(|it| format!("  Archive:         {}", it.url())),
+        );
         if !self.domain.is_empty() {
             lines.push(format!("  Domain:          {}", self.domain));
         }
@@ -315,6 +322,7 @@ impl Default for Jetstream {
             max_asset_memory: None,
             found: FoundStores::default(),
             keys: StoreKeys::default(),
+            archive: None,
             has_empty_key: false,
             domain: String::new(),
             will_extend: false,

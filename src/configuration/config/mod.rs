@@ -43,6 +43,7 @@
 //! | `identity` | the name that the program was started by, which decides its texts |
 //! | `quoting` | how error messages show the texts of a configuration |
 
+pub mod archive;
 pub mod cluster;
 pub mod command_line;
 pub mod console;

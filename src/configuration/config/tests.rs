@@ -170,6 +170,7 @@ fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
             pin: Pin::Auto,
             io: super::Io::Auto,
             store: store.map(str::to_owned),
+            config: None,
         })
     };
     for (words, expected) in [
@@ -212,6 +213,7 @@ fn commands_come_after_flags() {
             pin,
             io: super::Io::Auto,
             store,
+            config: None,
         })
     };
     assert_eq!(read(&["doctor"]), doctor(None, Pin::Auto));

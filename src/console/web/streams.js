@@ -128,6 +128,7 @@ export function Stream({ place }) {
   const { config, state, cluster, mirror, sources = [] } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
   const origins = mirror ? [mirror] : sources;
+  const archived = (/** @type {string} */ key) => config.metadata?.[`_nats.trunkline.archived_${key}`];
   const isFilling = Boolean(config.metadata?.["trunkline.filling"]);
   return html`
     <section aria-label="Stream">
@@ -154,6 +155,8 @@ export function Stream({ place }) {
         ["Sequences", `#${state.first_seq} to #${state.last_seq}`],
         ["First message", state.messages ? time(state.first_ts) : undefined],
         ["Last message", state.messages ? time(state.last_ts) : undefined],
+        ["Can be restored back to", archived("since") && time(archived("since"))],
+        ["Last restore point", archived("time") && `${time(archived("time"))}, up to #${plain(archived("seq"))}`],
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
       <p><span class="quiet">Subjects</span> <code>${plain(config.subjects?.join("  ") ?? "none")}</code></p>

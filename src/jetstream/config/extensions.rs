@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 pub type Metadata = BTreeMap<String, String>;
 
+pub const ARCHIVE_KEY: &str = "trunkline.archive";
 pub const CONSISTENT_READS_KEY: &str = "trunkline.consistent_reads";
 pub const DURABILITY_KEY: &str = "trunkline.durability";
 pub const KEEP_LAST_KEY: &str = "trunkline.keep_last";
@@ -38,6 +39,7 @@ pub struct Extensions {
 pub const OF_STREAMS: Extensions = Extensions {
     kind: "stream",
     keys: &[
+        ARCHIVE_KEY,
         CONSISTENT_READS_KEY,
         DURABILITY_KEY,
         KEEP_LAST_KEY,
@@ -68,9 +70,14 @@ impl Extensions {
         }
     }
 
-    /// The settings that are there, and not turned off.
+    /// The settings that are there, and not at their default.
     pub fn in_use(self, metadata: &Metadata) -> impl Iterator<Item = &'static str> {
-        let is_used = |key: &&str| metadata.get(*key).is_some_and(|value| value != "false");
+        let default = |key: &str| if key == ARCHIVE_KEY { "true" } else { "false" };
+        let is_used = move |key: &&str| {
+            metadata
+                .get(*key)
+                .is_some_and(|value| value != default(key))
+        };
         self.keys.iter().copied().filter(is_used)
     }
 

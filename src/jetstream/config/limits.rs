@@ -28,6 +28,7 @@ pub struct ServerLimits {
     pub durability: Durability,
     /// Files are flushed at an interval, whatever the durability.
     pub has_sync_interval: bool,
+    pub has_archive: bool,
 }
 
 impl ServerLimits {

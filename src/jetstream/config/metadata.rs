@@ -1,9 +1,11 @@
 //! The metadata that the server itself keeps with a configuration: `_nats.*`.
 
 use super::consistent_reads::IN_FORCE_KEY;
-use super::extensions::{DROPPED_KEY, DURABILITY_IN_FORCE_KEY, WARNING_KEY};
+use super::extensions::{ARCHIVE_KEY, DROPPED_KEY, DURABILITY_IN_FORCE_KEY, WARNING_KEY, switch};
 use super::{PersistMode, StreamConfig};
+use crate::json::Time;
 use std::collections::BTreeMap;
+use trunkline_log::tap::Archived;
 
 /// The level of the API that this server has.
 pub const API_LEVEL: u32 = trunkline_configuration::config::JETSTREAM_API_LEVEL;
@@ -17,6 +19,27 @@ const LEVEL: &str = "_nats.level";
 /// They are added to answers only, and nats-server adds neither.
 const ORDER_BY: &str = "_nats.trunkline.order_by";
 const DEFERRED: &str = "_nats.trunkline.num_deferred";
+
+/// Answers show the last archived sequence, and the period that can be restored.
+const ARCHIVED_KEYS: [&str; 3] = [
+    "_nats.trunkline.archived_seq",
+    "_nats.trunkline.archived_since",
+    "_nats.trunkline.archived_time",
+];
+
+impl StreamConfig {
+    /// The configuration for an answer at the time `now`, with how much the archive has.
+    pub(crate) fn with_archived(mut self, archived: Option<Archived>, now: u64) -> StreamConfig {
+        if let Some(own) = archived.filter(|_| switch(&self.metadata, ARCHIVE_KEY) != Some(false)) {
+            let since = own.since.max(now.saturating_sub(own.history));
+            let [since, time] = [since, own.time].map(|it| Time::since_epoch(it).to_string());
+            let values = [own.last.to_string(), since, time];
+            self.metadata
+                .extend(ARCHIVED_KEYS.map(str::to_owned).into_iter().zip(values));
+        }
+        self
+    }
+}
 
 /// Sets the metadata that is stored, in place of what the client has sent. `level` is what the
 /// configuration needs.
@@ -49,7 +72,10 @@ pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
         DURABILITY_IN_FORCE_KEY,
         DROPPED_KEY,
         WARNING_KEY,
-    ] {
+    ]
+    .into_iter()
+    .chain(ARCHIVED_KEYS)
+    {
         metadata.remove(name);
     }
 }

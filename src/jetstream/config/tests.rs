@@ -12,6 +12,7 @@ const SERVER: ServerLimits = ServerLimits {
     consistent_reads: false,
     durability: trunkline_configuration::model::Durability::Flushed,
     has_sync_interval: false,
+    has_archive: false,
     batch: trunkline_configuration::config::jetstream::BatchLimits {
         max_inflight_per_stream: 0,
         max_inflight_total: 0,

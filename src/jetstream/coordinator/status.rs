@@ -82,6 +82,21 @@ impl Coordinator {
         }
     }
 
+    /// The random number that the cluster has got at its founding, once that is certain.
+    pub fn cluster_number(&self) -> Option<u64> {
+        let is_established = self.membership.replica()?.is_established();
+        Some(self.context.known_peers.cluster).filter(|it| is_established && *it != 0)
+    }
+
+    /// The numbers of all streams of the cluster, if this server leads the catalog.
+    pub fn stream_numbers(&self) -> Option<Vec<u64>> {
+        let catalog = self
+            .membership
+            .catalog()
+            .filter(|_| self.leader.is_some())?;
+        Some(catalog.streams.keys().copied().collect())
+    }
+
     pub fn report(&self, now: Now) -> CatalogReport {
         let (known_peers, leader) = (&*self.context.known_peers, self.leader.as_deref());
         let (catalog, found) = (self.membership.catalog(), &self.assignments.found);

@@ -24,6 +24,7 @@ use crate::stream::{OutboundMessage, Publication, Quota};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use trunkline_base::rng::Rng;
+use trunkline_log::tap::TappedStream;
 
 #[derive(Debug)]
 pub(super) struct HostContext {
@@ -43,6 +44,8 @@ pub(super) struct HostContext {
     pub(super) commit_delay: CommitDelay,
     pub(super) start: Start,
     pub(super) deletions: Deletions,
+    /// The deleted streams that the archive has not listed yet.
+    pub(super) deleted_for_archive: Vec<TappedStream>,
     /// The streams that came up with damage about which a user must decide.
     pub(super) damaged: BTreeSet<String>,
     /// `None` on a single server.
@@ -82,6 +85,7 @@ impl HostContext {
             commit_delay: CommitDelay::default(),
             start: Start::default(),
             deletions: Deletions::default(),
+            deleted_for_archive: Vec::new(),
             damaged: BTreeSet::new(),
             cluster: None,
         }

@@ -55,6 +55,7 @@
 //! | `cache` | the account's part of the server's cache |
 //! | `full`, `refusals` | logs and counts the refusals at a limit |
 //! | `survey` | the figures of streams and consumers, for lists and the monitor |
+//! | `tapping` | the streams as the archive lists and reads them |
 //! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
 //!
 //! In a cluster the catalog is the coordinator's (`coordinator`). The front only passes requests
@@ -119,6 +120,7 @@ mod stream_move;
 mod subscriptions;
 mod survey;
 mod table;
+mod tapping;
 mod traced;
 mod unloaded;
 mod usage;

@@ -180,6 +180,7 @@ impl StreamHost {
         };
         self.view(key).end_background(true);
         self.moves.stay(&mut self.streams, &mut self.context, key);
+        self.context.note_deletion(&self.streams[key]);
         self.streams.delete(&mut self.context, key, deletion_reply);
         self.answer_surveys();
         let (name, action) = (&*self.streams[key].name, Action::Delete);

@@ -205,7 +205,7 @@ impl StreamSlot {
         let state = known?.state();
         let Entry { config, created } = self.closed()?.entry.clone();
         Some(StreamInfo {
-            config,
+            config: config.with_archived(known?.archived.get(), time.wall),
             created,
             state,
             domain: server.domain.clone(),

@@ -5,7 +5,9 @@ use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
 use crate::consumer::{Moment, Stall};
 use crate::stream::{Stream, UnloadedStream};
+use std::cell::Cell;
 use std::sync::Arc;
+use trunkline_log::tap::{Archived, Chunk};
 use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 
 #[derive(Debug)]
@@ -13,6 +15,7 @@ pub(super) struct Unloaded {
     checkpoint: Checkpoint,
     consumers: usize,
     loads_at_once: Option<Fit>,
+    pub(super) archived: Cell<Option<Archived>>,
 }
 
 impl Unloaded {
@@ -21,6 +24,7 @@ impl Unloaded {
             checkpoint,
             consumers: resting.consumers,
             loads_at_once: resting.loads_at_once,
+            archived: Cell::default(),
         };
         let entry = Entry {
             config: resting.config,
@@ -44,6 +48,10 @@ impl Unloaded {
 
     pub(super) fn state(&self) -> StreamState {
         StreamState::new(&self.checkpoint.state, self.consumers)
+    }
+
+    pub(super) fn peek(&self) -> Chunk {
+        Chunk::of_checkpoint(&self.checkpoint)
     }
 
     /// Begins to read its files.

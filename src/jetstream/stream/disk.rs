@@ -48,6 +48,7 @@ impl Stream {
         self.core.replies.bytes() > 0
             || self.core.consumers.await_log(&self.core.log)
             || self.has_full_commit_batch()
+            || self.core.log.has_awaited_cut()
             || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
             || self.service().is_some_and(|own| own.awaits_log())
     }

@@ -27,7 +27,7 @@
 //! | [`service`], `offline` | the interface for other crates; a stream that does not run |
 //!
 //! [`Stream`] owns the parts, and does the work that spans them in `api`, `gets`, `jobs`,
-//! `update`, `outgoing`, `disk`, `replica`, `unanswered`, `restart` and `transfers`.
+//! `update`, `outgoing`, `disk`, `replica`, `unanswered`, `restart`, `tapping` and `transfers`.
 //!
 //! Invariants
 //! - Nothing is said to a client before the log is durable up to what it states. Only while the
@@ -63,6 +63,7 @@ mod saved;
 mod scan;
 pub mod service;
 mod sourcing;
+mod tapping;
 mod timers;
 mod transfers;
 mod unanswered;
@@ -113,7 +114,7 @@ pub use replica::UnloggedState;
 pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};
 pub use request::{NO_RESPONDERS, Request, refusal};
 pub(crate) use saved::save_as_single;
-pub use saved::{has_been_in_cluster, has_open_damage};
+pub use saved::{has_been_in_cluster, has_open_damage, save_for_adoption};
 pub use sourcing::Feeds;
 pub use trunkline_log::Rest;
 pub use unanswered::{Unanswered, answer_to_lost_publish};

@@ -219,6 +219,7 @@ impl Stream {
         let waiting = self.core.consumers.end();
         (self.core.role, self.core.is_recovering) = (Role::Following, false);
         self.core.abandon_work();
+        self.core.log.detach_tap();
         (self.jobs, self.watch) = (Jobs::default(), None);
         self.core.log.views().close_chosen();
         self.admission.forget_clients();

@@ -11,6 +11,7 @@ use crate::config::StreamConfig;
 use crate::consumer::Moment;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{Applied, FileOp, Log, MARK_STATE, SavedState};
 
 impl Stream {
@@ -132,7 +133,9 @@ impl Stream {
             return false;
         };
         let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));
-        if self.core.role != Role::Leading || *name == *MARK_STATE || is_of_service {
+        let is_of_log =
+            *name == *MARK_STATE || *name == *ERASED_STATE && self.core.server.limits.has_archive;
+        if self.core.role != Role::Leading || is_of_log || is_of_service {
             self.core.log.rewrite_state(&name);
             return true;
         }

@@ -6,11 +6,12 @@
 //! | file | what |
 //! |---|---|
 //! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
-//! | `stream_rules` | the same for a stream or a consumer |
+//! | `stream_rules`, `archive_rules` | the same for a stream, a consumer or the archive |
 //! | `census` | streams and consumers, with the trends of their lags |
 //! | `letters` | the dead letters in these streams |
 //! | `history` | the counters of the last hour, and the servers that have left |
 
+mod archive_rules;
 pub mod census;
 pub mod history;
 pub(crate) mod letters;

@@ -1,6 +1,7 @@
 //! What is wrong with this server. The console, the metric `trunkline_trouble` and `trunkline top`
 //! all use these rules. docs/operating/console.md lists them.
 
+use super::archive_rules::of_archive;
 use super::census::{self, Census, Urgency};
 use super::disk_fault;
 use super::history::RECENT_MINUTES;
@@ -141,6 +142,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     let mut all = of_server(context).await?;
     all.extend(of_links(context).await?);
     all.extend(of_ends(context));
+    all.extend(of_archive(context));
     all.extend(of_accounts(context, census));
     all.extend(census.troubles.iter().cloned());
     let of_streams = census

@@ -113,6 +113,7 @@ impl Pump {
                 // A page is the work of a whole turn, and the next one may be asked for already.
                 shard.grant(0);
             }
+            Directive::Call(call) => (call.0)(shard),
             Directive::SignOfLife => self.report(Report::Alive),
             Directive::LameDuck => shard.enter_lame_duck(),
             Directive::PurgeAccount(account, reply) => {

@@ -60,6 +60,7 @@ mod wals;
 mod watchdog;
 mod watchers;
 
+use crate::archive::{self, RunningArchive};
 use crate::lookup::{Fetched, Lookups, TokenSource};
 use crate::peering::Survey;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
@@ -127,6 +128,7 @@ pub fn check(options: &Options) -> Result<(), String> {
     // nats-server also reads certificates when it checks a file.
     TlsBlocks::load(options, |_| {})?;
     monitor::Port::check(options)?;
+    archive::bucket_of(options)?;
     store_limits::find(&mut options.clone())?;
     options.trust().map(TokenSource::new).transpose()?;
     let compiled = Accounts::compile(&options.accounts, options.system_account);
@@ -152,6 +154,7 @@ struct Broker<'a> {
     )>,
     /// With the HTTP gateway, the console's port, or WebSocket over HTTP/2.
     http: Option<HttpServer>,
+    archive: Option<RunningArchive>,
     peers: Peers,
     ports_file: Option<PortsFile>,
     monitor: Option<monitor::Running>,

@@ -15,6 +15,7 @@ use super::watchers::Watchers;
 use super::{
     Broker, Message, cluster, listening, process, process_files, store_limits, threads, tuning,
 };
+use crate::archive::{self, RunningArchive};
 use crate::lookup::{self, Lookups};
 use crate::system;
 use std::collections::VecDeque;
@@ -88,6 +89,7 @@ impl<'a> Broker<'a> {
         let driver_choice = DriverChoice::new(options.io, shard_count, logger)?;
         let warn = |text| logger.log(Record::new(Level::Warn, text));
         let tls = TlsBlocks::load(options, warn)?;
+        let bucket = archive::bucket_of(options)?;
         process::raise_descriptor_limit(logger);
         process::enlarge_descriptor_table();
         let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
@@ -188,6 +190,7 @@ impl<'a> Broker<'a> {
             lookups: None,
             unstarted_lookups: None,
             http: None,
+            archive: None,
             peers: Peers::new(ports, tls.peers, server_ports, link_news, sender.clone()),
             ports_file: None,
             monitor: None,
@@ -214,7 +217,12 @@ impl<'a> Broker<'a> {
             broker
                 .info("Monitoring is off: `-m 8222` turns it on, and `--console 8280` the console");
         }
+        let (resolved, bells) = (&broker.running.settings.options, broker.bells.clone());
+        broker.archive = bucket
+            .map(|bucket| RunningArchive::start(bucket, resolved, bells, clock, logger))
+            .transpose()?;
         let server_state = monitor::ServerState {
+            archive: broker.archive.as_ref().map(|it| it.status.clone()),
             options: Arc::clone(&broker.running.settings.options),
             info: broker.running.settings.info.clone(),
             accounts: Arc::clone(&broker.running.settings.accounts),

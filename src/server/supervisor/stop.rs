@@ -35,6 +35,12 @@ impl Broker<'_> {
         // Without this thread, the service manager's own time limit holds.
         let _reports = ServiceManager::report_progress();
         self.service_manager.stopping();
+        if self.archive.take().is_some_and(|archive| !archive.stop()) {
+            self.log(
+                Level::Warn,
+                "The archive lacks the last changes until their streams run again",
+            );
+        }
         if hands_over {
             self.hand_over_streams();
         }

@@ -145,6 +145,10 @@ pub(super) fn keep(
         (Some(_), None) => {
             Err("config reload not supported for JetStream: old=false, new=true".to_owned())
         }
+        // Also if JetStream has been off in between.
+        (Some(jetstream), Some(opened)) if jetstream.archive != opened.archive => {
+            Err("config reload not supported for the archive of jetstream".to_owned())
+        }
         (Some(jetstream), Some(opened)) => {
             // A reload lowers no default.
             let running = old.jetstream.as_ref().unwrap_or(opened);

@@ -81,7 +81,7 @@ use command::{Command, Outcome};
 use connection_move::Rest;
 pub use history::Tally;
 use jetstream::JetStreamAccounts;
-pub use jetstream::{HostedStream, front_shard_of, place};
+pub use jetstream::{HostedStream, TapCursor, TapPage, front_shard_of, place};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use reload::Reloading;

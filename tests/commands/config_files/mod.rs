@@ -367,6 +367,7 @@ fn examples_in_the_documentation_are_valid() {
                 .args(["-t", "-c", "example.conf"])
                 .current_dir(&folder)
                 .envs(passwords.clone())
+                .env("ARCHIVE_KEY", "a-key")
                 .output()
                 .expect("the broker runs");
             let text = String::from_utf8_lossy(&output.stderr);

@@ -127,3 +127,16 @@ tests:
         exp_alerts:
           - exp_labels: {kind: duplicate_name, level: critical, about: The name a}
             exp_annotations: {summary: The name a is used by two servers}
+  - name: the archive falls behind
+    interval: 1m
+    input_series:
+      - series: trunkline_archive_lag_seconds{server_name="a"}
+        values: 0+60x20
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: TrunklineArchiveBehind
+      - eval_time: 16m
+        alertname: TrunklineArchiveBehind
+        exp_alerts:
+          - exp_labels: {server_name: a}
+            exp_annotations: {summary: a has changes older than 15 minutes that are not archived}

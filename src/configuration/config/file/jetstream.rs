@@ -2,7 +2,7 @@
 //!
 //! *Control path.* Pure.
 
-use super::{Field, Reader, StoreCipher};
+use super::{Field, Reader, StoreCipher, archive};
 use crate::config::jetstream::{BatchLimits, DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
 use crate::config::language::{Map, Value};
 use crate::config::shown;
@@ -90,6 +90,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             }
             "prev_encryption_key" => settings.keys.previous = secret(&part),
             "cipher" => settings.keys.cipher = cipher(reader, &part),
+            "archive" => settings.archive = Some(archive::read(reader, &part)),
             "strict" => settings.strict = part.switch(),
             "durability" => settings.durability = durability(reader, &part),
             "consistent_reads" => settings.consistent_reads = part.switch(),

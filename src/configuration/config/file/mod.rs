@@ -16,6 +16,7 @@
 
 mod accounts;
 mod addresses;
+mod archive;
 mod blocks;
 mod callout;
 mod cluster;

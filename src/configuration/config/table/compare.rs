@@ -94,6 +94,9 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
     let refuse = |field, old: &dyn Display, new: &dyn Display| {
         Err(not_supported(field, &old.to_string(), &new.to_string()))
     };
+    if old.archive != new.archive {
+        return Err("config reload not supported for the archive of jetstream".to_owned());
+    }
     if old.strict != new.strict {
         return refuse("NoJetStreamStrict", &!old.strict, &!new.strict);
     }

@@ -138,7 +138,11 @@ impl Upkeep {
                 self.statuses.handle_status(from, status, round, draft)
             }
             StatusUpdate::Adopt(stream) => {
-                adoption::handle_offer(from, *stream, &mut self.offers, awaited, round, draft)
+                let new =
+                    adoption::handle_offer(from, *stream, &mut self.offers, awaited, round, draft);
+                // A stream from the archive comes with one copy, and may want more.
+                self.must_review |= new.as_ref().is_some_and(|it| it.replicas() > 1);
+                new
             }
         };
         new.into_iter().for_each(|new| draft.put(new));

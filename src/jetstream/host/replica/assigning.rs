@@ -78,6 +78,9 @@ impl Replicas {
             HostCommand::Remove(number, is_deleted) => match streams.key_of(StreamId(number)) {
                 Some(key) => {
                     let slot = &streams[key];
+                    if is_deleted {
+                        context.note_deletion(slot);
+                    }
                     if is_deleted && slot.is_serving {
                         let (name, action) = (&slot.name.clone(), Action::Delete);
                         context

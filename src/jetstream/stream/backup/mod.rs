@@ -6,6 +6,7 @@
 //! | `snapshot` | sends the snapshot of a stream in chunks |
 //! | `restore` | fills a new stream from the chunks of a snapshot |
 //! | `fill` | takes the records of a live migration |
+//! | `offline` | begins the snapshot of a stream that does not run |
 //! | `older` | restores the snapshots of nats-server 2.10 to 2.14 |
 //! | `patience` | decides how long a transfer waits for its client |
 //!
@@ -16,6 +17,7 @@
 //!   says so meanwhile, and a start that finds it deletes the stream.
 
 mod fill;
+mod offline;
 mod older;
 mod patience;
 mod restore;

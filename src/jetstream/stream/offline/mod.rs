@@ -10,6 +10,7 @@ use super::sourcing::{POSITIONS, are_positions};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use trunkline_log::LOSS_STATE;
+use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{MARK_STATE, SavedState};
 
 pub use repair::{RepairedStates, States};
@@ -23,7 +24,9 @@ pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool 
         None if name == POSITIONS => are_positions(saved),
         None => match services.of_state(name) {
             Some(format) => (format.is_readable)(saved),
-            None => [MARK_STATE, LOSS_STATE].contains(&name) || progress(saved).is_some(),
+            None => {
+                [MARK_STATE, LOSS_STATE, ERASED_STATE].contains(&name) || progress(saved).is_some()
+            }
         },
     }
 }

@@ -236,7 +236,10 @@ pub(in crate::stream) fn stream_info(
         mirror,
         sources,
         alternates: Vec::new(),
-        config: stream.config.clone(),
+        config: stream
+            .config
+            .clone()
+            .with_archived(stream.log.tap().and_then(|it| it.archived), now),
         created: stream.created,
         state: StreamState {
             lost: stream

@@ -85,6 +85,9 @@ impl Delete {
     pub(in crate::stream) fn run(&self, stream: &mut Core) -> Result<Rest, Unread> {
         let error = match stream.remove(self.sequence, self.how, Why::Single) {
             Ok(true) => {
+                if self.how == Removal::Erase && stream.server.limits.has_archive {
+                    stream.log.note_erasure(self.sequence);
+                }
                 let payload = api::answer(self.answer, Ok(Success::DONE));
                 stream.answer(&self.to, b"", &payload);
                 return Ok(Rest::Idle);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `.` | the configuration of the stream |
 //! | `.sources` | how far its sources are |
+//! | `.erased` | erasures that the archive has yet to follow |
 //! | `.` and another word | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
@@ -100,6 +101,17 @@ pub(crate) fn save_as_single(log: &mut Log) -> bool {
         log.put_state(STREAM, &json::write(&own));
     }
     true
+}
+
+/// Lets the stream in a log count as one that no cluster has had. It keeps its number of replicas.
+pub fn save_for_adoption(log: &mut Log) {
+    let own = log
+        .states()
+        .get(STREAM)
+        .and_then(read::<Created<StreamConfig>>);
+    if let Some(own) = own.filter(|own| own.revision > 0) {
+        log.put_state(STREAM, &json::write(&Created { revision: 0, ..own }));
+    }
 }
 
 /// What the configuration of a stream says is left for a user to decide after damage.

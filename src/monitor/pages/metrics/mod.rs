@@ -10,6 +10,7 @@
 //! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways
 //! ([`edges`]). Single connections are on `/connz`.
 
+mod archive;
 mod cluster;
 mod edges;
 mod exporter;
@@ -67,6 +68,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
+    archive::add(&mut families, context);
     troubles::add(&mut families, context, &shards).await?;
     own::add(
         &mut families,

@@ -40,6 +40,7 @@ use trunkline_jetstream::file_work::WalNews;
 use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output, Purging};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
+use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
@@ -300,6 +301,25 @@ impl JetStreamSession {
         let purging = self.jetstream.purge_some(time, &mut clients);
         self.intake.fall_behind();
         purging
+    }
+
+    pub(crate) fn list_for_archive(
+        &mut self,
+        after: Option<StreamId>,
+        out: &mut Vec<TappedStream>,
+    ) -> Option<StreamId> {
+        self.jetstream.list_for_archive(after, out)
+    }
+
+    pub(crate) fn answer_tap(
+        &mut self,
+        stream: StreamId,
+        request: TapRequest,
+        context: &mut Context<'_>,
+    ) -> Result<Chunk, TapRefusal> {
+        self.intake.fall_behind();
+        self.jetstream
+            .answer_tap(stream, request, self.time(context))
     }
 
     /// Reads messages that have arrived, as far as the budget allows.

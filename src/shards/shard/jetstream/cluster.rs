@@ -115,7 +115,7 @@ impl Sessions {
         Some(self.running_coordinator()?.letter_subjects(from))
     }
 
-    fn running_coordinator(&self) -> Option<&Coordinator> {
+    pub(super) fn running_coordinator(&self) -> Option<&Coordinator> {
         self.settings.options.jetstream.as_ref()?;
         match self
             .slots

@@ -7,6 +7,7 @@
 mod cluster;
 mod frames;
 mod stream_moves;
+mod tapping;
 mod wal;
 
 use crate::session::Session;
@@ -41,6 +42,7 @@ use wal::ShardWal;
 
 pub use crate::session::places::front_shard_of;
 pub use stream_moves::HostedStream;
+pub use tapping::{TapCursor, TapPage};
 
 /// The JetStream sessions on this shard.
 #[derive(Debug)]
@@ -508,6 +510,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
             consistent_reads: options.consistent_reads,
             durability: options.durability.unwrap_or_default(),
             has_sync_interval: options.sync_interval != SyncInterval::Always,
+            has_archive: options.archive.is_some(),
         },
         max_payload: settings.payload_max,
         max_pending: settings.options.max_pending,

@@ -660,6 +660,7 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "destination" => ("mappings { a {", "} }"),
         "account_jetstream" => ("accounts { A { jetstream {", "} } }"),
         "jetstream" => ("jetstream {", "}"),
+        "jetstream_archive" => ("jetstream { archive {", "} }"),
         "jetstream_limits" => ("jetstream { limits {", "} }"),
         "jetstream_batch" => ("jetstream { limits { batch {", "} } }"),
         "gateway" => ("gateway { name: A, port: 1\n", "}"),

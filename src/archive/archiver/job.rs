@@ -1,0 +1,136 @@
+//! One piece of an archiver's work. It may wait for the bucket, so it gets a thread of its own.
+
+use crate::bucket::{Bucket, Error};
+use crate::claims::{self, Claim};
+use crate::collector::{Collection, collect};
+use crate::deployment::Deployment;
+use crate::host::{Host, Settings};
+use crate::upload::{Bundle, Context, Uploader};
+use std::fmt;
+use std::sync::Arc;
+use trunkline_log::tap::TappedStream;
+
+/// The constants of an archiver.
+pub struct Setup {
+    pub bucket: Arc<dyn Bucket>,
+    pub key: Option<String>,
+    /// The random number of the server's cluster.
+    pub cluster: Option<u64>,
+    /// A random number for this start.
+    pub writer: u64,
+    pub settings: Settings,
+}
+
+impl fmt::Debug for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Setup").finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug)]
+pub struct Job {
+    pub(super) setup: Arc<Setup>,
+    /// `None` until [`Work::Open`] is done.
+    pub(super) deployment: Option<Arc<Deployment>>,
+    pub(super) next_bundle: u64,
+    pub(super) work: Work,
+    /// For a manifest, whether it is written. For a bundle, whether it has had any delta.
+    pub(super) result: Result<bool, Error>,
+}
+
+#[derive(Debug)]
+pub(super) enum Work {
+    Open(ClaimCheck),
+    CheckClaims(ClaimCheck),
+    Collect(Claim, Option<Collection>),
+    Manifest(TappedStream, Uploader),
+    Bundle(Bundle),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ClaimCheck {
+    /// The server's last claim in the bucket. It becomes `None` if it is gone from there.
+    pub(super) own: Option<Claim>,
+    pub(super) renews: bool,
+    pub(super) is_forked: bool,
+}
+
+impl Job {
+    pub fn run(&mut self, host: &dyn Host) {
+        self.result = self.work(host);
+    }
+
+    /// The job could not be run.
+    pub fn fail(&mut self, why: String) {
+        self.result = Err(Error::Unavailable(why));
+    }
+
+    fn work(&mut self, host: &dyn Host) -> Result<bool, Error> {
+        let Setup {
+            writer, settings, ..
+        } = *self.setup;
+        let deployment = match &mut self.deployment {
+            Some(deployment) => deployment,
+            none => none.insert(Arc::new(open(&self.setup, host)?)),
+        };
+        let context = Context {
+            deployment,
+            host,
+            settings,
+            writer,
+            next_bundle: self.next_bundle,
+        };
+        match &mut self.work {
+            Work::Open(check) => {
+                check.own = Some(Claim::renew(deployment, host, writer)?);
+                check.run(&context)?;
+            }
+            Work::CheckClaims(check) => check.run(&context)?,
+            Work::Collect(claim, report) => {
+                if let Some(streams) = host.all_streams() {
+                    *report = Some(collect(
+                        deployment,
+                        *claim,
+                        &streams.into_iter().collect(),
+                        &settings,
+                    )?);
+                }
+            }
+            Work::Manifest(stream, uploader) => return uploader.write_manifest(stream, &context),
+            Work::Bundle(bundle) => return bundle.upload(&context),
+        }
+        Ok(true)
+    }
+}
+
+fn open(setup: &Setup, host: &dyn Host) -> Result<Deployment, Error> {
+    let id = setup
+        .cluster
+        .unwrap_or(Claim::saved(host, setup.writer)?.store);
+    let deployment = Deployment::open(Arc::clone(&setup.bucket), id, setup.key.as_deref())?;
+    if deployment.discarded.contains(&setup.writer) {
+        let text = "an operator has discarded the points of this server. If it is the original, restart it";
+        return Err(Error::Unavailable(text.to_owned()));
+    }
+    deployment.announce_key().map(|()| deployment)
+}
+
+impl ClaimCheck {
+    fn run(&mut self, context: &Context<'_>) -> Result<(), Error> {
+        let mut all = claims::list(context.deployment)?;
+        self.own.take_if(|own| !all.contains(own));
+        let Some(own) = &mut self.own else {
+            return Ok(());
+        };
+        // A copy that has just started continues the row, until the original makes its next claim.
+        let is_overtaken = all
+            .iter()
+            .any(|it| it.store == own.store && it.count > own.count);
+        if self.renews || is_overtaken && claims::forked_stores(&all).is_empty() {
+            *own = Claim::renew(context.deployment, context.host, context.writer)?;
+            all = claims::list(context.deployment)?;
+        }
+        self.is_forked = !claims::forked_stores(&all).is_empty();
+        Ok(())
+    }
+}

@@ -1,0 +1,348 @@
+//! Decides which work the archive of one server does next. It never waits itself.
+//!
+//! How to use an [`Archiver`]
+//! - Once an interval, [`Archiver::follow_list`] gets the streams that the server answers for.
+//! - After each call, [`Archiver::take_job`] gives jobs, which may run at the same time.
+//! - [`Archiver::finish`] takes each of them back.
+//!
+//! Invariant: no queue of data grows while the bucket is away, because the log is the queue.
+
+mod job;
+mod streams;
+
+use crate::bucket::Error;
+use crate::claims::Claim;
+use crate::collector::Collection;
+use crate::deployment::Deployment;
+use crate::upload::{Bundle, Uploader};
+use job::{ClaimCheck, Work};
+use std::sync::Arc;
+use std::time::Duration;
+use streams::{Outcome, Streams, Terms};
+use trunkline_base::clock::Now;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::rng::Rng;
+use trunkline_log::tap::TappedStream;
+
+pub use job::{Job, Setup};
+
+const HOUR: Duration = Duration::from_secs(3600);
+/// A copy of a store has seen the next claim of its original by then.
+const FIRST_COLLECTION_AFTER: Duration = Duration::from_secs(2 * 3600);
+const COLLECTION_EVERY: Duration = Duration::from_secs(24 * 3600);
+/// The claims are listed once in so many intervals.
+const CHECK_INTERVALS: u32 = 30;
+const RETRY_MILLIS_MAX: u32 = 60_000;
+/// The failures of a stream are shown when it has been behind for so long.
+const FAILURE_SHOWN_AFTER: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub struct Archiver {
+    setup: Arc<Setup>,
+    /// With the server's last claim. `None` until the bucket has taken one.
+    opened: Option<(Arc<Deployment>, Claim)>,
+    streams: Streams,
+    next_bundle: u64,
+    /// A bundle whose upload has failed.
+    unsent: Option<Bundle>,
+    jobs_out: usize,
+    manifests_out: usize,
+    has_bundle_out: bool,
+    /// These two are [`Now::NEVER`] while their job is out.
+    check_at: Now,
+    collect_at: Now,
+    claim_at: Now,
+    /// After a failure of the bucket, no job begins before this time.
+    retry_at: Now,
+    retry_millis: u32,
+    rng: Rng,
+    pub troubles: Troubles,
+    /// Lines for the server's log. The owner takes them out.
+    pub records: Vec<Record>,
+}
+
+#[derive(Debug, Default)]
+pub struct Troubles {
+    pub unreachable: Option<String>,
+    pub uncollected: Option<String>,
+    pub damaged: Option<String>,
+    pub is_forked: bool,
+}
+
+impl Archiver {
+    pub fn new(setup: Setup) -> Archiver {
+        Archiver {
+            rng: Rng::from_seed(setup.writer),
+            setup: Arc::new(setup),
+            opened: None,
+            streams: Streams::default(),
+            next_bundle: 1,
+            unsent: None,
+            jobs_out: 0,
+            manifests_out: 0,
+            has_bundle_out: false,
+            check_at: Now::NEVER,
+            collect_at: Now::NEVER,
+            claim_at: Now::NEVER,
+            retry_at: Now::ZERO,
+            retry_millis: 0,
+            troubles: Troubles::default(),
+            records: Vec::new(),
+        }
+    }
+
+    pub fn follow_list(&mut self, list: Vec<TappedStream>, now: Now) {
+        self.streams.follow_list(list, self.terms(now));
+    }
+
+    pub fn take_job(&mut self, now: Now) -> Option<Job> {
+        let work = self.next_work(now)?;
+        self.jobs_out += 1;
+        Some(Job {
+            setup: Arc::clone(&self.setup),
+            deployment: self
+                .opened
+                .as_ref()
+                .map(|(deployment, _)| Arc::clone(deployment)),
+            next_bundle: self.next_bundle,
+            work,
+            result: Ok(false),
+        })
+    }
+
+    pub fn finish(&mut self, job: Job, now: Now) {
+        self.jobs_out -= 1;
+        let is_probe = matches!(job.work, Work::CheckClaims(_));
+        match (&job.work, &job.result) {
+            (Work::Collect(..), _) | (_, Err(Error::Stream(_))) => {}
+            (_, Err(error)) => self.note_failure(error, now),
+            // A bucket that is full may still answer a list.
+            (_, Ok(_)) if is_probe && self.behind_since().is_some() => {}
+            (_, Ok(_)) => self.note_success(),
+        }
+        match (job.work, job.result) {
+            (Work::Open(_), Err(_)) => {}
+            (Work::Open(check), Ok(_)) => {
+                let (id, writer) = (
+                    job.deployment.as_ref().expect("it is open").id,
+                    self.setup.writer,
+                );
+                self.log(Level::Info, format!("is that of deployment {id:016x}, and this server is its writer {writer:016x}"));
+                (self.collect_at, self.claim_at) =
+                    (now.after(FIRST_COLLECTION_AFTER), now.after(HOUR));
+                self.finish_check(job.deployment, &check, now);
+            }
+            (Work::CheckClaims(_), Err(_)) => {
+                self.check_at = now.after(self.setup.settings.interval)
+            }
+            (Work::CheckClaims(check), Ok(_)) => self.finish_check(job.deployment, &check, now),
+            (Work::Collect(_, report), result) => {
+                self.finish_collection(result.map(|_| report), now)
+            }
+            (Work::Manifest(stream, uploader), result) => {
+                let outcome = match result {
+                    Ok(true) => Outcome::Stored,
+                    Err(error @ Error::Stream(_)) => Outcome::Failed(error.into()),
+                    Ok(false) | Err(_) => Outcome::Unfinished,
+                };
+                self.manifests_out -= 1;
+                self.streams
+                    .give_back(stream.number, uploader, outcome, self.terms(now));
+            }
+            (Work::Bundle(bundle), Err(_)) => {
+                (self.unsent, self.has_bundle_out) = (Some(bundle), false)
+            }
+            (Work::Bundle(bundle), Ok(is_written)) => {
+                (self.next_bundle, self.has_bundle_out) =
+                    (self.next_bundle + u64::from(is_written), false);
+                for (number, follower, is_stored) in bundle.into_streams() {
+                    let outcome = if is_stored {
+                        Outcome::Stored
+                    } else {
+                        Outcome::Unfinished
+                    };
+                    self.streams.give_back(
+                        number,
+                        Uploader::Following(follower),
+                        outcome,
+                        self.terms(now),
+                    );
+                }
+            }
+        }
+    }
+
+    pub fn has_jobs_out(&self) -> bool {
+        self.jobs_out > 0
+    }
+
+    /// When it tries the bucket again, if that has failed.
+    pub fn retry_at(&self) -> Now {
+        self.retry_at
+    }
+
+    /// When the oldest change was found that is not in the bucket.
+    pub fn behind_since(&self) -> Option<Now> {
+        self.streams
+            .entries()
+            .filter_map(|it| it.behind_since)
+            .min()
+    }
+
+    /// The streams that stay behind for a reason of their own: account, name and reason.
+    pub fn failed_streams(&self, now: Now) -> impl Iterator<Item = [String; 3]> {
+        self.streams.entries().filter_map(move |it| {
+            let why = it.failure.as_ref()?;
+            let is_lasting = now.since(it.behind_since?) >= FAILURE_SHOWN_AFTER;
+            is_lasting.then(|| [&it.listed.account, &it.listed.name, why].map(String::clone))
+        })
+    }
+
+    fn next_work(&mut self, now: Now) -> Option<Work> {
+        if now < self.retry_at {
+            return None;
+        }
+        let Some((_, claim)) = self.opened else {
+            return (self.jobs_out == 0).then(|| self.begin_anew(now));
+        };
+        if self.check_at <= now {
+            self.check_at = Now::NEVER;
+            return Some(Work::CheckClaims(ClaimCheck {
+                own: Some(claim),
+                renews: self.claim_at <= now,
+                is_forked: false,
+            }));
+        }
+        if self.collect_at <= now {
+            self.collect_at = Now::NEVER;
+            return Some(Work::Collect(claim, None));
+        }
+        let terms = self.terms(now);
+        if !self.has_bundle_out
+            && let Some(bundle) = self
+                .unsent
+                .take()
+                .or_else(|| self.streams.take_bundle(terms))
+        {
+            self.has_bundle_out = true;
+            return Some(Work::Bundle(bundle));
+        }
+        if self.manifests_out == self.setup.settings.uploads {
+            return None;
+        }
+        let (stream, uploader) = self.streams.take_manifest()?;
+        self.manifests_out += 1;
+        Some(Work::Manifest(stream, uploader))
+    }
+
+    /// At the start, and when the server's claim is gone: an operator has resolved a fork, or has
+    /// emptied the bucket.
+    fn begin_anew(&mut self, now: Now) -> Work {
+        if let Some(bundle) = &mut self.unsent {
+            for number in bundle.release_streams() {
+                self.streams.give_back(
+                    number,
+                    Uploader::Unknown,
+                    Outcome::Unfinished,
+                    self.terms(now),
+                );
+            }
+        }
+        self.streams.forget_uploads();
+        Work::Open(ClaimCheck::default())
+    }
+
+    fn finish_check(&mut self, deployment: Option<Arc<Deployment>>, check: &ClaimCheck, now: Now) {
+        self.opened = deployment.zip(check.own);
+        if self.opened.is_none() {
+            self.log(
+                Level::Warn,
+                "has lost the claim of this server, so all streams are compared with it again"
+                    .to_owned(),
+            );
+            self.retry_at = now.after(self.setup.settings.interval);
+        }
+        if check.renews {
+            self.claim_at = now.after(HOUR);
+        }
+        self.check_at = now
+            .after(self.setup.settings.interval * CHECK_INTERVALS)
+            .min(self.claim_at);
+        if !std::mem::replace(&mut self.troubles.is_forked, check.is_forked) && check.is_forked {
+            self.log(
+                Level::Error,
+                "has been written by two copies of one store: run `trunkline archive list`"
+                    .to_owned(),
+            );
+        }
+    }
+
+    fn finish_collection(&mut self, result: Result<Option<Collection>, Error>, now: Now) {
+        (self.troubles.uncollected, self.troubles.damaged) =
+            (result.as_ref().err().map(Error::to_string), None);
+        self.collect_at = now.after(HOUR);
+        let report = match result {
+            Ok(Some(report)) => report,
+            Ok(None) => return,
+            Err(error) => {
+                return self.log(
+                    Level::Warn,
+                    format!("keeps its old objects for now: {error}"),
+                );
+            }
+        };
+        match report.faults.first() {
+            Some(fault) => self.log(Level::Error, format!("is not whole: {fault}")),
+            None => self.collect_at = now.after(COLLECTION_EVERY),
+        }
+        self.troubles.damaged = report.faults.first().cloned();
+        self.log(
+            Level::Info,
+            format!(
+                "has deleted {} objects that are beyond its history",
+                report.deleted
+            ),
+        );
+        for (number, account, name) in report.absent {
+            self.log(Level::Warn, format!(
+                "keeps stream {name:?} of account {account:?}, which is gone without a deletion. Its objects are in streams/{number:016x}"
+            ));
+        }
+    }
+
+    fn note_failure(&mut self, error: &Error, now: Now) {
+        if self
+            .troubles
+            .unreachable
+            .replace(error.to_string())
+            .is_none()
+        {
+            self.log(Level::Error, format!("cannot be written: {error}"));
+        }
+        if self.retry_at <= now {
+            self.retry_millis = (2 * self.retry_millis).clamp(500, RETRY_MILLIS_MAX);
+            let millis = self.retry_millis - self.rng.below(self.retry_millis / 2);
+            self.retry_at = now.after(Duration::from_millis(millis.into()));
+        }
+    }
+
+    fn note_success(&mut self) {
+        self.retry_millis = 0;
+        if self.troubles.unreachable.take().is_some() {
+            self.log(Level::Info, "can be written again".to_owned());
+        }
+    }
+
+    fn log(&mut self, level: Level, rest: String) {
+        self.records
+            .push(Record::new(level, format!("The archive {rest}")));
+    }
+
+    fn terms(&self, now: Now) -> Terms {
+        Terms {
+            next_bundle: self.next_bundle,
+            settings: self.setup.settings,
+            now,
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! The streams that a server answers for, and the queues in which they wait for their next point.
+//!
+//! Invariant: a stream has its uploader unless a job has it, and is in one queue at most.
+
+use crate::host::Settings;
+use crate::upload::{Bundle, Need, Uploader};
+use std::collections::{BTreeMap, VecDeque};
+use trunkline_base::clock::Now;
+use trunkline_log::tap::{TapState, TappedStream};
+
+#[derive(Debug, Default)]
+pub(super) struct Streams {
+    all: BTreeMap<u64, Entry>,
+    for_delta: VecDeque<u64>,
+    for_manifest: VecDeque<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) listed: TappedStream,
+    uploader: Option<Uploader>,
+    is_queued: bool,
+    /// Lists in a row that have not had it. One may miss a stream that moves between shards.
+    absences: u32,
+    pub(super) behind_since: Option<Now>,
+    /// Why its last job has failed, if that was not the bucket's fault.
+    pub(super) failure: Option<String>,
+}
+
+/// How a job has ended for one stream.
+pub(super) enum Outcome {
+    Stored,
+    /// It goes to the back of its queue.
+    Unfinished,
+    /// It waits for the next interval.
+    Failed(String),
+}
+
+/// The facts by which a stream's [`Need`] is judged.
+#[derive(Clone, Copy)]
+pub(super) struct Terms {
+    pub(super) next_bundle: u64,
+    pub(super) settings: Settings,
+    pub(super) now: Now,
+}
+
+impl Entry {
+    fn need(&self, terms: Terms) -> Option<Need> {
+        let uploader = self.uploader.as_ref()?;
+        uploader.need(
+            self.listed.state,
+            terms.next_bundle,
+            &terms.settings,
+            terms.now,
+        )
+    }
+
+    fn is_over(&self) -> bool {
+        match (&self.uploader, self.listed.state) {
+            (None, _) => false,
+            (Some(uploader), TapState::Deleted) => matches!(uploader, Uploader::Ended),
+            (Some(_), _) => self.absences > 1,
+        }
+    }
+}
+
+impl Streams {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.all.values()
+    }
+
+    pub(super) fn follow_list(&mut self, list: Vec<TappedStream>, terms: Terms) {
+        self.all.values_mut().for_each(|it| it.absences += 1);
+        for listed in list {
+            let entry = self.all.entry(listed.number).or_insert_with(|| Entry {
+                listed: listed.clone(),
+                uploader: Some(Uploader::Unknown),
+                is_queued: false,
+                absences: 0,
+                behind_since: None,
+                failure: None,
+            });
+            (entry.listed, entry.absences) = (listed, 0);
+        }
+        self.all.retain(|_, entry| !entry.is_over());
+        self.for_delta.retain(|it| self.all.contains_key(it));
+        self.for_manifest.retain(|it| self.all.contains_key(it));
+        let present = self
+            .all
+            .iter()
+            .filter(|(_, it)| it.absences == 0 || it.listed.state == TapState::Deleted);
+        for number in present.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.enqueue(number, terms);
+        }
+    }
+
+    /// All streams must be compared with the bucket again. No job may have one.
+    pub(super) fn forget_uploads(&mut self) {
+        for entry in self.all.values_mut() {
+            *entry.uploader.as_mut().expect("no job is out") = Uploader::Unknown;
+        }
+    }
+
+    pub(super) fn take_bundle(&mut self, terms: Terms) -> Option<Bundle> {
+        let (mut bundle, mut total) = (Bundle::default(), 0);
+        while total < terms.settings.object_bytes
+            && let Some(number) = self.for_delta.pop_front()
+        {
+            let entry = self.dequeued(number);
+            let Some(Need::Delta(bytes)) = entry.need(terms) else {
+                self.enqueue(number, terms);
+                continue;
+            };
+            let Some(Uploader::Following(follower)) = entry.uploader.take() else {
+                unreachable!("only a follower makes deltas");
+            };
+            bundle.add(follower);
+            total += bytes;
+        }
+        Some(bundle).filter(|it| !it.is_empty())
+    }
+
+    pub(super) fn take_manifest(&mut self) -> Option<(TappedStream, Uploader)> {
+        let number = self.for_manifest.pop_front()?;
+        let entry = self.dequeued(number);
+        Some((
+            entry.listed.clone(),
+            entry.uploader.take().expect("no job has a queued stream"),
+        ))
+    }
+
+    pub(super) fn give_back(
+        &mut self,
+        number: u64,
+        uploader: Uploader,
+        outcome: Outcome,
+        terms: Terms,
+    ) {
+        let entry = self
+            .all
+            .get_mut(&number)
+            .expect("a stream stays while a job has it");
+        // The job may have attached the tap since the stream was listed.
+        if let (Uploader::Following(_), TapState::Detached | TapState::Unloaded) =
+            (&uploader, entry.listed.state)
+        {
+            entry.listed.state = TapState::Changed(0);
+        }
+        (entry.uploader, entry.failure) = (Some(uploader), None);
+        match outcome {
+            Outcome::Stored => entry.behind_since = None,
+            Outcome::Unfinished => self.enqueue(number, terms),
+            Outcome::Failed(why) => entry.failure = Some(why),
+        }
+    }
+
+    fn dequeued(&mut self, number: u64) -> &mut Entry {
+        let entry = self.all.get_mut(&number).expect("a queued stream is known");
+        assert!(
+            std::mem::take(&mut entry.is_queued),
+            "a stream is queued once"
+        );
+        entry
+    }
+
+    fn enqueue(&mut self, number: u64, terms: Terms) {
+        let entry = self.all.get_mut(&number).expect("the caller has found it");
+        match entry.need(terms) {
+            _ if entry.is_queued || entry.uploader.is_none() => return,
+            Some(Need::Delta(_)) => self.for_delta.push_back(number),
+            Some(Need::Manifest) => self.for_manifest.push_back(number),
+            None => return entry.behind_since = None,
+        }
+        entry.is_queued = true;
+        entry.behind_since.get_or_insert(terms.now);
+    }
+}

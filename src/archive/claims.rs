@@ -1,0 +1,94 @@
+//! Claims reveal a *fork*: two copies of one store that have both written to its archive.
+//!
+//! A store counts its claims. It saves each one before the upload, and uploads it before it makes
+//! the next. So its claims in the bucket have each count once, without a gap. A started copy of the
+//! store, or a volume that was set back, breaks that row.
+
+use crate::bucket::Error;
+use crate::deployment::Deployment;
+use crate::format::names::{CLAIMS, DISCARDED, join, split};
+use crate::host::Host;
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
+    /// It is random, and is the id of a single server's deployment.
+    pub store: u64,
+    pub count: u64,
+    pub time: u64,
+    pub writer: u64,
+}
+
+impl Claim {
+    /// The last claim of this server's store, or else its first one.
+    pub(crate) fn saved(host: &dyn Host, writer: u64) -> Result<Claim, Error> {
+        let Some(text) = host.saved_claim()? else {
+            return Claim {
+                store: host.random(),
+                count: 0,
+                time: 0,
+                writer,
+            }
+            .save_next(host, writer);
+        };
+        let damaged = "the file %archive of the store is damaged. Remove it, and all streams are archived anew";
+        Claim::parse(text.trim()).ok_or_else(|| Error::Unavailable(damaged.to_owned()))
+    }
+
+    /// Makes and uploads the next claim.
+    pub(crate) fn renew(
+        deployment: &Deployment,
+        host: &dyn Host,
+        writer: u64,
+    ) -> Result<Claim, Error> {
+        let last = Claim::saved(host, writer)?;
+        deployment.put_name(&last.path())?;
+        let next = last.save_next(host, writer)?;
+        deployment.put_name(&next.path()).map(|()| next)
+    }
+
+    fn save_next(self, host: &dyn Host, writer: u64) -> Result<Claim, Error> {
+        let next = Claim {
+            count: self.count.wrapping_add(1),
+            time: host.time_of_day(),
+            writer,
+            ..self
+        };
+        host.save_claim(&next.path()[CLAIMS.len()..]).map(|()| next)
+    }
+
+    pub(crate) fn path(&self) -> String {
+        CLAIMS.to_owned() + &join(&[self.store, self.count, self.time, self.writer])
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<Claim> {
+        split(name).map(|[store, count, time, writer]| Claim {
+            store,
+            count,
+            time,
+            writer,
+        })
+    }
+}
+
+pub fn list(deployment: &Deployment) -> Result<BTreeSet<Claim>, Error> {
+    deployment.names(CLAIMS, Claim::parse)
+}
+
+/// The stores of which two copies have made these claims.
+pub fn forked_stores(claims: &BTreeSet<Claim>) -> BTreeSet<u64> {
+    let pairs = claims.iter().zip(claims.iter().skip(1));
+    let breaks = pairs.filter(|(one, next)| one.store == next.store && next.count - one.count != 1);
+    breaks.map(|(one, _)| one.store).collect()
+}
+
+/// Ends a fork, and lets the discarded writers of `deployment` stay so. Each running server then
+/// misses its claim, and compares its streams with the archive again.
+pub fn resolve(deployment: &Deployment) -> Result<(), Error> {
+    for writer in &deployment.discarded {
+        deployment.put_name(&format!("{DISCARDED}{writer:016x}"))?;
+    }
+    list(deployment)?
+        .iter()
+        .try_for_each(|claim| deployment.delete(&claim.path()))
+}

@@ -1,0 +1,119 @@
+//! The form of each object that has content. Numbers have the lowest byte first.
+//!
+//! ```text
+//! object: "TRKLARC", version u8 | id of the master key u64, 0 for none | salt [16] | frames
+//! frame:  length u32 | up to 128 KiB, packed with Snappy | tag of AES-256-GCM [16], or crc32c u32
+//! ```
+//!
+//! Invariant: the tag or checksum of a frame covers the object's name and head, the frame's
+//! position, and whether it is the last one. So no frame can be moved or cut off unseen.
+
+use super::keys::{MasterKey, random};
+use crate::bucket::Error;
+use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
+
+const MAGIC: &[u8; 8] = b"TRKLARC\x01";
+const HEAD_BYTES: usize = 32;
+const FRAME_BYTES: usize = 128 << 10;
+
+/// Protects the frames of one object.
+enum Guard {
+    Checksum(u32),
+    Cipher(Box<LessSafeKey>),
+}
+
+/// `name` is the whole name below the prefix.
+pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
+    let mut object = Vec::with_capacity(content.len() + content.len() / 256 + 128);
+    object.extend([&MAGIC[..], &master.id().to_le_bytes(), &random::<16>()].concat());
+    let guard = Guard::new(master, name, &object).expect("the head is ours");
+    let mut packed = vec![0; snap::raw::max_compress_len(content.len().min(FRAME_BYTES))];
+    let (mut encoder, count) = (
+        snap::raw::Encoder::new(),
+        content.len().div_ceil(FRAME_BYTES).max(1),
+    );
+    for index in 0..count {
+        let plain = &content[index * FRAME_BYTES..content.len().min((index + 1) * FRAME_BYTES)];
+        let length = encoder
+            .compress(plain, &mut packed)
+            .expect("the buffer has room");
+        let tag = guard.seal(position(index, index + 1 == count), &mut packed[..length]);
+        object.extend(
+            u32::try_from(length + tag.len())
+                .expect("a frame is short")
+                .to_le_bytes(),
+        );
+        object.extend_from_slice(&packed[..length]);
+        object.extend(tag);
+    }
+    object
+}
+
+/// # Errors
+/// If it is not what [`seal`] has made under this name.
+pub fn open(master: &MasterKey, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, Error> {
+    content_of(master, name, &mut object).ok_or_else(|| Error::Damaged(name.to_owned()))
+}
+
+fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec<u8>> {
+    let guard = Guard::new(master, name, rest.split_off_mut(..HEAD_BYTES)?)?;
+    let (mut frames, mut total) = (Vec::new(), 0);
+    while frames.is_empty() || !rest.is_empty() {
+        let length = u32::from_le_bytes(*rest.split_off_mut(..4)?.first_chunk()?);
+        let frame = rest.split_off_mut(..length as usize)?;
+        let packed = guard.open(position(frames.len(), rest.is_empty()), frame)?;
+        // Snappy packs 64 bytes into three at best.
+        let is_possible = |bytes: &usize| *bytes <= FRAME_BYTES.min(packed.len() * 22);
+        total += snap::raw::decompress_len(packed).ok().filter(is_possible)?;
+        frames.push(packed);
+    }
+    let (mut content, mut filled) = (vec![0; total], 0);
+    for packed in frames {
+        filled += snap::raw::Decoder::new()
+            .decompress(packed, &mut content[filled..])
+            .ok()?;
+    }
+    Some(content)
+}
+
+fn position(index: usize, is_last: bool) -> [u8; 12] {
+    let mut position = [0; 12];
+    position[..8].copy_from_slice(&(index as u64).to_le_bytes());
+    position[8] = u8::from(is_last);
+    position
+}
+
+impl Guard {
+    fn new(master: &MasterKey, name: &str, head: &[u8]) -> Option<Guard> {
+        let id = u64::from_le_bytes(*head.strip_prefix(MAGIC)?.first_chunk()?);
+        let identity = [head, name.as_bytes()].concat();
+        (id == master.id()).then(|| match master.derive(&identity) {
+            None => Guard::Checksum(crc32c::crc32c(&identity)),
+            Some(key) => Guard::Cipher(Box::new(key)),
+        })
+    }
+
+    /// Returns the bytes that follow the frame.
+    fn seal(&self, position: [u8; 12], packed: &mut [u8]) -> Vec<u8> {
+        match self {
+            Guard::Checksum(start) => {
+                let start = crc32c::crc32c_append(*start, &position);
+                crc32c::crc32c_append(start, packed).to_le_bytes().to_vec()
+            }
+            Guard::Cipher(key) => {
+                let nonce = Nonce::assume_unique_for_key(position);
+                let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), packed);
+                tag.expect("a frame is short").as_ref().to_vec()
+            }
+        }
+    }
+
+    fn open<'a>(&self, position: [u8; 12], frame: &'a mut [u8]) -> Option<&'a [u8]> {
+        let Guard::Cipher(key) = self else {
+            let (packed, checksum) = frame.split_last_chunk_mut::<4>()?;
+            return (self.seal(position, packed) == *checksum).then_some(packed);
+        };
+        let nonce = Nonce::assume_unique_for_key(position);
+        Some(key.open_in_place(nonce, Aad::empty(), frame).ok()?)
+    }
+}

@@ -1,0 +1,237 @@
+//! The simulator of the archive, and single stories in its world.
+#![allow(
+    clippy::disallowed_types,
+    reason = "a bucket is shared between threads"
+)]
+
+mod bucket;
+mod store;
+mod world;
+
+use crate::format::frames::{open, seal};
+use crate::format::keys::MasterKey;
+use crate::verify::verify;
+use bucket::{HOUR, SECOND};
+use trunkline_log::testing::seeds;
+use world::{World, reader_of};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mutant {
+    ConfirmsAtOnce,
+    HidesStates,
+    LosesSegments,
+    CopyHidesItsOrigin,
+    ForgetsErasures,
+}
+
+#[test]
+fn the_archive_keeps_its_promises() {
+    seeds(6).for_each(|seed| World::run(seed, None));
+}
+
+#[test]
+fn the_oracle_of_the_archive_notices_mutants() {
+    for (mutant, complaint) in [
+        (Mutant::ConfirmsAtOnce, "no committed state"),
+        (Mutant::HidesStates, "no committed state"),
+        (Mutant::LosesSegments, "a kept point is lost"),
+        (Mutant::CopyHidesItsOrigin, "a kept point is lost"),
+        (Mutant::ForgetsErasures, "an erased message stays"),
+    ] {
+        let panic = (0..30)
+            .find_map(|seed| std::panic::catch_unwind(|| World::run(seed, Some(mutant))).err());
+        let panic = panic.unwrap_or_else(|| panic!("{mutant:?} goes unnoticed"));
+        let text = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or_else(|| panic.downcast_ref().copied());
+        assert!(text.unwrap().contains(complaint), "{mutant:?}: {text:?}");
+    }
+}
+
+fn busy_world() -> World {
+    let mut world = World::new(1, None);
+    world.live(80, 10 * SECOND);
+    world.catch_up();
+    world
+}
+
+fn names(world: &World, part: &str) -> Vec<String> {
+    let state = world.bucket.state();
+    let own = state
+        .objects
+        .iter()
+        .filter(|(name, (bytes, _))| name.contains(part) && !bytes.is_empty());
+    own.map(|(name, _)| name.clone()).collect()
+}
+
+#[test]
+fn a_restart_builds_on_the_segments_that_are_there() {
+    let mut world = busy_world();
+    world.live(14, HOUR);
+    let before = names(&world, "segments/").len();
+    world.crash();
+    world.catch_up();
+    assert!(before > 5);
+    assert_eq!(names(&world, "segments/").len(), before);
+}
+
+#[test]
+fn bundles_go_when_they_are_older_than_the_history() {
+    let mut world = busy_world();
+    world.live(23, HOUR);
+    assert!(names(&world, "bundles/").len() > 10);
+    world.live(49, HOUR);
+    assert_eq!(names(&world, "bundles/"), [""; 0]);
+}
+
+#[test]
+fn a_clock_that_is_years_ahead_costs_no_history() {
+    let mut world = busy_world();
+    (world.server.store.skew, world.server.store.is_busy) = (100_000 * HOUR, true);
+    world.live(20, HOUR);
+    world.check();
+    world.server.store.skew = 0;
+    world.live(20, SECOND);
+    world.catch_up();
+}
+
+#[test]
+fn a_started_copy_is_a_trouble_until_it_is_resolved() {
+    let mut world = busy_world();
+    world.start_copy();
+    world.live(32, 10 * SECOND);
+    assert!(world.server.archiver.troubles.is_forked);
+    world.resolve();
+    world.catch_up();
+    assert!(!world.server.archiver.troubles.is_forked);
+}
+
+#[test]
+fn lost_segments_are_a_trouble_and_come_back_with_a_restart() {
+    let mut world = busy_world();
+    world
+        .bucket
+        .state()
+        .objects
+        .retain(|name, _| !name.contains("segments/"));
+    world.live(3, HOUR);
+    assert!(
+        world
+            .server
+            .archiver
+            .troubles
+            .damaged
+            .as_ref()
+            .unwrap()
+            .ends_with("is missing")
+    );
+    world.crash();
+    world.catch_up();
+}
+
+#[test]
+fn an_emptied_bucket_is_filled_again() {
+    let mut world = busy_world();
+    world.bucket.state().objects.clear();
+    world.catch_up();
+}
+
+#[test]
+fn verify_names_a_damaged_or_missing_object_of_each_kind() {
+    let world = busy_world();
+    let deployment = world.deployment();
+    let stream = (1..=3)
+        .max_by_key(|it| deployment.manifests(*it).unwrap().len())
+        .unwrap();
+    let manifests = deployment.manifests(stream).unwrap();
+    let segment = deployment
+        .manifest(manifests.last().unwrap())
+        .unwrap()
+        .inventory
+        .segments[0]
+        .name
+        .path(stream);
+    for name in [
+        &names(&world, "bundles/")[3],
+        &manifests[1].path(),
+        &segment,
+    ]
+    .map(|it| names(&world, it).remove(0))
+    {
+        let faults = || Vec::from_iter(verify(&deployment, &mut |_| {}).unwrap());
+        let sound = world.bucket.state().objects.remove(&name).unwrap();
+        let [missing] = &faults()[..] else {
+            panic!("{:?}", faults())
+        };
+        assert!(
+            name.starts_with(missing.split(' ').nth(2).unwrap().trim_end_matches('*')),
+            "{missing}"
+        );
+        world
+            .bucket
+            .state()
+            .objects
+            .insert(name.clone(), (sound.0[1..].to_vec(), sound.1));
+        assert_eq!(faults(), [format!("the object {name} is damaged")]);
+        world.bucket.state().objects.insert(name, sound);
+    }
+}
+
+#[test]
+fn an_earlier_point_lacks_a_message_that_was_erased_later() {
+    let mut world = busy_world();
+    let before = world.bucket.pass(0);
+    world
+        .server
+        .store
+        .streams
+        .get_mut()
+        .values_mut()
+        .for_each(|it| it.erase_any(true));
+    world.crash();
+    world.catch_up();
+    let deployment = world.deployment();
+    let (mut reader, manifests) = (reader_of(&deployment), deployment.manifests(1).unwrap());
+    let then = reader
+        .point(&manifests, before)
+        .unwrap()
+        .unwrap()
+        .inventory
+        .alive;
+    let restored = reader
+        .point_to_restore(&manifests, before)
+        .unwrap()
+        .unwrap()
+        .inventory
+        .alive;
+    assert_eq!(
+        Vec::from_iter(then - restored),
+        [world.server.store.streams.borrow()[&1].erased[0].sequence]
+    );
+}
+
+#[test]
+fn an_object_opens_only_whole_under_its_name_and_with_its_key() {
+    let keys = [None, Some("one"), Some("two")].map(|it| MasterKey::new(it, 1));
+    let content = vec![7; (128 << 10) + 50];
+    for (own, key) in keys.iter().enumerate().take(2) {
+        let object = seal(key, "a", &content);
+        for (other, key) in keys.iter().enumerate() {
+            assert_eq!(
+                open(key, "a", object.clone()).ok(),
+                (other == own).then(|| content.clone())
+            );
+        }
+        assert!(open(key, "b", object.clone()).is_err());
+        for place in (0..64).chain(object.len() - 64..object.len()) {
+            let mut changed = object.clone();
+            changed[place] ^= 1;
+            assert!(
+                open(key, "a", changed).is_err()
+                    && open(key, "a", object[..place].to_vec()).is_err(),
+                "{place}"
+            );
+        }
+    }
+}

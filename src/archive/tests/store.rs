@@ -1,0 +1,240 @@
+//! The store of a simulated server: real logs on simulated disks, which clients change between any
+//! two requests of the archive.
+
+use super::Mutant;
+use super::bucket::{SECOND, SimBucket};
+use crate::{Error, Host};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+use trunkline_log::tap::{Chunk, ERASED_STATE, TapRefusal, TapRequest, TapState, TappedStream};
+use trunkline_log::testing::Run;
+use trunkline_log::testing::model::{Message, Model};
+use trunkline_log::{Applied, Change, Position, Removal};
+
+/// The states at the cuts that have become durable, by their times, and the cuts that the archive
+/// has reported as stored, with their streams.
+#[derive(Default)]
+pub(super) struct Ledger {
+    pub committed: BTreeMap<u64, Model>,
+    pub stored: Vec<(u64, u64)>,
+}
+
+pub(super) struct Stream {
+    pub run: Run,
+    pub erased: Vec<Rc<Message>>,
+    cuts: Vec<(Position, u64, Model)>,
+}
+
+pub(super) struct Store {
+    pub streams: RefCell<BTreeMap<u64, Stream>>,
+    pub deleted: Vec<u64>,
+    pub claim: RefCell<Option<String>>,
+    pub ledger: Rc<RefCell<Ledger>>,
+    pub is_busy: bool,
+    /// How far its time of day is ahead.
+    pub skew: u64,
+    mutant: Option<Mutant>,
+    bucket: Arc<SimBucket>,
+    seed: Cell<u64>,
+}
+
+impl Stream {
+    pub(super) fn new(seed: u64) -> Stream {
+        let mut run = Run::new(seed);
+        run.how = Removal::Plain;
+        Stream {
+            run,
+            erased: Vec::new(),
+            cuts: Vec::new(),
+        }
+    }
+
+    pub(super) fn flush(&mut self) {
+        self.run.log.flush();
+        self.run.settle();
+    }
+
+    /// The messages of `Run` count their times on from this one, so two histories differ in them.
+    pub(super) fn publish_at(&mut self, time: u64) {
+        let message = Message::random(&mut self.run.rng, time, 20);
+        self.run.store(message);
+    }
+
+    pub(super) fn erase_any(&mut self, is_noted: bool) {
+        if let Some(message) = self
+            .run
+            .model
+            .messages
+            .get(self.run.model.messages.len() / 3)
+            .cloned()
+        {
+            self.run.remove(message.sequence);
+            if is_noted {
+                self.run.log.note_erasure(message.sequence);
+            }
+            self.flush();
+            self.erased.push(message);
+        }
+    }
+
+    pub(super) fn crash(&mut self) {
+        let run = &mut self.run;
+        run.interrupt();
+        let mut opened = run.open();
+        opened.states.remove(ERASED_STATE);
+        run.log = opened.log;
+        run.model = run.read_all(opened.states);
+        run.history.clear();
+        run.configure();
+        self.cuts.clear();
+    }
+
+    /// It goes on as a leader that commits nothing any more.
+    pub(super) fn depose(&mut self) {
+        self.run.log.replicate(Applied::default(), None);
+        self.run.log.replicator().lead();
+    }
+
+    fn copy(&mut self, seed: u64) -> Stream {
+        self.flush();
+        let (mut copy, mut states) = (Stream::new(seed), Vec::new());
+        for message in &self.run.model.messages {
+            copy.run
+                .log
+                .apply(&Change::Append(message.sequence, message.as_new()));
+        }
+        self.run.log.copy_states(&mut states);
+        let mut rest = &states[..];
+        while let Some(change) = Change::read(&mut rest) {
+            copy.run.log.apply(&change);
+        }
+        (copy.run.model, copy.erased) = (self.run.model.clone(), self.erased.clone());
+        copy.flush();
+        copy
+    }
+}
+
+impl Store {
+    pub(super) fn new(bucket: &Arc<SimBucket>, seed: u64, mutant: Option<Mutant>) -> Store {
+        let (streams, deleted, claim, ledger) = Default::default();
+        Store {
+            streams,
+            deleted,
+            claim,
+            ledger,
+            is_busy: true,
+            skew: 0,
+            mutant,
+            bucket: Arc::clone(bucket),
+            seed: Cell::new(seed),
+        }
+    }
+
+    pub(super) fn copy(&self) -> Store {
+        let mut streams = self.streams.borrow_mut();
+        let copies = streams
+            .iter_mut()
+            .map(|(number, it)| (*number, it.copy(self.random())));
+        Store {
+            streams: RefCell::new(copies.collect()),
+            claim: self.claim.clone(),
+            ledger: Rc::clone(&self.ledger),
+            ..Store::new(&self.bucket, !self.random(), self.mutant)
+        }
+    }
+
+    pub(super) fn list(&mut self) -> Vec<TappedStream> {
+        let deleted = self
+            .deleted
+            .drain(..)
+            .map(|number| (number, TapState::Deleted));
+        let all = self
+            .streams
+            .get_mut()
+            .iter()
+            .map(|(number, it)| (*number, it.run.log.tap_state()));
+        let listed = |(number, state): (u64, _)| TappedStream {
+            number,
+            account: "A".to_owned(),
+            name: number.to_string(),
+            state,
+        };
+        all.chain(deleted).map(listed).collect()
+    }
+}
+
+impl Host for Store {
+    fn ask(&self, number: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
+        let (mut streams, mut ledger) = (self.streams.borrow_mut(), self.ledger.borrow_mut());
+        let stream = streams.get_mut(&number).ok_or(TapRefusal::Elsewhere)?;
+        if self.is_busy && self.random().is_multiple_of(3) {
+            stream.run.change(6);
+        }
+        match request {
+            TapRequest::Confirm if self.mutant == Some(Mutant::ConfirmsAtOnce) => {
+                return Ok(Chunk::default());
+            }
+            TapRequest::Stored { archived, .. } => ledger.stored.push((number, archived.time)),
+            _ => {}
+        }
+        let mut answer = stream.run.log.answer_tap(request, self.time_of_day());
+        match &mut answer {
+            Ok(Chunk {
+                cut: Some(cut),
+                states,
+                ..
+            }) => {
+                stream
+                    .cuts
+                    .push((stream.run.log.end(), cut.time, stream.run.model.clone()));
+                states.retain(|_| self.mutant != Some(Mutant::HidesStates));
+            }
+            Err(TapRefusal::Wait) if !self.is_busy || self.random().is_multiple_of(2) => {
+                stream.flush()
+            }
+            _ => {}
+        }
+        let durable = stream
+            .cuts
+            .extract_if(.., |it| it.0 <= stream.run.log.durable());
+        ledger
+            .committed
+            .extend(durable.map(|(_, time, model)| (time, model)));
+        answer
+    }
+
+    fn pause(&self) {
+        self.bucket.pass(SECOND / 3);
+    }
+
+    fn now(&self) -> Now {
+        Now::from_duration(Duration::from_nanos(self.bucket.state().now))
+    }
+
+    fn time_of_day(&self) -> u64 {
+        self.bucket.pass(1000) + self.skew
+    }
+
+    fn random(&self) -> u64 {
+        self.seed.set(Rng::from_seed(self.seed.get()).next_u64());
+        self.seed.get()
+    }
+
+    fn saved_claim(&self) -> Result<Option<String>, Error> {
+        Ok(self.claim.borrow().clone())
+    }
+
+    fn save_claim(&self, claim: &str) -> Result<(), Error> {
+        self.claim.replace(Some(claim.to_owned()));
+        Ok(())
+    }
+
+    fn all_streams(&self) -> Option<Vec<u64>> {
+        Some(self.streams.borrow().keys().copied().collect())
+    }
+}

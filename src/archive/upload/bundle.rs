@@ -1,0 +1,182 @@
+//! Gathers the deltas of many streams, and uploads them as one object.
+//!
+//! Invariant: a bundle whose upload has failed is sent again as it is, so a gap among the numbers
+//! of a writer's bundles means a lost object.
+
+use super::{Context, Follower, PATIENCE, follow_request};
+use crate::bucket::Error;
+use crate::format::names::BundleName;
+use crate::format::points::Delta;
+use trunkline_log::tap::{Cut, TapRefusal, TapRequest};
+use trunkline_log::{Change, Sequence};
+
+#[derive(Debug, Default)]
+pub(crate) struct Bundle {
+    drafts: Vec<Draft>,
+    /// Once the deltas are gathered: the time of the earliest one, and the content.
+    gathered: Option<(Option<u64>, Vec<u8>)>,
+}
+
+#[derive(Debug)]
+struct Draft {
+    follower: Box<Follower>,
+    from: Sequence,
+    changes: Vec<u8>,
+    state_bytes: usize,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Reading,
+    Confirming(Cut),
+    Ready(Cut),
+    /// The stream gets its point in another way.
+    Left,
+}
+
+impl Bundle {
+    pub(crate) fn add(&mut self, follower: Box<Follower>) {
+        let from = follower
+            .chain
+            .as_ref()
+            .expect("a delta has a manifest")
+            .next;
+        self.drafts.push(Draft {
+            follower,
+            from,
+            changes: Vec::new(),
+            state_bytes: 0,
+            stage: Stage::Reading,
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.drafts.is_empty()
+    }
+
+    /// The streams, each with whether the bundle has its delta.
+    pub(crate) fn into_streams(self) -> impl Iterator<Item = (u64, Box<Follower>, bool)> {
+        let drafts = self.drafts.into_iter();
+        drafts.map(|it| {
+            (
+                it.follower.stream,
+                it.follower,
+                matches!(it.stage, Stage::Ready(_)),
+            )
+        })
+    }
+
+    /// Gives up its streams, and keeps its content.
+    pub(crate) fn release_streams(&mut self) -> Vec<u64> {
+        self.drafts.drain(..).map(|it| it.follower.stream).collect()
+    }
+
+    /// Returns whether it has had anything to upload.
+    pub(crate) fn upload(&mut self, context: &Context<'_>) -> Result<bool, Error> {
+        let gathered = self
+            .gathered
+            .get_or_insert_with(|| gather(&mut self.drafts, context));
+        let (Some(time), ref content) = *gathered else {
+            return Ok(false);
+        };
+        let name = BundleName {
+            writer: context.writer,
+            number: context.next_bundle,
+            time,
+        };
+        context.deployment.put(&name.path(), content)?;
+        for draft in &mut self.drafts {
+            if let Stage::Ready(cut) = &draft.stage {
+                draft.follower.note_stored(cut, 0, context);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Asks the streams in turn, so that they wait for their disks and replicas at the same time.
+fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Vec<u8>) {
+    let (host, mut room) = (context.host, 2 * context.settings.object_bytes);
+    let (mut open, mut moved_at): (Vec<&mut Draft>, _) = (drafts.iter_mut().collect(), host.now());
+    while !open.is_empty() && host.now().since(moved_at) < PATIENCE {
+        let mut has_moved = false;
+        for draft in &mut open {
+            match draft.step(&mut room, context) {
+                Ok(()) => has_moved = true,
+                Err(TapRefusal::Wait) => {}
+                Err(_) => (draft.stage, draft.follower.has_loose_changes) = (Stage::Left, true),
+            }
+        }
+        open.retain(|it| matches!(it.stage, Stage::Reading | Stage::Confirming(_)));
+        match has_moved {
+            true => moved_at = host.now(),
+            false => host.pause(),
+        }
+    }
+    // A stream that waits must not hold up the next bundle too.
+    for draft in open {
+        draft.follower.has_loose_changes = true;
+    }
+    let mut content = Vec::new();
+    let earliest = drafts
+        .iter_mut()
+        .filter_map(|draft| draft.write(&mut content))
+        .min();
+    (earliest, content)
+}
+
+impl Draft {
+    fn step(&mut self, room: &mut usize, context: &Context<'_>) -> Result<(), TapRefusal> {
+        if let Stage::Confirming(cut) = &mut self.stage {
+            self.follower.try_ask(TapRequest::Confirm, context.host)?;
+            self.stage = Stage::Ready(std::mem::take(cut));
+            return Ok(());
+        }
+        if *room == 0 || self.changes.len() > context.settings.chain_bytes() {
+            self.stage = Stage::Left;
+            return Ok(());
+        }
+        let request = follow_request(self.from, self.state_bytes, &context.settings);
+        let (chunk, before) = (
+            self.follower.try_ask(request, context.host)?,
+            self.changes.len(),
+        );
+        (self.from, self.state_bytes) = (chunk.next, self.state_bytes + chunk.states.len());
+        for (first, last) in chunk.removed {
+            Change::Remove(first, last).write(&mut self.changes);
+        }
+        self.changes.extend(chunk.messages);
+        self.changes.extend(chunk.states);
+        if let Some(cut) = chunk.cut {
+            cut.erasures
+                .iter()
+                .for_each(|it| Change::Erase(*it).write(&mut self.changes));
+            Change::SkipTo(cut.next, cut.last_time).write(&mut self.changes);
+            self.stage = Stage::Confirming(cut);
+        }
+        *room = room.saturating_sub(self.changes.len() - before);
+        Ok(())
+    }
+
+    /// Returns the time of its delta, if it has one.
+    fn write(&mut self, bundle: &mut Vec<u8>) -> Option<u64> {
+        let changes = std::mem::take(&mut self.changes);
+        let Stage::Ready(cut) = &self.stage else {
+            return None;
+        };
+        let own = self.follower.base.zip(self.follower.chain.as_mut());
+        let (base, chain) = own.expect("a delta has a manifest");
+        let manifest = [base.stream, base.generation, base.time];
+        Delta {
+            manifest,
+            index: chain.deltas,
+            time: cut.time,
+            changes: &changes,
+        }
+        .write(bundle);
+        (chain.deltas, chain.bytes, chain.next) =
+            (chain.deltas + 1, chain.bytes + changes.len(), cut.next);
+        Some(cut.time)
+    }
+}

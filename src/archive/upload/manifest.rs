@@ -1,0 +1,239 @@
+//! Uploads the segments of a stream, and then a manifest that lists them.
+//!
+//! Invariant: a manifest lists segments of its predecessor, and new ones that are named after the
+//! predecessor's generation. The collector relies on that.
+
+use super::{Chain, Context, Follower, follow_request};
+use crate::bucket::Error;
+use crate::format::names::{ManifestKind, ManifestName, SegmentName};
+use crate::format::points::{Segment, encoded_messages};
+use std::ops::RangeInclusive;
+use trunkline_log::tap::{Chunk, Cut, TapRefusal, TapRequest};
+use trunkline_log::{Change, Sequence};
+
+/// After so many segments, a stream makes way for others.
+const SEGMENTS_A_JOB: usize = 4;
+/// So many half empty segments are written anew before one manifest.
+const COMPACTED_MAX: usize = 32;
+
+/// The messages of a segment that is not uploaded yet.
+#[derive(Default)]
+struct Draft {
+    bytes: Vec<u8>,
+    first: Option<Sequence>,
+    messages: u64,
+    /// Where the last chunk with messages begins.
+    last_chunk: usize,
+}
+
+impl Draft {
+    fn add(&mut self, chunk: &Chunk) {
+        for (first, last) in &chunk.present {
+            self.first.get_or_insert(*first);
+            self.messages += last - first + 1;
+            self.last_chunk = self.bytes.len();
+        }
+        self.bytes.extend_from_slice(&chunk.messages);
+    }
+}
+
+impl Follower {
+    /// Returns `false` if it has made way for other streams.
+    pub(super) fn write_manifest(
+        &mut self,
+        has_changes: bool,
+        context: &Context<'_>,
+    ) -> Result<bool, Error> {
+        let is_active = self
+            .chain
+            .as_ref()
+            .is_some_and(|chain| has_changes || chain.deltas > 0);
+        self.has_loose_changes = true;
+        if self.planned_erasures.is_none() {
+            self.plan(is_active);
+        }
+        let (mut uploads, mut draft, mut states) = (0, Draft::default(), Vec::new());
+        while let Some(range) = self.next_outdated(context) {
+            self.rewrite(range, context)?;
+            uploads += 1;
+            if uploads == SEGMENTS_A_JOB {
+                return Ok(false);
+            }
+        }
+        self.ask(TapRequest::AllStates, context.host)?;
+        let mut from = self.inventory.segments_end();
+        loop {
+            let chunk = self.ask(
+                follow_request(from, states.len(), &context.settings),
+                context.host,
+            )?;
+            draft.add(&chunk);
+            states.extend(chunk.states);
+            from = chunk.next;
+            let bytes_max = match chunk.cut {
+                Some(_) => context.settings.tail_bytes(),
+                None => context.settings.object_bytes - context.settings.chunk_bytes(),
+            };
+            if draft.bytes.len() >= bytes_max {
+                let segment = self.upload(&std::mem::take(&mut draft), context)?;
+                self.inventory.segments.extend(segment);
+                uploads += 1;
+            }
+            if let Some(cut) = chunk.cut {
+                self.commit(&cut, [draft.bytes, states], is_active, context)?;
+                return Ok(true);
+            } else if uploads == SEGMENTS_A_JOB {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Chooses the segments to write anew.
+    fn plan(&mut self, is_active: bool) {
+        self.drop_empty_segments();
+        let (inventory, segments) = (&self.inventory, &self.inventory.segments);
+        for sequence in &self.erasures {
+            let segment = segments.get(segments.partition_point(|it| it.last < *sequence));
+            self.outdated
+                .extend(segment.filter(|it| it.first <= *sequence).map(|it| it.name));
+        }
+        // The limits of an active stream will soon take the rest of its first segment.
+        let candidates = segments.iter().skip(usize::from(is_active));
+        let sparse = candidates.filter(|it| inventory.alive_in(it) * 2 < it.messages);
+        self.outdated
+            .extend(sparse.take(COMPACTED_MAX).map(|it| it.name));
+        self.planned_erasures = Some(self.erasures.len());
+    }
+
+    fn drop_empty_segments(&mut self) {
+        let mut segments = std::mem::take(&mut self.inventory.segments);
+        segments.retain(|it| self.inventory.alive_in(it) > 0);
+        self.inventory.segments = segments;
+    }
+
+    /// The places of an outdated segment, and of the neighbours that join it.
+    fn next_outdated(&self, context: &Context<'_>) -> Option<RangeInclusive<usize>> {
+        let (segments, settings) = (&self.inventory.segments, &context.settings);
+        let is_outdated = |it: &Segment| self.outdated.contains(&it.name);
+        let bytes_of =
+            |it: &Segment| (it.bytes / it.messages).saturating_mul(self.inventory.alive_in(it));
+        let place = segments.iter().position(is_outdated)?;
+        let mut total = bytes_of(&segments[place]);
+        let mut joins = |it: &&Segment| {
+            let (bytes, room) = (
+                bytes_of(it),
+                (settings.object_bytes as u64).saturating_sub(total),
+            );
+            let fits = bytes <= room && (is_outdated(it) || bytes < settings.tail_bytes() as u64);
+            total += if fits { bytes } else { 0 };
+            fits
+        };
+        let before = segments[..place]
+            .iter()
+            .rev()
+            .take_while(&mut joins)
+            .count();
+        Some(place - before..=place + segments[place + 1..].iter().take_while(joins).count())
+    }
+
+    fn rewrite(
+        &mut self,
+        places: RangeInclusive<usize>,
+        context: &Context<'_>,
+    ) -> Result<(), Error> {
+        let (segments, bytes) = (&self.inventory.segments, context.settings.chunk_bytes());
+        let (mut from, end) = (
+            segments[*places.start()].first,
+            segments[*places.end()].last + 1,
+        );
+        let mut draft = Draft::default();
+        while from < end {
+            let chunk = self.ask(TapRequest::Read { from, end, bytes }, context.host)?;
+            draft.add(&chunk);
+            from = chunk.next;
+        }
+        let segment = self.upload(&draft, context)?;
+        self.inventory.segments.splice(places, segment);
+        Ok(())
+    }
+
+    /// `None` if the draft has no message.
+    fn upload(&self, draft: &Draft, context: &Context<'_>) -> Result<Option<Segment>, Error> {
+        let last = encoded_messages(&draft.bytes[draft.last_chunk..]).last();
+        let Some((first, (last, message))) = draft.first.zip(last) else {
+            return Ok(None);
+        };
+        let name = SegmentName {
+            generation: self.generation(),
+            random: context.host.random(),
+        };
+        context
+            .deployment
+            .put(&name.path(self.stream), &draft.bytes)?;
+        let (bytes, last_checksum) = (draft.bytes.len() as u64, crc32c::crc32c(message).into());
+        Ok(Some(Segment {
+            name,
+            first,
+            last,
+            messages: draft.messages,
+            bytes,
+            last_checksum,
+        }))
+    }
+
+    fn commit(
+        &mut self,
+        cut: &Cut,
+        changes: [Vec<u8>; 2],
+        is_active: bool,
+        context: &Context<'_>,
+    ) -> Result<(), Error> {
+        self.ask(TapRequest::Confirm, context.host)?;
+        // A manifest that has landed late may have let the collector take segments of this one.
+        if self.chain.take().is_none()
+            && context.deployment.newest_manifest(self.stream)? != self.base
+        {
+            return Err(TapRefusal::Detached.into());
+        }
+        let name = ManifestName {
+            stream: self.stream,
+            generation: self.generation() + 1,
+            time: cut.time.max(self.failed_time + 1),
+            writer: context.writer,
+            kind: if is_active {
+                ManifestKind::Open(context.next_bundle)
+            } else {
+                ManifestKind::Closed
+            },
+        };
+        self.drop_empty_segments();
+        let inventory = &mut self.inventory;
+        if !(1..=name.time).contains(&inventory.since) {
+            inventory.since = name.time;
+        }
+        // Another history may have erased messages under these sequences.
+        inventory.erased -= &inventory.alive;
+        inventory.erased.remove_range(cut.next..);
+        inventory.alive.optimize();
+        let mut content = inventory.to_bytes();
+        changes.into_iter().for_each(|part| content.extend(part));
+        Change::SkipTo(cut.next, cut.last_time).write(&mut content);
+        self.failed_time = name.time;
+        context.deployment.put(&name.path(), &content)?;
+
+        (self.base, self.failed_time) = (Some(name), 0);
+        self.chain = Some(Chain {
+            began: context.host.now(),
+            deltas: 0,
+            bytes: 0,
+            next: cut.next,
+        });
+        self.outdated.clear();
+        let erasures = self
+            .planned_erasures
+            .take()
+            .expect("each manifest is planned");
+        self.note_stored(cut, erasures, context);
+        Ok(())
+    }
+}

@@ -1,0 +1,254 @@
+//! Makes the restore points of a stream. An uploader keeps nothing in the store: after a restart or
+//! an election, it learns from the bucket what it can build on.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `resume` | compares a stream with its newest manifest |
+//! | `manifest` | uploads segments, and then a manifest |
+//! | `bundle` | uploads the deltas of many streams in one object |
+//!
+//! Invariant: a point leaves only after its stream has confirmed the cut. So a deposed leader
+//! uploads true history, or a segment that nothing refers to.
+
+mod bundle;
+mod manifest;
+mod resume;
+
+use crate::bucket::Error;
+use crate::deployment::Deployment;
+use crate::format::names::{ManifestKind, ManifestName, SegmentName};
+use crate::format::points::Inventory;
+use crate::host::{Host, Settings};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+use trunkline_log::tap::{Archived, Chunk, Cut, TapRefusal, TapRequest, TapState, TappedStream};
+
+pub(crate) use bundle::Bundle;
+
+/// A manifest takes deltas for so long. That limits how long bundles are needed.
+const OPEN_FOR: Duration = Duration::from_secs(6 * 3600);
+/// A stream that gives no answer for so long must try again in a later interval.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The surroundings of one job.
+pub(crate) struct Context<'a> {
+    pub(crate) deployment: &'a Deployment,
+    pub(crate) host: &'a dyn Host,
+    pub(crate) settings: Settings,
+    pub(crate) writer: u64,
+    /// The number of the writer's first bundle that is not stored yet.
+    pub(crate) next_bundle: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) enum Uploader {
+    /// The stream has not been compared with the bucket.
+    #[default]
+    Unknown,
+    /// The stream is not loaded, and equals its newest manifest.
+    Dormant,
+    /// The bucket has its end marker, or nothing of it.
+    Ended,
+    Following(Box<Follower>),
+}
+
+/// The kind of point that a stream needs next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// With an estimate of its bytes.
+    Delta(usize),
+    Manifest,
+}
+
+/// What an uploader knows of a stream whose tap is attached.
+#[derive(Debug, Default)]
+pub(crate) struct Follower {
+    stream: u64,
+    inventory: Inventory,
+    /// The newest manifest in the bucket.
+    base: Option<ManifestName>,
+    /// `None` unless this uploader has written `base`, and has tried no later manifest.
+    chain: Option<Chain>,
+    /// It has taken changes from the tap that no point has.
+    has_loose_changes: bool,
+    /// The time of a manifest whose upload has failed, and may still happen.
+    failed_time: u64,
+    /// Those of the last cut, as far as the stream still has them.
+    erasures: Vec<Sequence>,
+    /// Once the next manifest is planned: how many of these erasures it deals with.
+    planned_erasures: Option<usize>,
+    /// Segments to write anew from the stream.
+    outdated: BTreeSet<SegmentName>,
+}
+
+/// The deltas behind a manifest.
+#[derive(Debug)]
+struct Chain {
+    began: Now,
+    deltas: u64,
+    bytes: usize,
+    /// The first sequence that no point has.
+    next: Sequence,
+}
+
+impl Uploader {
+    pub(crate) fn need(
+        &self,
+        state: TapState,
+        next_bundle: u64,
+        settings: &Settings,
+        now: Now,
+    ) -> Option<Need> {
+        let (own, new_bytes) = match (self, state) {
+            (Uploader::Ended, TapState::Deleted | TapState::Excluded)
+            | (Uploader::Dormant, TapState::Unloaded) => return None,
+            (Uploader::Following(own), TapState::Unchanged) => (own, None),
+            (Uploader::Following(own), TapState::Changed(bytes)) => {
+                (own, usize::try_from(bytes).ok())
+            }
+            _ => return Some(Need::Manifest),
+        };
+        let is_settled = !own.has_loose_changes && own.erasures.is_empty();
+        let Some((base, chain)) = own.base.zip(own.chain.as_ref()).filter(|_| is_settled) else {
+            return Some(Need::Manifest);
+        };
+        let is_open = base.window().contains(&next_bundle) && now.since(chain.began) < OPEN_FOR;
+        match new_bytes {
+            None if is_open || base.kind == ManifestKind::Closed => None,
+            Some(bytes) if is_open && chain.bytes + bytes < settings.chain_bytes() => {
+                Some(Need::Delta(bytes))
+            }
+            _ => Some(Need::Manifest),
+        }
+    }
+
+    /// Works towards a manifest or an end marker. Returns `false` if it has made way for other
+    /// streams, and must be called again.
+    pub(crate) fn write_manifest(
+        &mut self,
+        stream: &TappedStream,
+        context: &Context<'_>,
+    ) -> Result<bool, Error> {
+        match (&*self, stream.state) {
+            (_, TapState::Offline) => return Err(TapRefusal::Elsewhere.into()),
+            (_, TapState::Deleted | TapState::Excluded) => {
+                *self = Uploader::Unknown;
+                write_end(stream.number, stream.state, context)?;
+                *self = Uploader::Ended;
+            }
+            (Uploader::Following(_), TapState::Unchanged | TapState::Changed(_)) => {}
+            _ => {
+                *self = Uploader::Unknown;
+                *self = resume::resume(stream, context)?;
+            }
+        }
+        let Uploader::Following(own) = self else {
+            return Ok(true);
+        };
+        let result = own.write_manifest(stream.state != TapState::Unchanged, context);
+        if result == Err(Error::Stream(TapRefusal::Detached)) {
+            *self = Uploader::Unknown;
+        }
+        result
+    }
+}
+
+fn write_end(stream: u64, state: TapState, context: &Context<'_>) -> Result<(), Error> {
+    let Context {
+        deployment,
+        host,
+        writer,
+        ..
+    } = *context;
+    let generation = match deployment.newest_manifest(stream)? {
+        // A deletion is told only once, and the marker of another writer may be discarded.
+        Some(newest) if newest.kind == ManifestKind::End && state == TapState::Excluded => {
+            return Ok(());
+        }
+        Some(newest) => newest.generation + 1,
+        None if deployment.segments(stream)?.is_empty() => return Ok(()),
+        None => 1,
+    };
+    let (time, kind) = (host.time_of_day(), ManifestKind::End);
+    deployment.put_name(
+        &ManifestName {
+            stream,
+            generation,
+            time,
+            writer,
+            kind,
+        }
+        .path(),
+    )
+}
+
+impl Follower {
+    /// Asks the stream once, and takes note of its answer.
+    fn try_ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapRefusal> {
+        let (chunk, inventory) = (host.ask(self.stream, request)?, &mut self.inventory);
+        self.has_loose_changes = true;
+        for (first, last) in &chunk.removed {
+            inventory.alive.remove_range(first..=last);
+        }
+        for (first, last) in &chunk.present {
+            inventory.alive.insert_range(first..=last);
+        }
+        if let Some(cut) = &chunk.cut {
+            debug_assert_eq!(
+                inventory.alive.len(),
+                cut.messages,
+                "the tap notes each removal"
+            );
+            if inventory.alive.len() != cut.messages {
+                return Err(TapRefusal::Detached);
+            }
+            inventory.erased.extend(&cut.erasures);
+            self.erasures.clone_from(&cut.erasures);
+        }
+        Ok(chunk)
+    }
+
+    fn ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapRefusal> {
+        let until = host.now().after(PATIENCE);
+        loop {
+            match self.try_ask(request, host) {
+                Err(TapRefusal::Wait) if host.now() < until => host.pause(),
+                answer => return answer,
+            }
+        }
+    }
+
+    /// The point of this cut is in the bucket, and has dealt with so many erasures.
+    fn note_stored(&mut self, cut: &Cut, erasures: usize, context: &Context<'_>) {
+        let (since, history) = (self.inventory.since, context.settings.history_nanos());
+        let archived = Archived {
+            last: cut.next - 1,
+            time: cut.time,
+            since,
+            history,
+        };
+        // A stream that does not hear of it names the erasures again.
+        if self
+            .ask(TapRequest::Stored { archived, erasures }, context.host)
+            .is_ok()
+        {
+            self.erasures.drain(..erasures);
+        }
+        self.has_loose_changes = false;
+    }
+
+    fn generation(&self) -> u64 {
+        self.base.map_or(0, |it| it.generation)
+    }
+}
+
+/// The size of the next chunk before a cut. It grows with the states that have come, so that states
+/// which change all the time cannot prevent the cut.
+fn follow_request(from: Sequence, state_bytes: usize, settings: &Settings) -> TapRequest {
+    TapRequest::Follow {
+        from,
+        bytes: settings.chunk_bytes() + state_bytes / 2,
+    }
+}

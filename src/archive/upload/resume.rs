@@ -1,0 +1,138 @@
+//! Finds which segments of a stream's newest manifest an uploader can build on.
+//!
+//! That manifest may be of another history: a volume may have been set back, or a cluster rescued.
+//! A message has its time in nanoseconds, so two histories that have one equal message under one
+//! sequence have stored the same messages before it. They may have removed different ones.
+//!
+//! Invariant: a segment that is kept has each message that the stream has in its range.
+
+use super::{Context, Follower, Uploader};
+use crate::bucket::Error;
+use crate::deployment::tolerate;
+use crate::format::names::{ManifestKind, ManifestName};
+use crate::format::points::{Point, Segment, encoded_messages};
+use std::collections::BTreeSet;
+use trunkline_log::Sequence;
+use trunkline_log::tap::{Archived, Chunk, TapRequest, TapState, TappedStream};
+
+pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Uploader, Error> {
+    let base = context.deployment.newest_manifest(stream.number)?;
+    let point = readable(base, context)?;
+    let stored = match point.inventory.segments.is_empty() {
+        true => BTreeSet::new(),
+        false => context.deployment.segments(stream.number)?,
+    };
+    let listed = point.inventory.segments.iter().map(|it| it.name);
+    let outdated: BTreeSet<_> = listed.filter(|it| !stored.contains(it)).collect();
+    if stream.state == TapState::Unloaded
+        && outdated.is_empty()
+        && base.is_some_and(|it| it.kind == ManifestKind::Closed)
+        && equals(&point, &context.host.ask(stream.number, TapRequest::Peek)?)
+    {
+        let (since, history) = (point.inventory.since, context.settings.history_nanos());
+        let archived = Archived {
+            last: point.next - 1,
+            time: point.time,
+            since,
+            history,
+        };
+        context.host.ask(
+            stream.number,
+            TapRequest::Stored {
+                archived,
+                erasures: 0,
+            },
+        )?;
+        return Ok(Uploader::Dormant);
+    }
+    let mut own = Follower {
+        stream: stream.number,
+        inventory: point.inventory,
+        base,
+        outdated,
+        ..Follower::default()
+    };
+    own.inventory.account.clone_from(&stream.account);
+    own.inventory.stream.clone_from(&stream.name);
+    own.keep_complete_segments(context)?;
+    own.keep_common_history(context)?;
+    Ok(Uploader::Following(Box::new(own)))
+}
+
+/// Without a manifest that can be read, the stream begins anew.
+fn readable(base: Option<ManifestName>, context: &Context<'_>) -> Result<Point, Error> {
+    let Some(name) = base.filter(|it| it.kind != ManifestKind::End) else {
+        return Ok(Point::default());
+    };
+    Ok(tolerate(context.deployment.manifest(&name), &mut BTreeSet::new())?.unwrap_or_default())
+}
+
+fn equals(point: &Point, peeked: &Chunk) -> bool {
+    let (mut own, figures) = (
+        Point::default(),
+        (point.next, point.last_time, point.inventory.alive.len()),
+    );
+    peeked
+        .cut
+        .as_ref()
+        .is_some_and(|it| (it.next, it.last_time, it.messages) == figures)
+        && own.apply(0, &peeked.states).is_some()
+        && own.states == point.states
+}
+
+impl Follower {
+    /// Attaches the tap, and keeps the segments before the first message that the manifest lacks.
+    fn keep_complete_segments(&mut self, context: &Context<'_>) -> Result<(), Error> {
+        let archived = std::mem::take(&mut self.inventory.alive);
+        let next = self.ask(TapRequest::Attach, context.host)?.next;
+        let (mut from, end) = (1, self.inventory.segments_end().min(next));
+        while from < end {
+            from = self.ask(TapRequest::Scan { from, end }, context.host)?.next;
+        }
+        let lacking = (&self.inventory.alive - &archived).min().unwrap_or(next);
+        self.inventory.segments.retain(|it| it.last < lacking);
+        Ok(())
+    }
+
+    /// Drops segments from the end, until the last message in them is one that the stream has too.
+    fn keep_common_history(&mut self, context: &Context<'_>) -> Result<(), Error> {
+        while let Some(segment) = self.inventory.segments.last().copied() {
+            let alive = &self.inventory.alive;
+            let last = alive
+                .rank(segment.last)
+                .checked_sub(1)
+                .and_then(|it| alive.select(it));
+            if let Some(from) = last.filter(|it| *it >= segment.first) {
+                let read = TapRequest::Read {
+                    from,
+                    end: from + 1,
+                    bytes: 1,
+                };
+                let message = self.ask(read, context.host)?.messages;
+                if message.is_empty() {
+                    self.inventory.alive.remove(from);
+                    continue;
+                } else if self.has_message(&segment, from, &message, context)? {
+                    break;
+                }
+            }
+            self.inventory.segments.pop();
+        }
+        Ok(())
+    }
+
+    fn has_message(
+        &self,
+        segment: &Segment,
+        sequence: Sequence,
+        message: &[u8],
+        context: &Context<'_>,
+    ) -> Result<bool, Error> {
+        if sequence == segment.last {
+            return Ok(u64::from(crc32c::crc32c(message)) == segment.last_checksum);
+        }
+        let content = context.deployment.get(&segment.name.path(self.stream));
+        let content = tolerate(content, &mut BTreeSet::new())?.unwrap_or_default();
+        Ok(encoded_messages(&content).any(|it| it == (sequence, message)))
+    }
+}

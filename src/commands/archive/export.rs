@@ -1,0 +1,126 @@
+//! `trunkline archive export`: writes one stream as the folder that `nats backup stream` makes.
+
+use super::progress::Progress;
+use super::{plan, reader_of, report};
+use crate::output::show_line;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use trunkline_archive::Error;
+use trunkline_archive::deployment::Deployment;
+use trunkline_archive::format::points::Point;
+use trunkline_archive::reader::Reader;
+use trunkline_disk::offline::copying::failure;
+use trunkline_disk::offline::staging::create_directories;
+use trunkline_jetstream::portable::PortableStream;
+use trunkline_jetstream::snapshot::Entry;
+use trunkline_log::{LogState, Storage};
+use trunkline_os::clock::unix_seconds;
+
+/// The names that the `nats` command expects.
+const REQUEST_FILE: &str = "backup.json";
+const CONTENT_FILE: &str = "stream.arc.s2";
+
+/// `wanted` is the name of a stream, perhaps behind its account and a slash.
+pub(super) fn export(
+    deployment: &Deployment,
+    at: u64,
+    wanted: &str,
+    to: &Path,
+) -> Result<bool, String> {
+    if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
+        return Err(format!("{} exists, and is not empty", to.display()));
+    }
+    let mut reader = reader_of(deployment)?;
+    let plan = plan::plan(&mut reader, at, &|account, name| {
+        wanted == name || wanted.rsplit_once('/') == Some((account, name))
+    })?;
+    let planned = match plan.values().collect::<Vec<_>>()[..] {
+        [only] => only,
+        [] => {
+            report(deployment, &reader.faults)?;
+            return Err(format!(
+                "the archive has no stream {wanted:?} at that time. `archive list` shows the streams, and --at reaches a deleted one"
+            ));
+        }
+        _ => {
+            return Err(format!(
+                "several accounts have a stream {wanted:?}: name it as ACCOUNT/{wanted}"
+            ));
+        }
+    };
+    let point = planned.point(&mut reader)?;
+    let stream = plan::definition(&point)?;
+    if !stream.sessions.is_empty() {
+        return Err(format!(
+            "{wanted:?} has sessions, which a snapshot cannot hold: use `archive restore`"
+        ));
+    }
+    let lost = write_snapshot(&mut reader, planned.number, &point, &stream, to)?;
+    plan::show_reached(&point, stream.consumers.len(), lost);
+    show_line(format_args!(
+        "A server without this stream loads it with: nats backup restore stream {}",
+        to.display()
+    ));
+    Ok(report(deployment, &reader.faults)? && lost == 0)
+}
+
+/// Returns how many messages are lost. It reads them twice, because their totals come first.
+pub(super) fn write_snapshot(
+    reader: &mut Reader<'_>,
+    number: u64,
+    point: &Point,
+    stream: &PortableStream,
+    to: &Path,
+) -> Result<u64, String> {
+    let mut progress = Progress::new(
+        "messages, in two passes",
+        Some(2 * point.inventory.alive.len()),
+    );
+    let mut state = LogState {
+        first: point.next,
+        last: point.next - 1,
+        last_time: point.last_time,
+        ..LogState::default()
+    };
+    let lost = reader.messages(number, point, &mut |sequence, message| {
+        if state.messages == 0 {
+            (state.first, state.first_time) = (sequence, message.time);
+        }
+        state.messages += 1;
+        state.bytes += Storage::File.message_bytes(message);
+        progress.add(message.payload.len());
+        Ok(())
+    })?;
+    let (request, mut writer) = stream.begin_snapshot(&state, unix_seconds().unsigned_abs());
+    let failed = failure(to);
+    let mut file = create_directories(to)
+        .and_then(|()| File::create(to.join(CONTENT_FILE)))
+        .map_err(&failed)?;
+    let lost_now = reader.messages(number, point, &mut |sequence, message| {
+        let (name, time) = (message.subject.as_bytes(), message.time.cast_signed());
+        writer.add(&Entry {
+            name,
+            time,
+            sequence,
+            headers: message.headers,
+            payload: message.payload,
+        });
+        progress.add(message.payload.len());
+        file.write_all(&std::mem::take(&mut writer.packed))
+            .map_err(|error| Error::Unavailable(failed(error)))
+    })?;
+    if lost_now != lost {
+        return Err(
+            "objects of the archive have changed meanwhile, so the snapshot is not whole"
+                .to_owned(),
+        );
+    }
+    writer.finish();
+    file.write_all(&writer.packed)
+        .and_then(|()| file.sync_all())
+        .map_err(&failed)?;
+    // This file comes last, so that no tool takes a part of a snapshot for a whole one.
+    fs::write(to.join(REQUEST_FILE), request).map_err(failed)?;
+    Ok(lost)
+}

@@ -1,0 +1,52 @@
+//! Tells on the standard error how far a long command is.
+
+use std::io::Write;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_os::clock::Clock;
+
+const SHOWN_EVERY: Duration = Duration::from_secs(2);
+/// Among small things, it reads the clock once in so many bytes.
+const LOOK_BYTES: u64 = 64 << 10;
+
+pub(super) struct Progress {
+    unit: &'static str,
+    total: Option<u64>,
+    pub(super) count: u64,
+    bytes: u64,
+    clock: Clock,
+    shown_at: Now,
+}
+
+impl Progress {
+    pub(super) fn new(unit: &'static str, total: Option<u64>) -> Progress {
+        Progress {
+            unit,
+            total,
+            count: 0,
+            bytes: 0,
+            clock: Clock::start(),
+            shown_at: Now::ZERO,
+        }
+    }
+
+    /// One more thing of so many bytes is done.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.count += 1;
+        self.bytes += bytes as u64;
+        let looks = bytes == 0 || self.bytes % LOOK_BYTES < bytes as u64;
+        if looks && self.clock.now().since(self.shown_at) >= SHOWN_EVERY {
+            self.shown_at = self.clock.now();
+            let total = self.total.map(|it| format!(" of {it}")).unwrap_or_default();
+            let bytes = (self.bytes > 0).then(|| format!(", {} MB", self.bytes / 1_000_000));
+            // The work goes on without a reader of these lines.
+            let _ = writeln!(
+                std::io::stderr(),
+                "Read {}{total} {}{}",
+                self.count,
+                self.unit,
+                bytes.unwrap_or_default()
+            );
+        }
+    }
+}

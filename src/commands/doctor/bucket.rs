@@ -1,0 +1,46 @@
+//! Tries the bucket of the archive: writes, reads, lists and deletes one object below its prefix.
+
+use crate::migrate::configure;
+use trunkline_archive::Bucket;
+use trunkline_archive::format::keys::random;
+use trunkline_configuration::config::Identity;
+use trunkline_configuration::config::archive::Archive;
+use trunkline_os::clock::Clock;
+use trunkline_runtime::probe::Finding;
+use trunkline_server::archive::s3::S3Bucket;
+
+/// `None` if the configuration file has no archive.
+pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
+    let result = match configure(identity, &["-c".to_owned(), config.to_owned()]) {
+        Ok(options) => try_bucket(&options.jetstream?.archive?),
+        Err(why) => Err(why),
+    };
+    let remedy = result
+        .is_err()
+        .then(|| format!("Check {config}, and the bucket that it names"));
+    Some(Finding {
+        what: "archive",
+        found: result.unwrap_or_else(|why| why),
+        remedy,
+    })
+}
+
+fn try_bucket(options: &Archive) -> Result<String, String> {
+    let (bucket, clock, content) = (S3Bucket::new(options)?, Clock::start(), random::<8>());
+    let name = format!("{:016x}", u64::from_le_bytes(content));
+    let path = format!("doctor/{name}");
+    bucket.put(&path, &content)?;
+    let (read, listed) = (bucket.get(&path), bucket.list("doctor/", usize::MAX));
+    bucket.delete(&path)?;
+    match read? == content && listed?.iter().any(|it| it.name == name) {
+        true => Ok(format!(
+            "{} has written, read, listed and deleted an object in {} ms",
+            options.url(),
+            clock.now().nanos() / 1_000_000
+        )),
+        false => Err(format!(
+            "{} does not show an object that it has just taken",
+            options.url()
+        )),
+    }
+}

@@ -1,0 +1,103 @@
+//! Reads the block `archive` of `jetstream`.
+//!
+//! *Control path.* Pure. No error repeats a URL, because people put passwords there.
+
+use super::{Field, Reader};
+use crate::config::archive::{Archive, CredentialSource};
+use crate::config::duration::parse_duration;
+use crate::model::Secret;
+use std::time::Duration;
+
+const HOUR: u64 = 3600;
+
+pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
+    let mut archive = Archive::default();
+    let parts = reader.parts("jetstream_archive", field.map());
+    for part in &parts {
+        if let Err(rule) = set(&mut archive, part) {
+            reader.fault(
+                part.position(),
+                format!("the {} of the archive {rule}", part.key),
+            );
+        }
+    }
+    let has = |name: &str| parts.iter().any(|part| part.name() == name);
+    if !has("url") {
+        reader.fault(
+            field.position(),
+            "the archive needs a url, such as \"s3://backups/nats\"",
+        );
+    } else if !has("region") && !has("endpoint") {
+        let reason = "the archive needs the region of its bucket, or the endpoint of another store than Amazon S3";
+        reader.fault(field.position(), reason);
+    }
+    archive
+}
+
+fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
+    let text = part.text().trim();
+    match part.name() {
+        "url" => {
+            let rule = "must be like \"s3://bucket/prefix\", with letters, digits and . _ - between the slashes";
+            let path = text
+                .strip_prefix("s3://")
+                .map(|it| it.trim_end_matches('/'));
+            let path = path.filter(|it| it.split('/').all(is_name)).ok_or(rule)?;
+            let mut names = path.split('/');
+            archive.bucket = names.next().unwrap_or_default().to_owned();
+            archive.prefix = names.flat_map(|name| [name, "/"]).collect();
+        }
+        "region" if !is_name(text) => return Err("must be a name such as \"eu-central-1\""),
+        "region" => archive.region = text.to_owned(),
+        "endpoint" => {
+            let rule =
+                "must be like \"https://host\" or \"http://host:9000\", without a user or a query";
+            let url = text.trim_end_matches('/');
+            let rest = url
+                .strip_prefix("https://")
+                .or_else(|| url.strip_prefix("http://"));
+            let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-:[]/".contains(it);
+            rest.filter(|it| it.chars().all(is_plain)).ok_or(rule)?;
+            archive.endpoint = Some(url.to_owned());
+        }
+        "ca_file" => archive.ca_file = Some(text.into()),
+        "credentials" => {
+            archive.credentials = match &*text.to_lowercase() {
+                "environment" => CredentialSource::Environment,
+                "web_identity" => CredentialSource::WebIdentity,
+                "container" => CredentialSource::Container,
+                "instance" => CredentialSource::Instance,
+                _ => return Err("must be environment, web_identity, container or instance"),
+            }
+        }
+        "key" if text.is_empty() => {
+            return Err("is empty. If it comes from a variable, set that variable");
+        }
+        "key" => archive.key = Some(Secret::new(text)),
+        "interval" => {
+            archive.interval = span(text, 1, HOUR).ok_or("must be from \"1s\" to \"1h\"")?
+        }
+        "history" => {
+            let history = span(text, 24 * HOUR, 36_500 * 24 * HOUR);
+            archive.history =
+                history.ok_or("must be from \"1d\" to \"36500d\", in days or hours")?;
+        }
+        _ => part.misshapen(),
+    }
+    Ok(())
+}
+
+/// Such a name needs no escape in a URL, and cannot lead out of the prefix.
+fn is_name(text: &str) -> bool {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+    !["", ".", ".."].contains(&text) && text.chars().all(is_plain)
+}
+
+/// A duration of Go, or a number of days, within these seconds.
+fn span(text: &str, min: u64, max: u64) -> Option<Duration> {
+    let span = match text.strip_suffix('d') {
+        Some(days) => Duration::from_secs(days.parse::<u64>().ok()?.checked_mul(24 * HOUR)?),
+        None => parse_duration(text)?,
+    };
+    (min..=max).contains(&span.as_secs()).then_some(span)
+}

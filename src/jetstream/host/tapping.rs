@@ -1,0 +1,118 @@
+//! The streams of a host as the archive lists and reads them. *Control path.*
+//!
+//! Invariant: in a cluster, only a stream that serves here is listed or read.
+
+use super::JetStreamAccount;
+use super::context::HostContext;
+use super::slot::{State, StreamSlot};
+use crate::config::extensions::{ARCHIVE_KEY, switch};
+use crate::consumer::Moment;
+use crate::ids::StreamId;
+use crate::stream::Role;
+use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TapState, TappedStream};
+
+/// Streams that one call looks at.
+const LISTED_MAX: usize = 256;
+
+impl JetStreamAccount {
+    /// Lists the next streams by number. Returns the one to go on after, if there may be more.
+    pub fn list_for_archive(
+        &mut self,
+        after: Option<StreamId>,
+        out: &mut Vec<TappedStream>,
+    ) -> Option<StreamId> {
+        let (streams, context) = (&self.host.streams, &mut self.host.context);
+        out.append(&mut context.deleted_for_archive);
+        let mut last = None;
+        for (id, key) in streams.by_id(after).take(LISTED_MAX) {
+            let slot = &streams[key];
+            let state = slot.tap_state().filter(|_| context.answers_for(slot));
+            out.extend(state.map(|state| context.tapped(slot, state)));
+            last = Some(id);
+        }
+        last.filter(|_| streams.by_id(last).next().is_some())
+    }
+
+    /// # Errors
+    /// If there is no answer now. A stream that is not loaded begins to load.
+    pub fn answer_tap(
+        &mut self,
+        id: StreamId,
+        request: TapRequest,
+        time: Moment,
+    ) -> Result<Chunk, TapRefusal> {
+        let host = &mut self.host;
+        host.context.responder.time = time;
+        let key = host.streams.key_of(id).ok_or(TapRefusal::Elsewhere)?;
+        let mut view = host.view(key);
+        if view.slot.is_leaving || view.slot.is_switching() {
+            return Err(TapRefusal::Wait);
+        }
+        if !view.context.answers_for(view.slot) {
+            return Err(TapRefusal::Elsewhere);
+        }
+        if request == TapRequest::Peek {
+            return Ok(view.slot.unloaded().map(|it| it.peek()).unwrap_or_default());
+        }
+        if let (TapRequest::Stored { archived, .. }, Some(unloaded)) =
+            (request, view.slot.unloaded())
+        {
+            unloaded.archived.set(Some(archived));
+            return Ok(Chunk::default());
+        }
+        match &mut view.slot.state {
+            State::Open(open) if open.stream.role() == Role::Leading => {
+                let answer = open.stream.answer_tap(request, time.wall);
+                view.touch();
+                answer
+            }
+            State::Unloaded(_) => {
+                view.load();
+                Err(TapRefusal::Wait)
+            }
+            State::Loading(..) | State::Recovering(_) | State::Arriving(_) => Err(TapRefusal::Wait),
+            State::Open(_) | State::Failed(_) | State::Deleting(_) | State::Deleted => {
+                Err(TapRefusal::Elsewhere)
+            }
+        }
+    }
+}
+
+impl HostContext {
+    /// A client has deleted the stream. A replica that only leaves this server does not count.
+    pub(super) fn note_deletion(&mut self, slot: &StreamSlot) {
+        if self.responder.server.limits.has_archive {
+            self.deleted_for_archive
+                .push(self.tapped(slot, TapState::Deleted));
+        }
+    }
+
+    fn answers_for(&self, slot: &StreamSlot) -> bool {
+        self.cluster.is_none() || slot.is_serving
+    }
+
+    fn tapped(&self, slot: &StreamSlot, state: TapState) -> TappedStream {
+        TappedStream {
+            number: slot.id.0,
+            account: self.responder.account.to_string(),
+            name: slot.name.clone(),
+            state,
+        }
+    }
+}
+
+impl StreamSlot {
+    fn tap_state(&self) -> Option<TapState> {
+        if switch(&self.config()?.metadata, ARCHIVE_KEY) == Some(false) {
+            return Some(TapState::Excluded);
+        }
+        Some(match self.as_open() {
+            Some(open) if open.stream.is_restoring() => return None,
+            Some(open) => open.stream.tap_state(),
+            None if self.is_arriving() => TapState::Changed(0),
+            None if self.failure().is_some() => TapState::Offline,
+            None if self.unloaded().is_some_and(|it| !it.loads_at_once()) => TapState::Unloaded,
+            None => TapState::Detached,
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! A stream as the archive reads it, through the tap of its log. *Control path.*
+//!
+//! Invariant: at a cut, the log has the progress of all consumers and sources, and no change of
+//! many messages is half done.
+
+use super::Stream;
+use super::saved::{STREAM, config_of};
+use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TapState};
+use trunkline_log::{Change, Storage};
+
+impl Stream {
+    pub fn tap_state(&self) -> TapState {
+        let log = &self.core.log;
+        match log.tap().filter(|_| log.storage() == Storage::Memory) {
+            Some(tap) if tap.changed_states.iter().any(|it| is_definition(it)) => {
+                TapState::Changed(0)
+            }
+            Some(_) => TapState::Unchanged,
+            None => log.tap_state(),
+        }
+    }
+
+    /// `time` is the time of day.
+    ///
+    /// # Errors
+    /// If there is no answer now.
+    pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapRefusal> {
+        if self.core.log.storage() == Storage::Memory {
+            return self.answer_with_definitions(request, time);
+        }
+        let TapRequest::Follow { from, bytes } = request else {
+            return self.core.log.answer_tap(request, time);
+        };
+        if self.is_amid_change() {
+            let end = self.core.log.next_sequence();
+            return match from < end {
+                true => self
+                    .core
+                    .log
+                    .answer_tap(TapRequest::Read { from, end, bytes }, time),
+                false => Err(TapRefusal::Wait),
+            };
+        }
+        self.note_positions();
+        self.dispatcher().note_consumers();
+        self.core.log.answer_tap(request, time)
+    }
+
+    /// The log of a stream in memory need not keep any state, so the stream makes their values.
+    fn answer_with_definitions(
+        &mut self,
+        request: TapRequest,
+        time: u64,
+    ) -> Result<Chunk, TapRefusal> {
+        let core = &mut self.core;
+        let changed = match (request, core.log.tap_mut()) {
+            (TapRequest::AllStates, Some(tap)) => {
+                let names = core.consumers.names_after("").map(config_of);
+                tap.changed_states = names.chain([STREAM.to_vec()]).map(Into::into).collect();
+                return Ok(Chunk::default());
+            }
+            (TapRequest::Follow { .. }, Some(tap)) => std::mem::take(&mut tap.changed_states),
+            _ => return core.log.answer_tap(request, time),
+        };
+        let mut chunk = core.log.answer_tap(request, time)?;
+        for name in changed.iter().filter(|name| is_definition(name)) {
+            match core.saved(name) {
+                Some(value) => Change::PutState(name, &value).write(&mut chunk.states),
+                None => Change::RemoveState(name).write(&mut chunk.states),
+            }
+        }
+        Ok(chunk)
+    }
+}
+
+fn is_definition(state: &[u8]) -> bool {
+    state.ends_with(b".")
+}

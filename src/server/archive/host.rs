@@ -1,0 +1,152 @@
+//! The shards and the store's directory, as a thread of the archive uses them. All of it may block.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use trunkline_archive::format::keys::random;
+use trunkline_archive::{Error, Host};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_disk::archive_claim;
+use trunkline_disk::offline::staging::STORE;
+use trunkline_jetstream::ids::StreamId;
+use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
+use trunkline_os::clock::Clock;
+use trunkline_runtime::directive::{Directive, ShardCall};
+use trunkline_runtime::doorbell::Doorbells;
+use trunkline_shards::shard::{Shard, TapCursor};
+
+const PAUSE: Duration = Duration::from_micros(500);
+
+#[derive(Clone)]
+pub(super) struct ShardHost {
+    bells: Doorbells,
+    clock: Clock,
+    store: PathBuf,
+    pub(super) is_in_cluster: bool,
+    /// Where the last list has found each stream.
+    places: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
+    /// The streams that have been found on another shard since.
+    moved: RefCell<BTreeMap<u64, ShardId>>,
+}
+
+impl ShardHost {
+    pub(super) fn new(
+        bells: Doorbells,
+        clock: Clock,
+        store_dir: &Path,
+        is_in_cluster: bool,
+    ) -> ShardHost {
+        ShardHost {
+            bells,
+            clock,
+            store: store_dir.join(STORE),
+            is_in_cluster,
+            places: Arc::default(),
+            moved: RefCell::default(),
+        }
+    }
+
+    pub(super) fn cluster(&self) -> Option<u64> {
+        self.call(ShardId(0), |shard| shard.coordinator()?.cluster_number())?
+    }
+
+    pub(super) fn list(&mut self) -> Vec<TappedStream> {
+        let (mut all, mut places) = (Vec::new(), BTreeMap::new());
+        for shard in self.shards() {
+            let mut from = TapCursor::default();
+            while let Some(Some(page)) = self.call(shard, move |shard| shard.list_for_archive(from))
+            {
+                places.extend(
+                    page.streams
+                        .iter()
+                        .map(|it| (it.number, (shard, page.account))),
+                );
+                all.extend(page.streams);
+                from = page.next;
+            }
+        }
+        self.places = Arc::new(places);
+        all
+    }
+
+    fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        (0..=u8::MAX).take(self.bells.shards()).map(ShardId)
+    }
+
+    /// `None` if the shard has stopped. There is no time limit, because an answer takes the notes
+    /// out of a tap.
+    fn call<T: Send + 'static>(
+        &self,
+        shard: ShardId,
+        function: impl FnOnce(&mut Shard) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (sender, answer) = mpsc::sync_channel(1);
+        let call = ShardCall(Box::new(move |shard| drop(sender.send(function(shard)))));
+        self.bells.tell_patiently(shard, Directive::Call(call));
+        answer.recv().ok()
+    }
+
+    fn file_error(&self, error: &io::Error) -> Error {
+        Error::Unavailable(format!(
+            "{} cannot be used: {error}",
+            self.store.join(archive_claim::NAME).display()
+        ))
+    }
+}
+
+impl Host for ShardHost {
+    fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
+        let (listed, account) = *self.places.get(&stream).ok_or(TapRefusal::Elsewhere)?;
+        let first = self.moved.borrow().get(&stream).copied().unwrap_or(listed);
+        for shard in std::iter::once(first).chain(self.shards().filter(|it| *it != first)) {
+            match self.call(shard, move |shard| {
+                shard.answer_tap(account, StreamId(stream), request)
+            }) {
+                None | Some(Err(TapRefusal::Elsewhere)) => {}
+                Some(answer) => {
+                    self.moved
+                        .borrow_mut()
+                        .extend((shard != first).then_some((stream, shard)));
+                    return answer;
+                }
+            }
+        }
+        Err(TapRefusal::Elsewhere)
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
+    fn pause(&self) {
+        std::thread::sleep(PAUSE);
+    }
+
+    fn now(&self) -> Now {
+        self.clock.now()
+    }
+
+    fn time_of_day(&self) -> u64 {
+        u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0)
+    }
+
+    fn random(&self) -> u64 {
+        u64::from_le_bytes(random())
+    }
+
+    fn saved_claim(&self) -> Result<Option<String>, Error> {
+        archive_claim::read(&self.store).map_err(|error| self.file_error(&error))
+    }
+
+    fn save_claim(&self, claim: &str) -> Result<(), Error> {
+        archive_claim::write(&self.store, claim).map_err(|error| self.file_error(&error))
+    }
+
+    fn all_streams(&self) -> Option<Vec<u64>> {
+        match self.is_in_cluster {
+            true => self.call(ShardId(0), |shard| shard.coordinator()?.stream_numbers())?,
+            false => Some(self.places.keys().copied().collect()),
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Runs the crate `archive` against a real bucket and the shards. *Control path.*
+//!
+//! One thread lists the streams once an interval, and starts a thread for each job. No shard and no
+//! file worker ever waits for them.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | [`s3`] | makes the requests to the bucket |
+//! | `signing` | fetches credentials, and signs these requests |
+//! | `host` | asks the shards |
+
+mod host;
+pub mod s3;
+mod signing;
+
+use host::ShardHost;
+use s3::S3Bucket;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread;
+use std::time::Duration;
+use tokio::sync::watch;
+use trunkline_archive::archiver::{Archiver, Job, Setup};
+use trunkline_archive::{Host, Settings};
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::config::archive::Archive;
+use trunkline_monitor::archive_status::ArchiveStatus;
+use trunkline_os::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_runtime::doorbell::Doorbells;
+
+/// The archive takes at most this part of `memory_limit` for objects on their way.
+const MEMORY_SHARE: u64 = 16;
+/// How long a stop waits for the last changes to reach the bucket.
+const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(3);
+/// While jobs end one after the other, the monitor hears of them this often.
+const STATUS_EVERY: Duration = Duration::from_millis(200);
+const FAILED_STREAMS_SHOWN: usize = 100;
+
+/// The archive of a running server.
+#[derive(Debug)]
+pub(crate) struct RunningArchive {
+    events: Sender<Event>,
+    pub(crate) status: watch::Receiver<ArchiveStatus>,
+}
+
+enum Event {
+    Done(Box<Job>),
+    /// The sender learns whether all changes are in the bucket.
+    Stop(Sender<bool>),
+}
+
+struct Driver {
+    options: Archive,
+    settings: Settings,
+    bucket: Arc<S3Bucket>,
+    host: ShardHost,
+    events: (Sender<Event>, Receiver<Event>),
+    status: watch::Sender<ArchiveStatus>,
+    logger: Logger,
+}
+
+/// The bucket that these options name, if any. It makes no request.
+///
+/// # Errors
+/// If a server could not use it.
+pub(crate) fn bucket_of(options: &Options) -> Result<Option<S3Bucket>, String> {
+    let Some((archive, keys)) = options
+        .jetstream
+        .as_ref()
+        .and_then(|it| Some((it.archive.as_ref()?, &it.keys)))
+    else {
+        return Ok(None);
+    };
+    if keys.key.is_some() && archive.key.is_none() {
+        return Err("The store is encrypted, so the block `archive` needs a `key` too".to_owned());
+    }
+    S3Bucket::new(archive).map(Some)
+}
+
+impl RunningArchive {
+    pub(crate) fn start(
+        bucket: S3Bucket,
+        options: &Options,
+        bells: Doorbells,
+        clock: Clock,
+        logger: &Logger,
+    ) -> Result<RunningArchive, String> {
+        let jetstream = options
+            .jetstream
+            .as_ref()
+            .expect("the bucket is of these options");
+        let archive = jetstream
+            .archive
+            .clone()
+            .expect("the bucket is of these options");
+        let driver = Driver {
+            settings: Settings::within(
+                options.memory.bytes / MEMORY_SHARE,
+                archive.interval,
+                archive.history,
+            ),
+            options: archive,
+            status: bucket.status.clone(),
+            bucket: Arc::new(bucket),
+            host: ShardHost::new(bells, clock, jetstream.directory(), options.is_replicated()),
+            events: mpsc::channel(),
+            logger: logger.clone(),
+        };
+        let own = RunningArchive {
+            events: driver.events.0.clone(),
+            status: driver.status.subscribe(),
+        };
+        let started = thread::Builder::new()
+            .name("archive".to_owned())
+            .spawn(|| driver.run());
+        started
+            .map(|_| own)
+            .map_err(|error| format!("Could not start a thread: {error}"))
+    }
+
+    /// Returns whether the last changes have reached the bucket in time.
+    pub(crate) fn stop(self) -> bool {
+        let (sender, outcome) = mpsc::channel();
+        self.events.send(Event::Stop(sender)).is_ok()
+            && outcome.recv_timeout(LAST_UPLOAD_WAIT) == Ok(true)
+    }
+}
+
+impl Driver {
+    fn run(mut self) {
+        loop {
+            let cluster = self.host.cluster();
+            let stop = match cluster.is_none() && self.host.is_in_cluster {
+                true => match self.events.1.recv_timeout(Duration::from_secs(1)) {
+                    Ok(Event::Stop(sender)) => Some((sender, true)),
+                    _ => None,
+                },
+                false => self.serve(cluster),
+            };
+            if let Some((sender, is_complete)) = stop {
+                // The server may have given up waiting.
+                let _ = sender.send(is_complete);
+                return;
+            }
+        }
+    }
+
+    /// Returns when the server stops, or with `None` when it has joined another cluster.
+    fn serve(&mut self, cluster: Option<u64>) -> Option<(Sender<bool>, bool)> {
+        let mut archiver = Archiver::new(Setup {
+            bucket: Arc::clone(&self.bucket) as _,
+            key: self.options.key.as_ref().map(|it| it.expose().to_owned()),
+            cluster,
+            writer: self.host.random(),
+            settings: self.settings,
+        });
+        let (mut list_at, mut status_at) = (Now::ZERO, Now::ZERO);
+        let (mut stop, mut has_last_list, mut is_outdated) = (None, false, false);
+        loop {
+            let now = self.host.now();
+            let takes_last_list = stop.is_some() && !has_last_list && !archiver.has_jobs_out();
+            if list_at <= now || takes_last_list {
+                is_outdated =
+                    stop.is_none() && self.host.cluster().is_some_and(|it| Some(it) != cluster);
+                archiver.follow_list(self.host.list(), now);
+                (list_at, has_last_list) = (
+                    now.after(self.settings.interval),
+                    has_last_list || takes_last_list,
+                );
+            }
+            while !is_outdated && let Some(job) = archiver.take_job(now) {
+                self.spawn(job);
+            }
+            archiver
+                .records
+                .drain(..)
+                .for_each(|record| self.logger.log(record));
+            if status_at <= now || !archiver.has_jobs_out() {
+                self.publish(&archiver, now);
+                status_at = now.after(STATUS_EVERY);
+            }
+            if (is_outdated || has_last_list) && !archiver.has_jobs_out() {
+                return stop.map(|sender| (sender, archiver.behind_since().is_none()));
+            }
+            let wake = Some(archiver.retry_at())
+                .filter(|at| *at > now)
+                .map_or(list_at, |at| at.min(list_at));
+            match self.events.1.recv_timeout(wake.since(self.host.now())) {
+                Ok(Event::Done(job)) => archiver.finish(*job, self.host.now()),
+                Ok(Event::Stop(sender)) => (stop, list_at) = (Some(sender), Now::ZERO),
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn spawn(&self, mut job: Job) {
+        let (host, events) = (self.host.clone(), self.events.0.clone());
+        // The job follows its thread, so that it is not lost if there is none.
+        let (sender, jobs) = mpsc::channel::<Job>();
+        let started = thread::Builder::new()
+            .name("archive-io".to_owned())
+            .spawn(move || {
+                for mut job in jobs {
+                    job.run(&host);
+                    drop(events.send(Event::Done(Box::new(job))));
+                }
+            });
+        match started {
+            Ok(_) => sender.send(job).expect("the thread waits for it"),
+            Err(error) => {
+                job.fail(format!("no thread could be started: {error}"));
+                drop(self.events.0.send(Event::Done(Box::new(job))));
+            }
+        }
+    }
+
+    fn publish(&self, archiver: &Archiver, now: Now) {
+        self.status.send_modify(|status| {
+            status.behind_since = archiver.behind_since();
+            status.failed_streams = archiver
+                .failed_streams(now)
+                .take(FAILED_STREAMS_SHOWN)
+                .collect();
+            status
+                .unreachable
+                .clone_from(&archiver.troubles.unreachable);
+            status
+                .uncollected
+                .clone_from(&archiver.troubles.uncollected);
+            status.damaged.clone_from(&archiver.troubles.damaged);
+            status.is_forked = archiver.troubles.is_forked;
+        });
+    }
+}

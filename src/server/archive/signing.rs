@@ -1,0 +1,156 @@
+//! Signs requests for S3. `reqsign` fetches and renews the credentials, and this file lends it
+//! HTTP, files and hashes. All of it may block.
+//!
+//! Invariant: only the configured source of credentials is asked. There is no chain of defaults,
+//! which would end at the metadata address of an instance.
+
+use aws_lc_rs::{digest, hmac};
+use bytes::Bytes;
+use reqsign_aws_v4::{
+    AssumeRoleWithWebIdentityCredentialProvider, Credential, ECSCredentialProvider,
+    EnvCredentialProvider, IMDSv2CredentialProvider, RequestSigner,
+};
+use reqsign_core::crypto::CryptoProvider;
+use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv, Signer};
+use std::path::PathBuf;
+use std::time::Duration;
+use trunkline_configuration::config::archive::{Archive, CredentialSource};
+use trunkline_configuration::model::ResolverTls;
+use trunkline_net::https;
+use trunkline_net::tls_files::ThisMachine;
+use trunkline_protocols::wire::tls::acceptor::World;
+use ureq::Agent;
+use ureq::http::request::Parts;
+use ureq::http::{Request, Response};
+
+const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+/// A request may take long on a narrow link, but must not stand still for longer than this.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+const CONNECTIONS_KEPT: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct Signing {
+    signer: Signer<Credential>,
+    /// What an operator should check if there are no credentials.
+    advice: &'static str,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ThisProcess;
+
+impl Signing {
+    pub(super) fn new(options: &Archive) -> Signing {
+        let context = Context::new()
+            .with_env(OsEnv)
+            .with_file_read(ThisProcess)
+            .with_http_send(ThisProcess)
+            .with_crypto(ThisProcess);
+        let of_s3 = RequestSigner::new("s3", &options.region);
+        let (signer, advice) = match options.credentials {
+            CredentialSource::Environment => (
+                Signer::new(context, EnvCredentialProvider::new(), of_s3),
+                "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            ),
+            CredentialSource::WebIdentity => {
+                let provider = AssumeRoleWithWebIdentityCredentialProvider::new()
+                    .with_region(options.region.clone())
+                    .with_regional_sts_endpoint();
+                (
+                    Signer::new(context, provider, of_s3),
+                    "check AWS_ROLE_ARN and AWS_WEB_IDENTITY_TOKEN_FILE",
+                )
+            }
+            CredentialSource::Container => (
+                Signer::new(context, ECSCredentialProvider::new(), of_s3),
+                "check AWS_CONTAINER_CREDENTIALS_FULL_URI or AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+            ),
+            CredentialSource::Instance => (
+                Signer::new(context, IMDSv2CredentialProvider::new(), of_s3),
+                "check the role of the instance, and the hop limit of its metadata service",
+            ),
+        };
+        Signing { signer, advice }
+    }
+
+    pub(super) fn sign(&self, request: &mut Parts) -> Result<(), String> {
+        futures_lite::future::block_on(self.signer.sign(request, None)).map_err(|error| {
+            format!(
+                "there are no credentials ({:.200}): {}",
+                error.to_string().escape_debug().to_string(),
+                self.advice
+            )
+        })
+    }
+}
+
+/// A client for the host of `url`. It follows no redirect, and uses no proxy.
+pub(super) fn agent_for(url: &str, ca_file: Option<PathBuf>) -> Result<Agent, String> {
+    let config = Agent::config_builder()
+        .timeout_resolve(Some(CONNECT_WITHIN))
+        .timeout_connect(Some(CONNECT_WITHIN))
+        .timeout_per_read(Some(SILENCE_MAX))
+        .timeout_per_write(Some(SILENCE_MAX))
+        .max_idle_connections(CONNECTIONS_KEPT)
+        .max_idle_connections_per_host(CONNECTIONS_KEPT)
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .proxy(None)
+        .build();
+    match url.starts_with("https:") {
+        true => https::agent(
+            config,
+            &ResolverTls {
+                ca_file,
+                ..ResolverTls::default()
+            },
+            |path| ThisMachine.read(path),
+        ),
+        false => Ok(config.new_agent()),
+    }
+}
+
+impl HttpSend for ThisProcess {
+    async fn http_send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Error> {
+        let failed = |error: ureq::Error| Error::unexpected(error.to_string());
+        let agent = agent_for(&request.uri().to_string(), None).map_err(Error::unexpected)?;
+        let response = match request.method() == "GET" {
+            true => agent.run(request.map(|_| ())),
+            false => agent.run(request.map(|body| body.to_vec())),
+        };
+        let (head, mut body) = response.map_err(failed)?.into_parts();
+        Ok(Response::from_parts(
+            head,
+            body.read_to_vec().map_err(failed)?.into(),
+        ))
+    }
+}
+
+impl FileRead for ThisProcess {
+    async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
+        std::fs::read(path).map_err(Error::from)
+    }
+}
+
+impl CryptoProvider for ThisProcess {
+    fn sha256(&self, input: &[u8]) -> Result<[u8; 32], Error> {
+        Ok(digest::digest(&digest::SHA256, input)
+            .as_ref()
+            .try_into()
+            .expect("SHA-256 has 32 bytes"))
+    }
+
+    fn hmac_sha256(&self, key: &[u8], input: &[u8]) -> Result<[u8; 32], Error> {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), input);
+        Ok(tag.as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+
+    fn sha1(&self, _input: &[u8]) -> Result<[u8; 20], Error> {
+        Err(Error::unexpected(
+            "signatures of version 4 do not use SHA-1",
+        ))
+    }
+
+    fn hmac_sha1(&self, _key: &[u8], input: &[u8]) -> Result<[u8; 20], Error> {
+        self.sha1(input)
+    }
+}

@@ -1,0 +1,188 @@
+//! A cluster loses all its disks under load, and comes back from the bucket.
+
+use super::mock::{Mock, SECRET};
+use super::{Archive, KEY, archived_in, await_point, message};
+use crate::support::ClosedPort;
+use crate::support::Folder;
+use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
+use crate::support::jetstream::ApiClient;
+use data_encoding::BASE64;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+struct RealServer(Child);
+
+impl Drop for RealServer {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+/// A log, a bucket with ten keys, and a work queue. Each gets the same messages.
+const STREAMS: [(&str, &str); 3] = [
+    ("LOG", r#""max_msgs":-1"#),
+    ("KEYS", r#""max_msgs_per_subject":1"#),
+    ("JOBS", r#""retention":"workqueue""#),
+];
+
+fn payload(sequence: u64) -> Vec<u8> {
+    format!("{sequence:08}")
+        .repeat(if sequence % 50 == 2 { 40_000 } else { 10 })
+        .into()
+}
+
+fn cluster_for(archive: &Archive) -> Cluster {
+    let mut cluster = Cluster::plan(archive.launch.clone(), 3);
+    for member in &mut cluster.members {
+        (member.jetstream, member.accounts) = (Some(archive.block.clone()), String::new());
+        // It makes the segments small.
+        member.lines = "memory_limit: 128MB".to_owned();
+    }
+    cluster
+}
+
+/// Publishes until the archive has 60 new messages of each stream. Returns how far it has each.
+fn work(client: &mut ApiClient, last: &mut u64) -> [u64; 3] {
+    let (goal, deadline) = (*last + 60, Instant::now() + PATIENCE);
+    loop {
+        *last += 1;
+        let archived = STREAMS.map(|(name, _)| {
+            assert_eq!(
+                client.store(&format!("{name}.{}", *last % 10), &payload(*last))["seq"],
+                *last
+            );
+            archived_in(&client.must(&format!("STREAM.INFO.{name}"), "")).unwrap_or(0)
+        });
+        if last.is_multiple_of(2) {
+            let job = client.fetch("JOBS", "worker", 1, PATIENCE).remove(0);
+            client.ack(&job, "+ACK");
+        }
+        if archived.iter().all(|it| *it >= goal) {
+            return archived;
+        }
+        assert!(Instant::now() < deadline, "{archived:?} of {last}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn await_replicas(client: &mut ApiClient, count: usize) {
+    for (name, _) in STREAMS {
+        eventually("replicas", || {
+            let answer = client.try_request(
+                &format!("$JS.API.STREAM.INFO.{name}"),
+                Duration::from_secs(2),
+            )?;
+            require(
+                String::from_utf8_lossy(answer.payload())
+                    .matches(r#""current":true"#)
+                    .count()
+                    + 1
+                    == count,
+                name,
+            )
+        });
+    }
+}
+
+fn all_disks_are_lost(archive: &Archive) {
+    let (mut cluster, mut last) = (cluster_for(archive), 0);
+    cluster.start_all();
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    for (name, rule) in STREAMS {
+        client.add_stream(
+            name,
+            &format!(r#""subjects":["{name}.*"],"num_replicas":3,{rule}"#),
+        );
+    }
+    client.add_consumer("JOBS", "worker", r#""ack_policy":"explicit""#);
+    work(&mut client, &mut last);
+    let leader = cluster
+        .named(&client.must("STREAM.INFO.LOG", "")["cluster"]["leader"])
+        .expect("a leader");
+    cluster[leader].stop("KILL");
+    cluster[leader].start();
+    cluster.await_health();
+    client = ApiClient::join(cluster[0].server(), "");
+    await_replicas(&mut client, 3);
+    work(&mut client, &mut last);
+    let archived = work(&mut client, &mut last);
+    cluster.stop_all("KILL");
+
+    archive.expect("archive verify", 0, "Missing or damaged: 0");
+    let old = archive.expect("archive list", 0, "$G/LOG");
+    cluster = cluster_for(archive);
+    archive.restore("", cluster[1].store(), 0);
+    cluster.start_all();
+    client = ApiClient::join(cluster[0].server(), "");
+    await_replicas(&mut client, 3);
+    let done = client.consumer("JOBS", "worker")["ack_floor"]["stream_seq"]
+        .as_u64()
+        .expect("a floor");
+    for ((name, _), archived) in STREAMS.into_iter().zip(archived) {
+        let end = client.state(name)["last_seq"].as_u64().expect("a sequence");
+        assert!(
+            (archived..=last).contains(&end),
+            "{name} ends at {end}, and had {archived}"
+        );
+        let gone = match name {
+            "LOG" => 0,
+            "KEYS" => end - 10,
+            _ => done.clamp((end - 1) / 2, end / 2),
+        };
+        assert_eq!(client.state(name)["messages"], end - gone, "{name}");
+        for sequence in gone + 1..=end {
+            assert!(
+                message(&mut client, name, sequence)["data"] == BASE64.encode(&payload(sequence)),
+                "{name} {sequence}"
+            );
+        }
+        client.must(&format!("STREAM.PURGE.{name}"), "");
+        await_point(&mut client, name);
+    }
+    // The clone has an archive of its own.
+    archive.expect("archive list", 0, &old);
+    archive.expect("archive restore x", 2, "has 2 deployments");
+}
+
+fn with_real_server(name: &str) {
+    let (port, folder) = (ClosedPort::reserve(), Folder::create().expect("a folder"));
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/s3-server"));
+    command
+        .arg(name)
+        .arg(folder.path())
+        .arg(port.address().port().to_string());
+    command
+        .env("AWS_ACCESS_KEY_ID", "environment")
+        .env("AWS_SECRET_ACCESS_KEY", SECRET);
+    let _server = RealServer(
+        command
+            .stdin(Stdio::null())
+            .spawn()
+            .expect("the script runs"),
+    );
+    let mut archive = Archive::at(port.address(), KEY);
+    eventually("the bucket", || {
+        let (code, text) = archive.try_run("doctor");
+        require(code == 0, text)
+    });
+    all_disks_are_lost(&archive);
+    archive.launch = archive
+        .launch
+        .prelude("export AWS_ACCESS_KEY_ID=environment AWS_SECRET_ACCESS_KEY=wrong");
+    archive.expect("archive list", 2, "SignatureDoesNotMatch");
+}
+
+#[test]
+fn all_disks_are_lost_with_the_mock() {
+    all_disks_are_lost(&Archive::at(Mock::start().address, ""));
+}
+
+#[test]
+fn all_disks_are_lost_with_real_s3_of_seaweedfs() {
+    with_real_server("seaweedfs");
+}
+
+#[test]
+fn all_disks_are_lost_with_real_s3_of_rclone() {
+    with_real_server("rclone");
+}
