@@ -108,7 +108,7 @@ impl Collector<'_> {
                     .faults
                     .insert(self.deployment.missing(&lost.name.path(name.stream)).into());
             }
-            // Each restart of a single server takes its memory streams, which have no messages here.
+            // Memory streams have no messages here, and each restart of a single server takes them.
             if !exists(name) && point.next > 1 {
                 self.report
                     .absent

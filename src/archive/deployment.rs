@@ -114,7 +114,7 @@ impl Deployment {
     }
 
     /// Whether a stream has segments, and no manifest of any writer.
-    pub fn has_only_segments(&self, stream: u64) -> Result<bool, Error> {
+    pub(crate) fn has_only_segments(&self, stream: u64) -> Result<bool, Error> {
         let manifests = self
             .bucket
             .list(&self.whole_name(&names::manifests_of(stream)), 1)?;

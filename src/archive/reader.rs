@@ -14,6 +14,7 @@ use crate::format::points::{Delta, Point};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use trunkline_base::codec::Take;
 use trunkline_log::{Change, NewMessage, Sequence};
 
 /// Room for temporary bytes, which are encrypted if the archive is.
@@ -72,6 +73,14 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
+    /// Notes a fault if a stream has segments and no manifest.
+    pub fn check_begun(&mut self, stream: u64) -> Result<(), Error> {
+        if self.deployment.has_only_segments(stream)? {
+            self.faults.insert(format!("streams/{stream:016x} has no manifest: its first upload has not ended, or its manifests are lost"));
+        }
+        Ok(())
+    }
+
     /// The same without the messages that were erased later.
     pub fn point_to_restore(
         &mut self,
@@ -81,13 +90,29 @@ impl<'a> Reader<'a> {
         let Some(mut point) = self.point(manifests, at)? else {
             return Ok(None);
         };
-        let last = manifests
+        // A stream that was excluded for a while has begun anew behind its end marker.
+        let own = manifests
             .iter()
-            .rposition(|it| it.kind != ManifestKind::End);
-        if at < u64::MAX
-            && let Some(newest) = self.point(&manifests[..=last.unwrap_or(0)], u64::MAX)?
+            .rposition(|it| it.time <= at)
+            .filter(|_| at < u64::MAX);
+        for part in manifests[own.unwrap_or(manifests.len())..]
+            .split_inclusive(|it| it.kind == ManifestKind::End)
         {
-            point.inventory.alive -= newest.inventory.erased;
+            let (points, end) =
+                part.split_at(part.partition_point(|it| it.kind != ManifestKind::End));
+            point.inventory.alive -= self
+                .point(points, u64::MAX)?
+                .unwrap_or_default()
+                .inventory
+                .erased;
+            for name in end {
+                let content = tolerate(self.deployment.get(&name.path()), &mut self.faults)?
+                    .unwrap_or_default();
+                let mut rest = &content[..];
+                while let Some(sequence) = rest.number() {
+                    point.inventory.alive.remove(sequence);
+                }
+            }
         }
         Ok(Some(point))
     }

@@ -31,6 +31,9 @@ pub fn verify(
     };
     for stream in deployment.streams()? {
         let (manifests, mut segments) = (deployment.manifests(stream)?, BTreeMap::new());
+        if manifests.is_empty() {
+            reader.check_begun(stream)?;
+        }
         let paths: Vec<String> = manifests.iter().map(|it| it.path()).collect();
         check(&paths, &mut |index, content| {
             reader.take_window(&manifests[index], u64::MAX);

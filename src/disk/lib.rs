@@ -26,7 +26,7 @@
 //! | [`recovery`] | opens the logs of all streams at the start |
 //! | `raft_logs` | the catalog of a server in a cluster, and the Raft logs of earlier formats |
 //! | `server_name` | the server to which such a store belongs |
-//! | [`archive_claim`] | the store's last claim on its archive |
+//! | [`archive_files`] | what the store keeps for the archive |
 //! | [`streaming_files`] | recognises the directory of nats-streaming-server |
 //! | [`offline`] | checks, repairs, detaches and downgrades the store of a stopped server |
 //!
@@ -34,7 +34,7 @@
 #![forbid(unsafe_code)]
 
 mod accounts;
-pub mod archive_claim;
+pub mod archive_files;
 pub mod directory;
 pub mod faults;
 pub mod figures;

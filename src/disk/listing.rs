@@ -6,7 +6,7 @@ use super::layers::keys;
 use super::layers::rewriting::UNFINISHED;
 use super::layers::{LogFile, spare_headers};
 use super::removal::{DELETED, DELETED_FILE};
-use super::{archive_claim, names, server_name};
+use super::{archive_files, names, server_name};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ impl StoreDirectory {
             if [format::FILE, super::replay::journal::NAME].contains(&&*name)
                 || super::wal::directory::is_entry(&name)
                 || server_name::is_file(&name)
-                || archive_claim::is_file(&name)
+                || archive_files::is_file(&name)
                 || keys::is_file(&name)
             {
                 continue;

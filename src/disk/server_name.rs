@@ -25,7 +25,7 @@ pub(super) fn read(store: &Path) -> io::Result<Option<String>> {
     read_line(store, NAME)
 }
 
-pub(super) fn read_line(store: &Path, file: &str) -> io::Result<Option<String>> {
+pub fn read_line(store: &Path, file: &str) -> io::Result<Option<String>> {
     match fs::read(store.join(file)) {
         Ok(bytes) => {
             let name = bytes.strip_suffix(b"\n").unwrap_or(&bytes);
@@ -41,7 +41,7 @@ pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
 }
 
 /// A crash leaves the whole line, or what was there before.
-pub(super) fn write_line(store: &Path, name: &str, line: &str) -> io::Result<()> {
+pub fn write_line(store: &Path, name: &str, line: &str) -> io::Result<()> {
     let unfinished = store.join(format!("{name}.new"));
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);

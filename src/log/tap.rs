@@ -59,7 +59,10 @@ pub enum TapRequest {
     /// Asks whether all of the last cut is committed, and whether the log still led at that time.
     Confirm,
     /// The last cut is in the archive, which no longer refers to so many of its first erasures.
-    Stored { archived: Archived, erasures: usize },
+    Stored {
+        archived: Option<Archived>,
+        erasures: usize,
+    },
 }
 
 /// Why a request has got no chunk.
@@ -120,6 +123,8 @@ pub struct TappedStream {
     pub account: String,
     pub name: String,
     pub state: TapState,
+    /// The content of [`ERASED_STATE`], if it is excluded or deleted, and so gets no cut.
+    pub erasures: Vec<Sequence>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,8 +139,22 @@ pub enum TapState {
     Changed(u64),
     /// Its metadata keeps it out of the archive.
     Excluded,
-    /// It is listed this once.
+    /// Its host lists it only once.
     Deleted,
+}
+
+impl TappedStream {
+    /// A deleted stream of which no host tells.
+    pub fn deleted(number: u64, erasures: Vec<Sequence>) -> TappedStream {
+        let (account, name) = Default::default();
+        TappedStream {
+            number,
+            account,
+            name,
+            state: TapState::Deleted,
+            erasures,
+        }
+    }
 }
 
 impl Tap {

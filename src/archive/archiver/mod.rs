@@ -16,15 +16,20 @@ use crate::collector::Collection;
 use crate::deployment::Deployment;
 use crate::upload::{Bundle, Uploader};
 use job::{ClaimCheck, Work};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use streams::{Outcome, Streams, Terms};
 use trunkline_base::clock::Now;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
-use trunkline_log::tap::TappedStream;
+use trunkline_log::Sequence;
+use trunkline_log::tap::{TapState, TappedStream};
 
 pub use job::{Job, Setup};
+
+/// The numbers of deleted streams, each with its last erasures.
+pub type Deletions = BTreeMap<u64, Vec<Sequence>>;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// A copy of a store has seen the next claim of its original by then.
@@ -93,6 +98,25 @@ impl Archiver {
 
     pub fn follow_list(&mut self, list: Vec<TappedStream>, now: Now) {
         self.streams.follow_list(list, self.terms(now));
+    }
+
+    /// The deletions that are not in the bucket. The owner keeps them for the next start.
+    pub fn deletions(&self) -> Deletions {
+        let pending = self
+            .streams
+            .entries()
+            .filter(|it| it.listed.state == TapState::Deleted && !it.has_ended());
+        pending
+            .map(|it| (it.listed.number, it.listed.erasures.clone()))
+            .collect()
+    }
+
+    /// Takes those of the last start, before the first list.
+    pub fn follow_deletions(&mut self, deletions: &Deletions, now: Now) {
+        let all = deletions
+            .iter()
+            .map(|(number, erasures)| TappedStream::deleted(*number, erasures.clone()));
+        self.follow_list(all.collect(), now);
     }
 
     pub fn take_job(&mut self, now: Now) -> Option<Job> {
@@ -257,8 +281,7 @@ impl Archiver {
         if self.opened.is_none() {
             self.log(
                 Level::Warn,
-                "has lost the claim of this server, so all streams are compared with it again"
-                    .to_owned(),
+                "was resolved or emptied, so all streams are compared with it again".to_owned(),
             );
             self.retry_at = now.after(self.setup.settings.interval);
         }

@@ -47,18 +47,19 @@ pub(super) struct Terms {
 impl Entry {
     fn need(&self, terms: Terms) -> Option<Need> {
         let uploader = self.uploader.as_ref()?;
-        uploader.need(
-            self.listed.state,
-            terms.next_bundle,
-            &terms.settings,
-            terms.now,
-        )
+        uploader.need(&self.listed, terms.next_bundle, &terms.settings, terms.now)
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.uploader
+            .as_ref()
+            .is_some_and(|it| it.has_ended(&self.listed))
     }
 
     fn is_over(&self) -> bool {
         match (&self.uploader, self.listed.state) {
             (None, _) => false,
-            (Some(uploader), TapState::Deleted) => matches!(uploader, Uploader::Ended),
+            (Some(_), TapState::Deleted) => self.has_ended() && self.absences > 0,
             (Some(_), _) => self.absences > 1,
         }
     }
@@ -71,7 +72,7 @@ impl Streams {
 
     pub(super) fn follow_list(&mut self, list: Vec<TappedStream>, terms: Terms) {
         self.all.values_mut().for_each(|it| it.absences += 1);
-        for listed in list {
+        for mut listed in list {
             let entry = self.all.entry(listed.number).or_insert_with(|| Entry {
                 listed: listed.clone(),
                 uploader: Some(Uploader::Unknown),
@@ -80,6 +81,10 @@ impl Streams {
                 behind_since: None,
                 failure: None,
             });
+            // The catalog tells of a deletion too, and knows no erasures.
+            if listed.state == TapState::Deleted && listed.erasures.is_empty() {
+                listed.erasures = std::mem::take(&mut entry.listed.erasures);
+            }
             (entry.listed, entry.absences) = (listed, 0);
         }
         self.all.retain(|_, entry| !entry.is_over());

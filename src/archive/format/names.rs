@@ -1,7 +1,7 @@
 //! The names of objects below `PREFIX/DEPLOYMENT/`. Each number has 16 hexadecimal digits.
 //!
 //! ```text
-//! streams/NUMBER/manifests/!GENERATION-!TIME-WRITER-FIRST_BUNDLE     ! inverts: the newest is first
+//! streams/NUMBER/manifests/!GENERATION-!TIME-WRITER-FIRST_BUNDLE    ! inverts: the newest is first
 //! streams/NUMBER/segments/GENERATION-RANDOM
 //! bundles/WRITER-NUMBER-TIME
 //! claims/STORE-COUNT-TIME-WRITER
@@ -39,7 +39,7 @@ pub enum ManifestKind {
     Closed,
     /// Deltas may follow, from the bundle with this number on. The first bundle is 1.
     Open(u64),
-    /// The stream is deleted or excluded. The object has no content.
+    /// The stream is deleted or excluded. The object has only its last erasures, as numbers.
     End,
 }
 

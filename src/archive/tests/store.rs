@@ -162,6 +162,7 @@ impl Store {
             number,
             account: "A".to_owned(),
             name: number.to_string(),
+            erasures: Vec::new(),
             state,
         };
         all.chain(deleted).map(listed).collect()
@@ -179,7 +180,10 @@ impl Host for Store {
             TapRequest::Confirm if self.mutant == Some(Mutant::ConfirmsAtOnce) => {
                 return Ok(Chunk::default());
             }
-            TapRequest::Stored { archived, .. } => ledger.stored.push((number, archived.time)),
+            TapRequest::Stored {
+                archived: Some(archived),
+                ..
+            } => ledger.stored.push((number, archived.time)),
             _ => {}
         }
         let mut answer = stream.run.log.answer_tap(request, self.time_of_day());

@@ -27,6 +27,12 @@ struct Draft {
 }
 
 impl Draft {
+    /// Begins the next segment in the same memory.
+    fn clear(&mut self) {
+        self.bytes.clear();
+        (self.first, self.messages, self.last_chunk) = (None, 0, 0);
+    }
+
     fn add(&mut self, chunk: &Chunk) {
         for (first, last) in &chunk.present {
             self.first.get_or_insert(*first);
@@ -68,6 +74,13 @@ impl Follower {
                 context.host,
             )?;
             draft.add(&chunk);
+            if chunk.cut.is_none() {
+                // To grow in steps would copy the bytes, and touch twice as many pages.
+                draft.bytes.reserve_exact(
+                    (context.settings.object_bytes + context.settings.chunk_bytes())
+                        .saturating_sub(draft.bytes.len()),
+                );
+            }
             states.extend(chunk.states);
             from = chunk.next;
             let bytes_max = match chunk.cut {
@@ -75,7 +88,8 @@ impl Follower {
                 None => context.settings.object_bytes - context.settings.chunk_bytes(),
             };
             if draft.bytes.len() >= bytes_max {
-                let segment = self.upload(&std::mem::take(&mut draft), context)?;
+                let segment = self.upload(&draft, context)?;
+                draft.clear();
                 self.inventory.segments.extend(segment);
                 uploads += 1;
             }

@@ -22,6 +22,7 @@ use crate::host::{Host, Settings};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::codec::Put;
 use trunkline_log::Sequence;
 use trunkline_log::tap::{Archived, Chunk, Cut, TapRefusal, TapRequest, TapState, TappedStream};
 
@@ -49,8 +50,8 @@ pub(crate) enum Uploader {
     Unknown,
     /// The stream is not loaded, and equals its newest manifest.
     Dormant,
-    /// The bucket has its end marker, or nothing of it.
-    Ended,
+    /// The bucket has its end marker, or nothing of it. With the last erasure in that marker.
+    Ended(Option<Sequence>),
     Following(Box<Follower>),
 }
 
@@ -94,16 +95,20 @@ struct Chain {
 }
 
 impl Uploader {
+    pub(crate) fn has_ended(&self, stream: &TappedStream) -> bool {
+        matches!(self, Uploader::Ended(last) if stream.erasures.last().is_none_or(|it| Some(*it) == *last))
+    }
+
     pub(crate) fn need(
         &self,
-        state: TapState,
+        stream: &TappedStream,
         next_bundle: u64,
         settings: &Settings,
         now: Now,
     ) -> Option<Need> {
-        let (own, new_bytes) = match (self, state) {
-            (Uploader::Ended, TapState::Deleted | TapState::Excluded)
-            | (Uploader::Dormant, TapState::Unloaded) => return None,
+        let (own, new_bytes) = match (self, stream.state) {
+            (_, TapState::Deleted | TapState::Excluded) if self.has_ended(stream) => return None,
+            (Uploader::Dormant, TapState::Unloaded) => return None,
             (Uploader::Following(own), TapState::Unchanged) => (own, None),
             (Uploader::Following(own), TapState::Changed(bytes)) => {
                 (own, usize::try_from(bytes).ok())
@@ -135,8 +140,19 @@ impl Uploader {
             (_, TapState::Offline) => return Err(TapRefusal::Elsewhere.into()),
             (_, TapState::Deleted | TapState::Excluded) => {
                 *self = Uploader::Unknown;
-                write_end(stream.number, stream.state, context)?;
-                *self = Uploader::Ended;
+                write_end(stream, context)?;
+                if let (TapState::Excluded, erasures @ 1..) = (stream.state, stream.erasures.len())
+                {
+                    context.host.ask(stream.number, TapRequest::Attach)?;
+                    context.host.ask(
+                        stream.number,
+                        TapRequest::Stored {
+                            archived: None,
+                            erasures,
+                        },
+                    )?;
+                }
+                *self = Uploader::Ended(stream.erasures.last().copied());
             }
             (Uploader::Following(_), TapState::Unchanged | TapState::Changed(_)) => {}
             _ => {
@@ -155,7 +171,9 @@ impl Uploader {
     }
 }
 
-fn write_end(stream: u64, state: TapState, context: &Context<'_>) -> Result<(), Error> {
+fn write_end(listed: &TappedStream, context: &Context<'_>) -> Result<(), Error> {
+    let (stream, mut content) = (listed.number, Vec::new());
+    content.numbers(&listed.erasures);
     let Context {
         deployment,
         host,
@@ -164,7 +182,11 @@ fn write_end(stream: u64, state: TapState, context: &Context<'_>) -> Result<(), 
     } = *context;
     let generation = match deployment.newest_manifest(stream)? {
         // A deletion is told only once, and the marker of another writer may be discarded.
-        Some(newest) if newest.kind == ManifestKind::End && state == TapState::Excluded => {
+        Some(newest)
+            if newest.kind == ManifestKind::End
+                && listed.state == TapState::Excluded
+                && content.is_empty() =>
+        {
             return Ok(());
         }
         Some(newest) => newest.generation + 1,
@@ -172,7 +194,7 @@ fn write_end(stream: u64, state: TapState, context: &Context<'_>) -> Result<(), 
         None => 1,
     };
     let (time, kind) = (host.time_of_day(), ManifestKind::End);
-    deployment.put_name(
+    deployment.put(
         &ManifestName {
             stream,
             generation,
@@ -181,6 +203,7 @@ fn write_end(stream: u64, state: TapState, context: &Context<'_>) -> Result<(), 
             kind,
         }
         .path(),
+        &content,
     )
 }
 
@@ -231,7 +254,13 @@ impl Follower {
         };
         // A stream that does not hear of it names the erasures again.
         if self
-            .ask(TapRequest::Stored { archived, erasures }, context.host)
+            .ask(
+                TapRequest::Stored {
+                    archived: Some(archived),
+                    erasures,
+                },
+                context.host,
+            )
             .is_ok()
         {
             self.erasures.drain(..erasures);

@@ -39,7 +39,7 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
         context.host.ask(
             stream.number,
             TapRequest::Stored {
-                archived,
+                archived: Some(archived),
                 erasures: 0,
             },
         )?;

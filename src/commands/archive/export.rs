@@ -14,6 +14,7 @@ use trunkline_disk::offline::copying::failure;
 use trunkline_disk::offline::staging::create_directories;
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_jetstream::snapshot::Entry;
+use trunkline_jetstream::{config, json};
 use trunkline_log::{LogState, Storage};
 use trunkline_os::clock::unix_seconds;
 
@@ -56,6 +57,10 @@ pub(super) fn export(
             "{wanted:?} has sessions, which a snapshot cannot hold: use `archive restore`"
         ));
     }
+    if stream.config.storage == config::Storage::Memory {
+        write_definitions(&point, &stream, to)?;
+        return report(deployment, &reader.faults);
+    }
     let lost = write_snapshot(&mut reader, planned.number, &point, &stream, to)?;
     plan::show_reached(&point, stream.consumers.len(), lost);
     show_line(format_args!(
@@ -66,7 +71,7 @@ pub(super) fn export(
 }
 
 /// Returns how many messages are lost. It reads them twice, because their totals come first.
-pub(super) fn write_snapshot(
+fn write_snapshot(
     reader: &mut Reader<'_>,
     number: u64,
     point: &Point,
@@ -123,4 +128,40 @@ pub(super) fn write_snapshot(
     // This file comes last, so that no tool takes a part of a snapshot for a whole one.
     fs::write(to.join(REQUEST_FILE), request).map_err(failed)?;
     Ok(lost)
+}
+
+/// Writes the configurations of a memory stream and its consumers, and prints the commands that
+/// create them. The `nats` command loads no snapshot of such a stream.
+pub(super) fn write_definitions(
+    point: &Point,
+    stream: &PortableStream,
+    to: &Path,
+) -> Result<(), String> {
+    create_directories(to).map_err(failure(to))?;
+    show_line(format_args!(
+        "{} was in memory. These commands create it again, empty:",
+        plan::title(point)
+    ));
+    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let write = |kind: &str, file: &str, content: Vec<u8>| {
+        let path = to.join(file);
+        show_line(format_args!(
+            "  nats {kind} add --config {} -- {}",
+            quoted(&path.to_string_lossy()),
+            quoted(&stream.config.name)
+        ));
+        fs::write(&path, content).map_err(failure(&path))
+    };
+    write("stream", "stream.json", json::write(&stream.config))?;
+    let lasting = stream
+        .consumers
+        .values()
+        .filter(|it| it.config.is_lasting());
+    lasting.zip(1..).try_for_each(|(it, count)| {
+        write(
+            "consumer",
+            &format!("consumer-{count}.json"),
+            json::write(&it.config),
+        )
+    })
 }

@@ -70,10 +70,7 @@ fn explain_absence(
     is_wanted: &dyn Fn(&str, &str) -> bool,
 ) -> Result<(), String> {
     let Some(first) = manifests.first() else {
-        if reader.deployment.has_only_segments(number)? {
-            reader.faults.insert(format!("streams/{number:016x} has no manifest: its first upload has not ended, or its manifests are lost"));
-        }
-        return Ok(());
+        return Ok(reader.check_begun(number)?);
     };
     if first.time > at
         && first.kind != ManifestKind::End

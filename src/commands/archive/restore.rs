@@ -5,7 +5,7 @@
 //! - It replaces no store, and its own gets its name only when it is whole.
 //! - The new store has no claim, so its server begins a new deployment in the bucket.
 
-use super::export::write_snapshot;
+use super::export::write_definitions;
 use super::plan::{self, Plan};
 use super::progress::Progress;
 use super::{reader_of, report};
@@ -24,7 +24,7 @@ use trunkline_jetstream::config::Storage;
 use trunkline_jetstream::stream::save_for_adoption;
 use trunkline_log::StreamDirectory;
 
-/// The directory beside the store with the snapshots of memory streams.
+/// The directory beside the store with the definitions of memory streams.
 const MEMORY_STREAMS: &str = "memory-streams";
 
 pub(super) fn restore(
@@ -79,12 +79,7 @@ fn write_streams(
             let folder = to
                 .join(MEMORY_STREAMS)
                 .join(format!("{:016x}", planned.number));
-            write_snapshot(reader, planned.number, &point, &stream, &folder)?;
-            show_line(format_args!(
-                "{} was in memory. This creates it again, empty: nats backup restore stream {}",
-                plan::title(&point),
-                folder.display()
-            ));
+            write_definitions(&point, &stream, &folder)?;
             continue;
         }
         let directory = StreamDirectory {

@@ -1,20 +1,32 @@
 //! Tries the bucket of the archive: writes, reads, lists and deletes one object below its prefix.
 
 use crate::migrate::configure;
+use crate::output::show_line;
 use trunkline_archive::Bucket;
 use trunkline_archive::format::keys::random;
 use trunkline_configuration::config::Identity;
 use trunkline_configuration::config::archive::Archive;
 use trunkline_os::clock::Clock;
 use trunkline_runtime::probe::Finding;
+use trunkline_server::archive::bucket_of;
 use trunkline_server::archive::s3::S3Bucket;
 
 /// `None` if the configuration file has no archive.
 pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
-    let result = match configure(identity, &["-c".to_owned(), config.to_owned()]) {
-        Ok(options) => try_bucket(&options.jetstream?.archive?),
-        Err(why) => Err(why),
-    };
+    // To judge the file is the work of `-t`.
+    let options = configure(identity, &["-c".to_owned(), config.to_owned()]);
+    let options = options
+        .inspect_err(|why| {
+            show_line(format_args!(
+                "No archive is tried, because the file cannot be used: {why}"
+            ))
+        })
+        .ok()?;
+    let (bucket, archive) = (
+        bucket_of(&options).transpose()?,
+        options.jetstream?.archive?,
+    );
+    let result = bucket.and_then(|it| try_bucket(&it, &archive));
     let remedy = result
         .is_err()
         .then(|| format!("Check {config}, and the bucket that it names"));
@@ -25,8 +37,8 @@ pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
     })
 }
 
-fn try_bucket(options: &Archive) -> Result<String, String> {
-    let (bucket, clock, content) = (S3Bucket::new(options)?, Clock::start(), random::<8>());
+fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
+    let (clock, content) = (Clock::start(), random::<8>());
     let name = format!("{:016x}", u64::from_le_bytes(content));
     let path = format!("doctor/{name}");
     bucket.put(&path, &content)?;

@@ -173,11 +173,14 @@ fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
             config: None,
         })
     };
+    assert!(
+        matches!(read(&["doctor", "-c", "a.conf", "--shards", "3"]), Ok(Action::Doctor { shards: Some(3), config: Some(file), .. }) if file == "a.conf")
+    );
     for (words, expected) in [
         ("doctor --store /d", doctor(None, Some("/d"))),
         ("doctor -js --store=/d -p 1", doctor(None, Some("/d"))),
         ("doctor -js --store_dir /d", doctor(None, Some("/d"))),
-        ("doctor -c a.conf --shards 3", doctor(Some(3), None)),
+        ("doctor --shards 3", doctor(Some(3), None)),
         ("doctor -store FILE -dir /d", doctor(None, None)),
     ] {
         assert_eq!(

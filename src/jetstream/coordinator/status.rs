@@ -6,7 +6,7 @@ use super::beat::Beat;
 use super::definitions;
 use super::leader::Leader;
 use crate::cluster::report::{CatalogReport, LetterSubjects};
-use crate::cluster::{messages, subjects};
+use crate::cluster::{Phase, messages, subjects};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -88,13 +88,17 @@ impl Coordinator {
         Some(self.context.known_peers.cluster).filter(|it| is_established && *it != 0)
     }
 
-    /// The numbers of all streams of the cluster, if this server leads the catalog.
-    pub fn stream_numbers(&self) -> Option<Vec<u64>> {
-        let catalog = self
+    /// The numbers of the cluster's streams, or of the deleted ones of which a server still has
+    /// files. `None` unless this server leads the catalog.
+    pub fn stream_numbers(&self, are_deleted: bool) -> Option<Vec<u64>> {
+        let all = self
             .membership
             .catalog()
-            .filter(|_| self.leader.is_some())?;
-        Some(catalog.streams.keys().copied().collect())
+            .filter(|_| self.leader.is_some())?
+            .streams
+            .values();
+        let wanted = all.filter(|it| (it.phase == Phase::Deleted) == are_deleted);
+        Some(wanted.map(|it| it.number).collect())
     }
 
     pub fn report(&self, now: Now) -> CatalogReport {

@@ -57,7 +57,7 @@ impl JetStreamAccount {
         if let (TapRequest::Stored { archived, .. }, Some(unloaded)) =
             (request, view.slot.unloaded())
         {
-            unloaded.archived.set(Some(archived));
+            unloaded.archived.set(archived);
             return Ok(Chunk::default());
         }
         match &mut view.slot.state {
@@ -92,11 +92,17 @@ impl HostContext {
     }
 
     fn tapped(&self, slot: &StreamSlot, state: TapState) -> TappedStream {
+        let ended = slot
+            .as_open()
+            .filter(|_| matches!(state, TapState::Excluded | TapState::Deleted));
         TappedStream {
             number: slot.id.0,
             account: self.responder.account.to_string(),
             name: slot.name.clone(),
             state,
+            erasures: ended
+                .map(|it| it.stream.log().erasures())
+                .unwrap_or_default(),
         }
     }
 }

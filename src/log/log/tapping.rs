@@ -116,7 +116,7 @@ impl Log {
                 return is_safe.then(Chunk::default).ok_or(TapRefusal::Wait);
             }
             TapRequest::Stored { archived, erasures } => {
-                tap.archived = Some(archived);
+                tap.archived = archived;
                 self.forget_erasures(erasures);
                 return Ok(Chunk::default());
             }
@@ -193,6 +193,14 @@ impl Log {
                 }
                 Lookup::Damaged | Lookup::Gone => return Err(TapRefusal::Damaged(sequence)),
             }
+            let likely = usize::try_from(end - sequence)
+                .unwrap_or(bytes)
+                .saturating_mul(chunk.messages.len());
+            chunk.messages.reserve(
+                likely
+                    .min(bytes + bytes / 8)
+                    .saturating_sub(chunk.messages.len()),
+            );
             for stored in self.read_from(chunk.next) {
                 if stored.sequence >= end || chunk.messages.len() >= bytes {
                     break;
@@ -214,22 +222,27 @@ impl Log {
             Some(_) => (self.messages.last_time, self.messages.len()),
             None => (0, 0),
         };
-        let erasures = self.erasures();
-        let erasures = erasures
-            .as_chunks()
-            .0
-            .iter()
-            .map(|it| Sequence::from_le_bytes(*it));
         Cut {
             time,
             next,
             last_time,
             messages,
-            erasures: erasures.collect(),
+            erasures: self.erasures(),
         }
     }
 
-    fn erasures(&self) -> Vec<u8> {
+    /// The erasures that the archive has yet to follow.
+    pub fn erasures(&self) -> Vec<Sequence> {
+        let state = self.erased_state();
+        state
+            .as_chunks()
+            .0
+            .iter()
+            .map(|it| Sequence::from_le_bytes(*it))
+            .collect()
+    }
+
+    fn erased_state(&self) -> Vec<u8> {
         let state = self.states().get(ERASED_STATE);
         state.map_or_else(Vec::new, |it| {
             [&it.value[..], &it.changes.concat()].concat()
@@ -237,7 +250,7 @@ impl Log {
     }
 
     fn forget_erasures(&mut self, count: usize) {
-        match self.erasures().get(count * size_of::<Sequence>()..) {
+        match self.erased_state().get(count * size_of::<Sequence>()..) {
             _ if count == 0 => {}
             None | Some([]) => self.remove_state(ERASED_STATE),
             Some(later) => self.put_state(ERASED_STATE, later),

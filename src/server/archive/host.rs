@@ -6,11 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use trunkline_archive::archiver::Deletions;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::{Error, Host};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_disk::archive_claim;
+use trunkline_disk::archive_files::{CLAIM, DELETED, read_line, write_line};
 use trunkline_disk::offline::staging::STORE;
 use trunkline_jetstream::ids::StreamId;
 use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
@@ -70,7 +71,29 @@ impl ShardHost {
             }
         }
         self.places = Arc::new(places);
+        // The servers of a deleted stream may all be down.
+        let deleted = self.call(ShardId(0), |shard| {
+            shard.coordinator()?.stream_numbers(true)
+        });
+        all.extend(
+            deleted
+                .flatten()
+                .into_iter()
+                .flatten()
+                .map(|it| TappedStream::deleted(it, Vec::new())),
+        );
         all
+    }
+
+    /// A file that cannot be read only leaves deleted streams in the archive.
+    pub(super) fn saved_deletions(&self) -> Deletions {
+        let text = read_line(&self.store, DELETED).ok().flatten();
+        text.and_then(|it| serde_json::from_str(&it).ok())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn save_deletions(&self, deletions: &Deletions) -> io::Result<()> {
+        write_line(&self.store, DELETED, &serde_json::to_string(deletions)?)
     }
 
     fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
@@ -93,7 +116,7 @@ impl ShardHost {
     fn file_error(&self, error: &io::Error) -> Error {
         Error::Unavailable(format!(
             "{} cannot be used: {error}",
-            self.store.join(archive_claim::NAME).display()
+            self.store.join(CLAIM).display()
         ))
     }
 }
@@ -136,16 +159,18 @@ impl Host for ShardHost {
     }
 
     fn saved_claim(&self) -> Result<Option<String>, Error> {
-        archive_claim::read(&self.store).map_err(|error| self.file_error(&error))
+        read_line(&self.store, CLAIM).map_err(|error| self.file_error(&error))
     }
 
     fn save_claim(&self, claim: &str) -> Result<(), Error> {
-        archive_claim::write(&self.store, claim).map_err(|error| self.file_error(&error))
+        write_line(&self.store, CLAIM, claim).map_err(|error| self.file_error(&error))
     }
 
     fn all_streams(&self) -> Option<Vec<u64>> {
         match self.is_in_cluster {
-            true => self.call(ShardId(0), |shard| shard.coordinator()?.stream_numbers())?,
+            true => self.call(ShardId(0), |shard| {
+                shard.coordinator()?.stream_numbers(false)
+            })?,
             false => Some(self.places.keys().copied().collect()),
         }
     }

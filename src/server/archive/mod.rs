@@ -65,7 +65,7 @@ struct Driver {
 ///
 /// # Errors
 /// If a server could not use it.
-pub(crate) fn bucket_of(options: &Options) -> Result<Option<S3Bucket>, String> {
+pub fn bucket_of(options: &Options) -> Result<Option<S3Bucket>, String> {
     let Some((archive, keys)) = options
         .jetstream
         .as_ref()
@@ -156,6 +156,8 @@ impl Driver {
             writer: self.host.random(),
             settings: self.settings,
         });
+        let mut deletions = self.host.saved_deletions();
+        archiver.follow_deletions(&deletions, self.host.now());
         let (mut list_at, mut status_at) = (Now::ZERO, Now::ZERO);
         let (mut stop, mut has_last_list, mut is_outdated) = (None, false, false);
         loop {
@@ -165,6 +167,7 @@ impl Driver {
                 is_outdated =
                     stop.is_none() && self.host.cluster().is_some_and(|it| Some(it) != cluster);
                 archiver.follow_list(self.host.list(), now);
+                status_at = now;
                 (list_at, has_last_list) = (
                     now.after(self.settings.interval),
                     has_last_list || takes_last_list,
@@ -178,6 +181,10 @@ impl Driver {
                 .drain(..)
                 .for_each(|record| self.logger.log(record));
             if status_at <= now || !archiver.has_jobs_out() {
+                let pending = archiver.deletions();
+                if pending != deletions && self.host.save_deletions(&pending).is_ok() {
+                    deletions = pending;
+                }
                 self.publish(&archiver, now);
                 status_at = now.after(STATUS_EVERY);
             }

@@ -4,7 +4,7 @@
 //! - Each request names the configured prefix.
 //! - An error has only the status and the code of an answer, because its body may quote a token.
 
-use super::signing::{Signing, agent_for};
+use super::signing::{SILENCE_MAX, Signing, agent_for};
 use data_encoding::BASE64;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -21,6 +21,8 @@ use ureq::http::Request;
 /// No object of ours comes near this, and no other answer near the second one.
 const OBJECT_BYTES_MAX: u64 = 2 << 30;
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const SOCKET_BYTES: usize = 6 << 20;
+const BYTES_A_SECOND_MIN: u64 = 16 << 10;
 const FIRST_RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The objects on a page of a list, at least and at most.
 const PAGE: (usize, usize) = (16, 1000);
@@ -174,7 +176,22 @@ impl S3Bucket {
         body: &[u8],
     ) -> Result<(u16, Vec<u8>), ureq::Error> {
         let mut response = match kind {
-            "PUT" => self.agent.run(request.map(|()| body))?,
+            "PUT" => {
+                // The socket's buffer takes megabytes at once, and a narrow link then seems silent.
+                let silence = Some(
+                    SILENCE_MAX
+                        + Duration::from_secs(
+                            body.len().min(SOCKET_BYTES) as u64 / BYTES_A_SECOND_MIN,
+                        ),
+                );
+                let request = self.agent.configure_request(request.map(|()| body));
+                self.agent.run(
+                    request
+                        .timeout_per_read(silence)
+                        .timeout_per_write(silence)
+                        .build(),
+                )?
+            }
             _ => self.agent.run(request)?,
         };
         let (status, body) = (response.status().as_u16(), response.body_mut());

@@ -25,7 +25,7 @@ use ureq::http::{Request, Response};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 /// A request may take long on a narrow link, but must not stand still for longer than this.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(30);
 const CONNECTIONS_KEPT: usize = 16;
 
 #[derive(Debug)]
@@ -75,9 +75,9 @@ impl Signing {
     pub(super) fn sign(&self, request: &mut Parts) -> Result<(), String> {
         futures_lite::future::block_on(self.signer.sign(request, None)).map_err(|error| {
             format!(
-                "there are no credentials ({:.200}): {}",
-                error.to_string().escape_debug().to_string(),
-                self.advice
+                "there are no valid credentials: {} ({:.200})",
+                self.advice,
+                error.to_string().escape_debug().to_string()
             )
         })
     }

@@ -1,7 +1,7 @@
 //! A cluster loses all its disks under load, and comes back from the bucket.
 
 use super::mock::{Mock, SECRET};
-use super::{Archive, KEY, archived_in, await_point, message};
+use super::{Archive, KEY, archived_in, await_end, await_point, message};
 use crate::support::ClosedPort;
 use crate::support::Folder;
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
@@ -185,4 +185,19 @@ fn all_disks_are_lost_with_real_s3_of_seaweedfs() {
 #[test]
 fn all_disks_are_lost_with_real_s3_of_rclone() {
     with_real_server("rclone");
+}
+
+#[test]
+fn a_stream_that_is_deleted_while_its_server_is_down_ends() {
+    let archive = Archive::at(Mock::start().address, "");
+    let mut cluster = cluster_for(&archive);
+    cluster.start_all();
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    let own = cluster
+        .named(&client.add_stream("S", r#""num_replicas":1"#)["cluster"]["leader"])
+        .unwrap();
+    await_point(&mut client, "S");
+    cluster[own].stop("KILL");
+    ApiClient::join(cluster[cluster.catalog_leader()].server(), "").must("STREAM.DELETE.S", "");
+    await_end(&archive);
 }

@@ -125,3 +125,11 @@ fn content(client: &mut ApiClient, stream: &str) -> (Value, Vec<Value>) {
             .collect(),
     )
 }
+
+/// Waits until the list has a time in the last column of its only stream.
+fn await_end(archive: &Archive) {
+    eventually("an end marker", || {
+        let list = archive.expect("archive list", 0, "ENDED");
+        require(list.trim_end().ends_with('Z'), list)
+    });
+}

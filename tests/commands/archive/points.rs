@@ -1,7 +1,7 @@
 //! What a restore or an export brings back.
 
 use super::mock::Mock;
-use super::{Archive, KEY, await_point, content, message};
+use super::{Archive, KEY, await_end, await_point, content, message};
 use crate::support::Launch;
 use crate::support::cluster::{PATIENCE, eventually, require};
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -213,4 +213,47 @@ fn a_restart_neither_loads_nor_uploads_an_idle_stream() {
             .count()
     };
     assert_eq!((count("GET"), count("PUT")), (1, 0));
+}
+
+#[test]
+fn a_deletion_and_its_last_erasure_outlast_an_outage_and_a_restart() {
+    let mock = Mock::start();
+    let archive = Archive::at(mock.address, "");
+    let mut server = archive.server();
+    let time = fill(&mut server.client());
+    mock.state().refusal = Some((403, "AccessDenied"));
+    server.client().must("STREAM.MSG.DELETE.S", r#"{"seq":2}"#);
+    server.client().must("STREAM.DELETE.S", "");
+    assert!(server.stop("TERM").contains("lacks the last changes"));
+    mock.state().refusal = None;
+    server.start_again();
+    await_end(&archive);
+    archive.expect("archive export S out", 2, "no stream");
+    archive.expect(
+        &format!("archive export --at {time} S out"),
+        0,
+        "messages: 5",
+    );
+}
+
+#[test]
+fn an_excluded_stream_ends_and_its_erasures_still_count() {
+    let mock = Mock::start();
+    let archive = Archive::at(mock.address, "");
+    let mut server = archive.server();
+    let time = fill(&mut server.client());
+    server.client().must(
+        "STREAM.UPDATE.S",
+        r#"{"name":"S","metadata":{"trunkline.archive":"false"}}"#,
+    );
+    await_end(&archive);
+    server.client().must("STREAM.MSG.DELETE.S", r#"{"seq":2}"#);
+    server.restart("TERM");
+    server.client().must("STREAM.UPDATE.S", r#"{"name":"S"}"#);
+    await_point(&mut server.client(), "S");
+    archive.expect(
+        &format!("archive export --at {time} S out"),
+        0,
+        "messages: 5",
+    );
 }

@@ -25,7 +25,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
     if !has("url") {
         reader.fault(
             field.position(),
-            "the archive needs a url, such as \"s3://backups/nats\"",
+            "the archive needs a url, such as s3://backups/nats",
         );
     } else if !has("region") && !has("endpoint") {
         let reason = "the archive needs the region of its bucket, or the endpoint of another store than Amazon S3";
@@ -38,7 +38,7 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
     let text = part.text().trim();
     match part.name() {
         "url" => {
-            let rule = "must be like \"s3://bucket/prefix\", with letters, digits and . _ - between the slashes";
+            let rule = "must be like s3://bucket/prefix, with letters, digits and . _ - between the slashes";
             let path = text
                 .strip_prefix("s3://")
                 .map(|it| it.trim_end_matches('/'));
@@ -47,11 +47,10 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
             archive.bucket = names.next().unwrap_or_default().to_owned();
             archive.prefix = names.flat_map(|name| [name, "/"]).collect();
         }
-        "region" if !is_name(text) => return Err("must be a name such as \"eu-central-1\""),
+        "region" if !is_name(text) => return Err("must be a name such as eu-central-1"),
         "region" => archive.region = text.to_owned(),
         "endpoint" => {
-            let rule =
-                "must be like \"https://host\" or \"http://host:9000\", without a user or a query";
+            let rule = "must be like https://host or http://host:9000, without a user or a query";
             let url = text.trim_end_matches('/');
             let rest = url
                 .strip_prefix("https://")
@@ -74,13 +73,10 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
             return Err("is empty. If it comes from a variable, set that variable");
         }
         "key" => archive.key = Some(Secret::new(text)),
-        "interval" => {
-            archive.interval = span(text, 1, HOUR).ok_or("must be from \"1s\" to \"1h\"")?
-        }
+        "interval" => archive.interval = span(text, 1, HOUR).ok_or("must be from 1s to 1h")?,
         "history" => {
             let history = span(text, 24 * HOUR, 36_500 * 24 * HOUR);
-            archive.history =
-                history.ok_or("must be from \"1d\" to \"36500d\", in days or hours")?;
+            archive.history = history.ok_or("must be from 1d to 36500d, in days or hours")?;
         }
         _ => part.misshapen(),
     }
