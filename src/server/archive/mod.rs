@@ -28,6 +28,7 @@ use trunkline_configuration::config::archive::Archive;
 use trunkline_monitor::archive_status::ArchiveStatus;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
+use trunkline_os::machine::scheduler;
 use trunkline_runtime::doorbell::Doorbells;
 
 /// The archive takes at most this part of `memory_limit` for objects on their way.
@@ -36,6 +37,8 @@ const MEMORY_SHARE: u64 = 16;
 const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(3);
 /// While jobs end one after the other, the monitor hears of them this often.
 const STATUS_EVERY: Duration = Duration::from_millis(200);
+/// A job gives way to a shard on its core, and still gets a quarter of a busy one.
+const NICENESS: i32 = 5;
 const FAILED_STREAMS_SHOWN: usize = 100;
 
 /// The archive of a running server.
@@ -209,6 +212,7 @@ impl Driver {
         let started = thread::Builder::new()
             .name("archive-io".to_owned())
             .spawn(move || {
+                scheduler::be_polite(NICENESS);
                 for mut job in jobs {
                     job.run(&host);
                     drop(events.send(Event::Done(Box::new(job))));
