@@ -8,6 +8,10 @@
   queue    the same for a work queue, alone
   fence    the time from its fence to the first acknowledgement on Trunkline
   old      the latency of the old side's publishes while it is copied
+  archive  publishing with the continuous archive on SeaweedFS, beside publishing without it
+  loss     the seconds of messages that the archive lacks after a kill
+  writes   the requests of 1,000 quiet streams on three servers, and of idle ones
+  restore  `archive restore`, beside a download of the same objects
 
 Rivals take turns. Each figure is a median with its range, followed by the median and range of the
 rounds' ratios to the first rival. docs/reference/performance.md has the method.
@@ -20,6 +24,7 @@ import os
 import signal
 import sys
 
+import archiving
 import live
 import stores
 import streams
@@ -34,6 +39,10 @@ PARTS = {
     "queue": live.queue,
     "fence": live.fences,
     "old": live.old_side,
+    "archive": archiving.publishing,
+    "loss": archiving.loss,
+    "writes": archiving.writes,
+    "restore": archiving.restore,
 }
 
 
@@ -74,9 +83,9 @@ def main() -> None:
     parser.add_argument("--pairs", type=positive, default=5, help="rounds: 5")
     parser.add_argument("--size", type=positive, default=256, help="bytes of a payload: 256")
     parser.add_argument("--messages", type=whole_batches, default="500k", help="in a stream: 500k")
-    parser.add_argument("--store", type=positive, default="1G", help="stores: its bytes, 1G")
+    parser.add_argument("--store", type=positive, default="1G", help="stores, restore: its bytes, 1G")
     parser.add_argument("--cold", action="store_true", help="stores: read without the kernel's cache")
-    parser.add_argument("--rate", default="20k", help="beside: core messages a second, 20k")
+    parser.add_argument("--rate", default="20k", help="beside, archive: messages a second, 20k")
     parser.add_argument("--duration", default="2s", help="beside: the time of a run, 2s")
     options = parser.parse_args()
     # An exit stops the servers and removes their files.
