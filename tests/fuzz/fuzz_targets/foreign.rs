@@ -6,7 +6,6 @@
 use libfuzzer_sys::fuzz_target;
 use std::io::Cursor;
 use trunkline::config::{StoreCipher, StoreKeys};
-use trunkline::jetstream::snapshot::{self, Next};
 use trunkline::jetstream::config::StreamConfig;
 use trunkline::jetstream::consumer::config::ConsumerConfig;
 use trunkline::jetstream::foreign::block::{self, Content, Records};
@@ -15,6 +14,7 @@ use trunkline::jetstream::foreign::sealing::{Owner, Seed};
 use trunkline::jetstream::foreign::survey::Survey;
 use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
 use trunkline::jetstream::json::Time;
+use trunkline::jetstream::snapshot::{self, Next};
 use trunkline::jetstream::stream::SourcePositions;
 use trunkline::migration::streaming_server::ServerInfo;
 use trunkline::migration::streaming_server::durables::Durables;
@@ -169,7 +169,7 @@ fn read_durables(records: &[u8]) {
 
 /// The entries and files of an archive that comes in pieces, and whether it is whole.
 fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
-    let (mut reader, mut pieces) = (archive::Reader::default(), archive.chunks(piece));
+    let (mut reader, mut pieces) = (snapshot::Reader::default(), archive.chunks(piece));
     let mut all = Vec::new();
     loop {
         match reader.next(1 << 20) {
