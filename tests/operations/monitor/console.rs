@@ -126,7 +126,7 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };
-    let code = ["rules", "link_rules", "stream_rules"]
+    let code = ["rules", "link_rules", "stream_rules", "archive_rules"]
         .map(|name| read(&format!("src/monitor/troubles/{name}.rs")))
         .concat();
     let (guide, rules) = (

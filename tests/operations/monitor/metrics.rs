@@ -4,13 +4,14 @@
 use crate::operations::monitor::dashboard::overwhelm;
 use crate::support::actors::join;
 use crate::support::http::{ask, get, get_with};
-use crate::support::{Folder, Launch, Server};
+use crate::support::{ClosedPort, Folder, Launch, Server};
 use flate2::read::GzDecoder;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
 use std::path::Path;
+use std::time::Duration;
 
 fn monitored(shards: u32) -> Server {
     Launch::trunkline(shards)
@@ -211,12 +212,20 @@ fn the_documentation_lists_our_metrics() {
     let page = documentation();
     let store = Folder::create().expect("a folder");
     let store_dir = store.path().to_string_lossy();
+    let bucket = ClosedPort::take();
+    let archive = format!(
+        r#"jetstream {{ archive {{ url: "s3://b", endpoint: "http://{}" }} }}"#,
+        bucket.address()
+    );
     let server = Launch::trunkline(2)
         .flags(["-m", "-1", "-js", "-sd", &store_dir])
         .config_line("max_pending: 1MB\nrate_limits { connection { msgs: 1000000 } }")
+        .config_line(&archive)
+        .prelude("export AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b")
         .start()
         .expect("the server starts");
-    // Some metrics exist only after a slow consumer.
+    // Some metrics exist only after a request to the bucket, or a slow consumer.
+    assert!(server.logs_within("The archive cannot be written", Duration::from_secs(30)));
     let _slow = overwhelm(&server);
     let of_code: BTreeSet<String> = families(&samples(&server))
         .into_iter()
