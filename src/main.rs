@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 use trunkline::commands::output::{exit_status, show, show_line};
-use trunkline::commands::{archive, doctor, explain, health, jwt, migrate, signal, store, top};
+use trunkline::commands::{command_line, doctor, migrate, signal};
+use trunkline::config::help::tls_help_text;
 use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
 };
@@ -38,8 +39,12 @@ fn main() -> ExitCode {
     let status = match action {
         Action::Run(options) => run(&options, None, &identity, Inbox::open()),
         Action::Configure(request) => configure(&identity, &request),
-        Action::Help(text) => {
-            show(text);
+        Action::Help(topic) => {
+            command_line::show_help(&identity, &topic);
+            ExitCode::SUCCESS
+        }
+        Action::TlsHelp => {
+            show(tls_help_text());
             ExitCode::SUCCESS
         }
         Action::Version => {
@@ -62,22 +67,9 @@ fn main() -> ExitCode {
             store.as_deref(),
             config.as_deref(),
         ),
-        Action::Archive(words) => ExitCode::from(archive::run(&identity, &words)),
-        Action::Store(words) => {
-            let say = &mut |line: &str| show_line(line);
-            let program = &identity.program;
-            let configure = &|flags: &[String]| migrate::configure(&identity, flags);
-            let code = store::run(program, &words, &ProcessSurroundings, configure, say);
-            ExitCode::from(code)
+        Action::Command { name, words } => {
+            ExitCode::from(command_line::run(&identity, &name, &words))
         }
-        Action::Migrate(words) => {
-            let say = &mut |line: &str| show_line(line);
-            ExitCode::from(migrate::run(&identity, &words, say))
-        }
-        Action::Health(words) => ExitCode::from(health::run(&identity, &words)),
-        Action::Top(words) => ExitCode::from(top::run(&words)),
-        Action::Explain(words) => ExitCode::from(explain::run(&identity, &words)),
-        Action::Jwt(words) => ExitCode::from(jwt::run(&identity, &words)),
         Action::Signal(request) => match signal::send_signal(&identity, &request) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {

@@ -12,8 +12,12 @@ mod archive;
 mod clients;
 #[path = "commands/command_line.rs"]
 mod command_line;
+#[path = "commands/completions.rs"]
+mod completions;
 #[path = "commands/config_files/mod.rs"]
 mod config_files;
+#[path = "commands/help.rs"]
+mod help;
 #[path = "commands/packaging.rs"]
 mod packaging;
 #[path = "commands/top/mod.rs"]

@@ -2,8 +2,9 @@
 //! process that is no broker.
 
 use super::output::show;
+use crate::description::{Description, config, option};
 use crate::jwt;
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgMatches};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::claims::{Token, token_in};
@@ -20,24 +21,37 @@ use trunkline_shards::account_loader::AccountLoader;
 use trunkline_shards::grants::explain;
 use trunkline_shards::session::settings::Settings;
 
+pub(crate) const DESCRIPTION: Description = Description {
+    name: "explain",
+    summary: "Say why a user may publish or subscribe, or may not",
+    details: "It reads the configuration, and needs no running server. It exits with 0 for allowed, with 1\n\
+              for denied, and with 2 after an error.",
+    forms: &[
+        "-c FILE --user USER --publish SUBJECT",
+        "-c FILE --user USER --subscribe SUBJECT [--queue NAME]",
+    ],
+    examples: &[(
+        "Find the rule that denies a message",
+        "explain -c nats.conf --user ann --publish orders.7.refund",
+    )],
+    arguments,
+    commands: &[],
+};
+
+fn arguments() -> Vec<Arg> {
+    let user = "Name, nkey or OIDC token; in operator mode, a token or a .creds file";
+    vec![
+        config("Configuration of the server").required(true),
+        option("user", "USER", user).required(true),
+        option("publish", "SUBJECT", "Subject of a message"),
+        option("subscribe", "SUBJECT", "Subject of a subscription"),
+        option("queue", "NAME", "Queue group of the subscription"),
+    ]
+}
+
 /// Returns the exit code of the process: 0 for allowed, 1 for denied, 2 after an error.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
-    let option = |name: &'static str, value: &'static str, help: &'static str| {
-        Arg::new(name).long(name).value_name(value).help(help)
-    };
-    let user = "Name, nkey or OIDC token; in operator mode, a token or a .creds file";
-    let command = Command::new(format!("{} explain", identity.program))
-        .about("Says why a user may publish or subscribe, or may not")
-        .no_binary_name(true)
-        .arg(
-            option("config", "FILE", "Configuration of the server")
-                .short('c')
-                .required(true),
-        )
-        .arg(option("user", "USER", user).required(true))
-        .arg(option("publish", "SUBJECT", "Subject of a message"))
-        .arg(option("subscribe", "SUBJECT", "Subject of a subscription"))
-        .arg(option("queue", "NAME", "Queue group of the subscription"));
+    let command = DESCRIPTION.to_clap(&identity.program);
     match explanation(&command.get_matches_from(words)) {
         Ok(explanation) => {
             show(&explanation);

@@ -11,8 +11,8 @@
 //! only when that is healthy, so servers that needed each other for their health would never meet.
 
 use super::output::show_line;
+use crate::description::{Description, operand, switch};
 use crate::running_servers::{self, ServerSurroundings};
-use clap::{Arg, ArgAction, Command};
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
@@ -29,20 +29,32 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How much of an answer is shown.
 const SHOWN_BYTES_MAX: u64 = 1024;
 
+pub(crate) const DESCRIPTION: Description = Description {
+    name: "health",
+    summary: "Ask a running server whether it is healthy",
+    details: "It exits with 0 if the server is healthy, and with 1 if it is not. Without a URL, it finds the\n\
+              only server on this machine, which needs no monitoring port.",
+    forms: &["[-k] [URL]"],
+    examples: &[
+        ("Ask the server on this machine", "health"),
+        (
+            "Ask another server, and about its routes too",
+            "health 'host:8222/healthz?mesh=true'",
+        ),
+    ],
+    arguments: || {
+        let url = "Monitoring port or page, such as host:8222 or https://host:8222/healthz";
+        vec![
+            operand("url", "URL", url),
+            switch("k", "Do not verify the certificate of the URL"),
+        ]
+    },
+    commands: &[],
+};
+
 /// Returns the exit code of the process: 0 for healthy, and 1 for all else, as Docker demands.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
-    let url = "Monitoring port or page, such as host:8222 or https://host:8222/healthz?mesh=true \
-               [default: that of the only running server]";
-    let command = Command::new(format!("{} health", identity.program))
-        .about("Exits with 0 if a server is healthy, and with 1 if it is not")
-        .no_binary_name(true)
-        .arg(Arg::new("url").value_name("URL").help(url))
-        .arg(
-            Arg::new("insecure")
-                .short('k')
-                .help("Do not verify the certificate of the URL")
-                .action(ArgAction::SetTrue),
-        );
+    let command = DESCRIPTION.to_clap(&identity.program);
     let arguments = match command.try_get_matches_from(words) {
         Ok(arguments) => arguments,
         Err(error) => {
@@ -52,7 +64,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
         }
     };
     let verdict = match arguments.get_one::<String>("url") {
-        Some(url) => ask_page(&page_url(url), arguments.get_flag("insecure")),
+        Some(url) => ask_page(&page_url(url), arguments.get_flag("k")),
         None => options_of_running_server(identity).and_then(|options| ask_server(&options)),
     };
     match verdict {

@@ -4,18 +4,42 @@
 //! Of a file with a secret key, such as a `.creds` file, only the token is shown.
 
 use super::output::show;
+use crate::description::{Description, operand};
 use trunkline_configuration::claims::{TOKEN_PREFIX, report, token_in};
 use trunkline_configuration::config::Identity;
 use trunkline_configuration::config::language::{Surroundings, as_utf8};
 use trunkline_os::clock::unix_seconds;
 use trunkline_server::supervisor::config_file::ProcessSurroundings;
 
+pub(crate) const DESCRIPTION: Description = Description {
+    name: "jwt",
+    summary: "Show and verify the tokens of operators, accounts and users",
+    details: "It never shows a secret key. It exits with 0 if all tokens are valid, and with 1 otherwise.",
+    forms: &["FILE|TOKEN..."],
+    examples: &[
+        ("See what a user may do, and until when", "jwt ann.creds"),
+        (
+            "Check a user together with its account and operator",
+            "jwt ann.creds shop.jwt demo.jwt",
+        ),
+    ],
+    arguments: || {
+        let help = "A token, or a file with one, such as a .creds file";
+        vec![
+            operand("tokens", "FILE|TOKEN", help)
+                .num_args(1..)
+                .required(true),
+        ]
+    },
+    commands: &[],
+};
+
 /// Shows the tokens that the words are, or the first one of each file that they name. Returns the
 /// exit code of the process: 0 if all tokens are valid.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let program = &identity.program;
     if words.is_empty() || words.iter().any(|word| word.starts_with('-')) {
-        eprintln!("usage: {program} jwt FILE|TOKEN...");
+        eprintln!("{program}: {}", DESCRIPTION.refusal(program, words));
         return 1;
     }
     let texts: Result<Vec<String>, String> = words.iter().map(|word| text(word)).collect();

@@ -3,6 +3,8 @@
 //!
 //! | module | command |
 //! |---|---|
+//! | [`command_line`] | the list of the commands; the help, suggestions and completions |
+//! | `description` | how each command describes itself for those |
 //! | [`top`] | `trunkline top`: a live view of a server in the terminal |
 //! | [`health`] | `trunkline health`: asks a running server |
 //! | [`signal`] | `--signal`: sends a signal to running servers |
@@ -19,6 +21,8 @@
 #![forbid(unsafe_code)]
 
 pub mod archive;
+pub mod command_line;
+mod description;
 pub mod doctor;
 pub mod explain;
 pub mod health;

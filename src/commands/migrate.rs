@@ -4,10 +4,13 @@
 //! It takes the flags of a server, so that it finds the store and the port as that server does.
 //! With `--from`, the crate `live_migration` does the work.
 
+use crate::description::{Description, config, flag_in, switch};
 use crate::output::show_line;
-use crate::store::{asks_for_help, exit_code};
+use crate::store::{domain_flag, exit_code, streaming_flags, transfer_flags};
+use clap::Arg;
 use std::ffi::OsString;
 use std::io::ErrorKind;
+use trunkline_configuration::config::table::find_flag;
 use trunkline_configuration::config::{Action, Identity, Options, parse_command_line};
 use trunkline_disk::directory::foreign_writer;
 use trunkline_migration::Transfer;
@@ -15,15 +18,68 @@ use trunkline_migration::streaming_server::old_channels;
 use trunkline_runtime::listener;
 use trunkline_server::supervisor::config_file::{self, ProcessSurroundings};
 
-/// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
-pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
+pub(crate) const DESCRIPTION: Description = Description {
+    name: "migrate",
+    summary: "Move streams and consumers from nats-server or nats-streaming-server",
+    details: "With -c, or other flags of the server such as -js -sd DIR, it converts the store of a stopped\n\
+              server in its place. With --from and --to, it copies from servers that keep running, and\n\
+              follows them until the cut-over. It exits with 1 if something stands in the way, and with 2\n\
+              if it could not do its work.",
+    forms: &[
+        "-c FILE [--back] [--dry-run] [options]",
+        "--from URL --to URL [--dry-run|--cut-over|--abort] [options]",
+    ],
+    examples: &[
+        (
+            "See what would move, while nats-server still runs",
+            "migrate -c nats.conf --dry-run",
+        ),
+        (
+            "Convert its store after it has stopped",
+            "migrate -c nats.conf",
+        ),
+        (
+            "Copy from servers that keep running",
+            "migrate --from nats://old:4222 --to nats://new:4222",
+        ),
+        (
+            "Finish that move",
+            "migrate --from nats://old:4222 --to nats://new:4222 --cut-over",
+        ),
+    ],
+    arguments,
+    commands: &[],
+};
+
+/// The flags of both ways. Those that they share stand first, and the others under headings.
+fn arguments() -> Vec<Arg> {
+    let own = vec![
+        config("The configuration of the server"),
+        switch("back", "Convert Trunkline's store into one of nats-server"),
+        domain_flag(),
+    ];
+    let mut flags = [own, transfer_flags(), streaming_flags()].concat();
+    let mut live = trunkline_live_migration::flags();
+    for flag in &mut flags {
+        match live.iter().position(|it| it.get_id() == flag.get_id()) {
+            Some(shared) => drop(live.remove(shared)),
+            None => *flag = flag.clone().help_heading("From a stopped server"),
+        }
+    }
+    let with_heading = |flag: Arg| match flag.get_help_heading() {
+        Some(_) => flag,
+        None => flag.help_heading("From running servers"),
+    };
+    flags.extend(live.into_iter().map(with_heading));
+    flags
+}
+
+/// Returns the exit code, as `trunkline store` does.
+pub fn run(identity: &Identity, words: &[String]) -> u8 {
     if trunkline_live_migration::is_live(words) {
-        return trunkline_live_migration::run(&identity.program, words, |line| show_line(line));
+        return trunkline_live_migration::run(words, |line| show_line(line));
     }
-    if asks_for_help(words) {
-        say(&usage(identity));
-        return 0;
-    }
+    let say = &mut |line: &str| show_line(line);
     exit_code(migrate(identity, words, say), say)
 }
 
@@ -49,7 +105,8 @@ fn migrate(
     let (mut transfer, mut words) = Transfer::from_words(words)?;
     transfer.is_export = words.iter().any(|word| word == "--back");
     words.retain(|word| word != "--back");
-    let options = configure(identity, &words)?;
+    let options = configure(identity, &words)
+        .map_err(|why| misspelt_flag(&identity.program, &words).unwrap_or(why))?;
     let jetstream = options.jetstream.as_ref();
     let jetstream = jetstream.ok_or("This server has no JetStream, and so no store to convert")?;
     transfer.adopt(&options);
@@ -105,15 +162,16 @@ pub fn configure(identity: &Identity, words: &[String]) -> Result<Options, Strin
             Ok(configured.options)
         }
         Action::Run(options) if !words.is_empty() => Ok(*options),
-        _ => Err(usage(identity)),
+        _ => Err(DESCRIPTION.refusal(&identity.program, &[])),
     }
 }
 
-fn usage(identity: &Identity) -> String {
-    format!(
-        "Usage: {0} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
-         Other flags of the server, such as -js and -sd DIR, work as well\n\
-         To move from servers that keep running: {0} migrate --from URL --to URL --help",
-        identity.program
-    )
+/// The refusal of a word that is no flag of the server, and resembles one of this command.
+fn misspelt_flag(program: &str, words: &[String]) -> Option<String> {
+    let is_foreign = |flag: &str| find_flag(flag.trim_start_matches('-')).is_none();
+    let word = words
+        .iter()
+        .find(|word| flag_in(word).is_some_and(is_foreign))?;
+    DESCRIPTION.similar_flag(word)?;
+    Some(DESCRIPTION.refusal(program, std::slice::from_ref(word)))
 }

@@ -3,7 +3,7 @@
 use crate::client::{Endpoint, Settings};
 use crate::failure::{Failure, Result};
 use clap::error::{ContextKind, ErrorKind};
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
@@ -60,18 +60,12 @@ pub fn is_live(words: &[String]) -> bool {
 }
 
 impl Arguments {
-    /// The inner error is the help that the user has asked for.
-    pub(crate) fn read(
-        program: &str,
-        words: &[String],
-    ) -> Result<std::result::Result<Arguments, String>> {
-        let matches = match command(program).try_get_matches_from(words) {
-            Ok(matches) => matches,
-            Err(error) if error.kind() == ErrorKind::DisplayHelp => {
-                return Ok(Err(error.to_string()));
-            }
-            Err(error) => return Err(mistake(&error)),
-        };
+    pub(crate) fn read(words: &[String]) -> Result<Arguments> {
+        let command = Command::new("migrate")
+            .no_binary_name(true)
+            .disable_help_flag(true);
+        let matches = command.args(flags()).try_get_matches_from(words);
+        let matches = matches.map_err(|error| mistake(&error))?;
         let modes = [
             ("dry-run", Mode::DryRun),
             ("cut-over", Mode::CutOver),
@@ -97,7 +91,7 @@ impl Arguments {
             switch: matches.get_one("switch").cloned(),
             watch: duration("watch"),
         };
-        Ok(Ok(Arguments { from, to, choices }))
+        Ok(Arguments { from, to, choices })
     }
 }
 
@@ -143,10 +137,15 @@ fn endpoint(matches: &ArgMatches, side: &str) -> Result<Option<Endpoint>> {
     Ok(Some(endpoint))
 }
 
-fn command(program: &str) -> Command {
+/// The flags of a live migration. The help of `migrate` shows them.
+pub fn flags() -> Vec<Arg> {
     let valued = |name: &str, value: &'static str, help: &'static str| {
         let flag = Arg::new(name.to_owned()).long(name.to_owned());
-        flag.value_name(value).help(help)
+        let hint = match value {
+            "FILE" => ValueHint::FilePath,
+            _ => ValueHint::Other,
+        };
+        flag.value_name(value).value_hint(hint).help(help)
     };
     let switch = |name: &str, help: &'static str| {
         let flag = Arg::new(name.to_owned()).long(name.to_owned());
@@ -165,41 +164,52 @@ fn command(program: &str) -> Command {
         let bytes = parse_size(text).and_then(|it| u64::try_from(it).ok());
         bytes.filter(|it| *it > 0).ok_or("give a size such as 20MB")
     };
-    let mut command = Command::new(format!("{program} migrate"))
-        .no_binary_name(true)
-        .about("Moves streams and consumers from running nats-servers. Without a step, it copies and follows.")
-        .after_help(format!(
-            "Example:\n  {program} migrate --from nats://old:4222 --to nats://new:4222 --dry-run"
-        ))
-        .args([
-            valued("from", "URL", "The old servers, with USER:PASSWORD@ or TOKEN@ if needed"),
-            valued("to", "URL", "The Trunkline servers"),
-            switch("dry-run", "Say what would move, and what stands in the way").group("step"),
-            switch("cut-over", "Fence the old streams, and open the new ones").group("step"),
-            switch("abort", "Give the old side its subjects back, and delete the copies").group("step"),
-            names(valued("stream", "NAME", "Move only these streams")),
-            names(valued("skip", "NAME", "Leave these streams out")),
-            valued("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
-            switch("no-placement", "Drop the placement of streams"),
-            valued("ack-wait", "DURATION", "How long the cut-over waits for outstanding acks")
-                .value_parser(duration)
-                .default_value("2s"),
-            valued("switch", "COMMAND", "A shell command that sends the clients to the new side")
-                .requires("cut-over"),
-            valued("watch", "DURATION", "How long the old streams are watched afterwards")
-                .value_parser(duration)
-                .default_value("1m"),
-            switch("json", "Print one JSON object a line"),
-        ]);
+    let mut flags = vec![
+        valued(
+            "from",
+            "URL",
+            "The old servers, with USER:PASSWORD@ or TOKEN@ if needed",
+        ),
+        valued("to", "URL", "The Trunkline servers"),
+        switch("dry-run", "Say what would move, and what stands in the way").group("step"),
+        switch("cut-over", "Fence the old streams, and open the new ones").group("step"),
+        switch(
+            "abort",
+            "Give the old side its subjects back, and delete the copies",
+        )
+        .group("step"),
+        names(valued("stream", "NAME", "Move only these streams")),
+        names(valued("skip", "NAME", "Leave these streams out")),
+        valued("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
+        switch("no-placement", "Drop the placement of streams"),
+        valued(
+            "ack-wait",
+            "DURATION",
+            "How long the cut-over waits for outstanding acks",
+        )
+        .value_parser(duration)
+        .default_value("2s"),
+        valued(
+            "switch",
+            "COMMAND",
+            "A shell command that sends the clients to the new side",
+        )
+        .requires("cut-over"),
+        valued(
+            "watch",
+            "DURATION",
+            "How long the old streams are watched afterwards",
+        )
+        .value_parser(duration)
+        .default_value("1m"),
+        switch("json", "Print one JSON object a line"),
+    ];
     for (side, heading) in [("from", "The old side"), ("to", "The new side")] {
-        let flags = LOGIN_FLAGS.iter();
-        command = command
-            .next_help_heading(heading)
-            .args(flags.map(|(flag, value, help)| valued(&format!("{side}-{flag}"), value, help)))
-            .arg(switch(
-                &format!("{side}-tlsfirst"),
-                "Begin with the TLS handshake",
-            ));
+        let login =
+            LOGIN_FLAGS.map(|(flag, value, help)| valued(&format!("{side}-{flag}"), value, help));
+        let tls_first = switch(&format!("{side}-tlsfirst"), "Begin with the TLS handshake");
+        let of_side = login.into_iter().chain([tls_first]);
+        flags.extend(of_side.map(|flag| flag.help_heading(heading)));
     }
-    command
+    flags
 }

@@ -35,19 +35,15 @@ mod tasks;
 use arguments::Arguments;
 use report::Report;
 
-pub use arguments::is_live;
+pub use arguments::{flags, is_live};
 
 /// Runs the command. `show` gets the lines for standard output. Returns the exit code: 1 if
 /// something stands in the way or has not moved, and 2 if the command could not do its work.
-pub fn run(program: &str, words: &[String], show: fn(&str)) -> u8 {
+pub fn run(words: &[String], show: fn(&str)) -> u8 {
     let is_json = words.iter().any(|word| word == "--json");
     let report = Report::new(is_json, show);
-    let arguments = match Arguments::read(program, words) {
-        Ok(Ok(arguments)) => arguments,
-        Ok(Err(help)) => {
-            show(help.trim_end());
-            return 0;
-        }
+    let arguments = match Arguments::read(words) {
+        Ok(arguments) => arguments,
         Err(failure) => return report.fail(&failure),
     };
     let mut builder = tokio::runtime::Builder::new_current_thread();

@@ -136,20 +136,12 @@ fn the_version_depends_on_the_name() {
         &["-v"][..],
         &["--version"],
         &["-D", "version"],
+        &["Version", "foo"],
         &["--version=true"],
     ] {
         let linked = run(&link, words);
         assert!(linked.status.success());
         assert_eq!(stdout(&linked), "nats-server: v2.15.1\n");
-    }
-}
-
-#[test]
-fn the_store_commands_have_help() {
-    for command in ["store", "migrate"] {
-        let output = run(BROKER, &[command, "--help"]);
-        assert_eq!(output.status.code(), Some(0), "{command}");
-        assert!(stdout(&output).starts_with(&format!("Usage: trunkline {command} ")));
     }
 }
 

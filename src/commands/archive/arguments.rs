@@ -1,5 +1,6 @@
 //! The command line of `trunkline archive`.
 
+use super::DESCRIPTION;
 use std::path::PathBuf;
 use trunkline_archive::format::names;
 
@@ -20,31 +21,9 @@ pub(super) enum Command {
     Resolve,
 }
 
-pub(super) fn usage(program: &str) -> String {
-    format!(
-        "Usage: {program} archive COMMAND -c FILE [options]
-
-Commands:
-    list                      Show the streams, and how far back each can be restored
-    verify                    Read and check all objects
-    restore DIR               Write all streams as a new store, with DIR as its store_dir
-    export [ACCOUNT/]NAME DIR Write one stream as a snapshot for `nats backup restore stream`
-    resolve                   End a fork, and let the servers upload what is missing
-
-Options:
-    -c, --config FILE         A configuration with the block `archive`
-    --at TIME                 Restore or export the last point up to this time
-    --deployment ID           Choose one, if the prefix has several
-    --discard WRITER          Leave out the points of this writer; with resolve, for ever
-
-Example:
-    {program} archive export -c nats.conf --at 2027-01-05T09:30:00Z SHOP/ORDERS orders"
-    )
-}
-
 impl Arguments {
     pub(super) fn read(program: &str, words: &[String]) -> Result<Arguments, String> {
-        let wrong = |what: &str| format!("{what}\n\n{}", usage(program));
+        let refusal = || DESCRIPTION.refusal(program, words);
         let (mut config, mut at, mut deployment) = (None, None, None);
         let (mut words, mut plain, mut discarded) =
             (words.iter().map(String::as_str), Vec::new(), Vec::new());
@@ -66,7 +45,7 @@ impl Arguments {
                 "at" => at = Some(time(value?)?),
                 "deployment" => deployment = Some(id(value?)?),
                 "discard" => discarded.push(id(value?)?),
-                _ => return Err(wrong(&format!("archive has no flag {flag}"))),
+                _ => return Err(refusal()),
             }
         }
         let command = match plain[..] {
@@ -80,11 +59,7 @@ impl Arguments {
             ["export", stream, to] if !to.is_empty() => {
                 Command::Export(stream.to_owned(), to.into())
             }
-            _ => {
-                return Err(wrong(
-                    "archive needs one of these commands, with its arguments",
-                ));
-            }
+            _ => return Err(refusal()),
         };
         let config =
             config.ok_or("archive needs -c FILE, a configuration with the block `archive`")?;

@@ -3,6 +3,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
+//! | `description` | the help |
 //! | `arguments` | reads the command line |
 //! | `plan` | chooses the streams and their points |
 //! | `restore`, `export` | write them as a store, or one of them as a snapshot |
@@ -10,6 +11,7 @@
 //! | `progress` | shows that a long command goes on |
 
 mod arguments;
+mod description;
 mod export;
 mod list;
 mod plan;
@@ -18,8 +20,8 @@ mod restore;
 
 use crate::migrate::configure;
 use crate::output::show_line;
-use crate::store::{asks_for_help, exit_code};
-use arguments::{Arguments, Command, usage};
+use crate::store::exit_code;
+use arguments::{Arguments, Command};
 use progress::Progress;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -34,6 +36,8 @@ use trunkline_configuration::model::Secret;
 use trunkline_disk::offline::copying::failure;
 use trunkline_server::archive::s3::S3Bucket;
 
+pub(crate) use description::DESCRIPTION;
+
 /// A request is tried for about half a minute, because a restore that gives up must begin again.
 const ATTEMPTS: u32 = 9;
 const DOWNLOADS: usize = 4;
@@ -41,10 +45,6 @@ const DOWNLOADS: usize = 4;
 /// Returns the exit code: 0 if all is good, 1 if something is missing or damaged, 2 if the command
 /// could not do its work.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
-    if asks_for_help(words) {
-        show_line(usage(&identity.program));
-        return 0;
-    }
     let result = Arguments::read(&identity.program, words).and_then(|it| run_with(identity, &it));
     exit_code(result, &mut |why| eprintln!("{}: {why}", identity.program))
 }

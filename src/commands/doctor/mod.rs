@@ -4,9 +4,41 @@ mod bucket;
 mod disk;
 
 use super::output::{show, show_line};
+use crate::description::{Description, config, option, server_flag};
+use clap::Arg;
 use std::process::ExitCode;
+use trunkline_configuration::config::table::find_flag;
 use trunkline_configuration::config::{Identity, Io, Pin};
 use trunkline_runtime::probe;
+
+pub(crate) const DESCRIPTION: Description = Description {
+    name: "doctor",
+    summary: "Check whether this machine can run a server, and say what to change",
+    details: "It looks at the kernel, io_uring, memory and cores, and exits with 1 if something needs a\n\
+              change. It takes all flags of the server, so you can give it the server's command line.",
+    forms: &["[--store DIR] [-c FILE] [options]"],
+    examples: &[
+        ("Check the machine", "doctor"),
+        (
+            "Also measure the disk for the streams",
+            "doctor --store /var/lib/trunkline",
+        ),
+    ],
+    arguments,
+    commands: &[],
+};
+
+/// The flags that change what the command checks.
+fn arguments() -> Vec<Arg> {
+    let mut flags = vec![
+        option("store", "DIR", "Measure the disk of this directory"),
+        config("Try the bucket of the archive in this configuration"),
+    ];
+    for name in ["shards", "memory_limit", "io", "pin"] {
+        flags.extend(find_flag(name).map(|row| server_flag(name, row)));
+    }
+    flags
+}
 
 /// Checks the machine, the disk of the directory `store`, and the bucket of the file `config`.
 pub fn run(

@@ -1,5 +1,7 @@
 //! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
 
+mod description;
+
 use std::path::Path;
 use trunkline_configuration::config::language::Surroundings;
 use trunkline_configuration::config::{Options, StoreKeys};
@@ -7,6 +9,8 @@ use trunkline_disk::offline::repair;
 use trunkline_disk::offline::{check, detach, downgrade};
 use trunkline_disk::streaming_files::is_streaming_store;
 use trunkline_migration::Transfer;
+
+pub(crate) use description::{DESCRIPTION, domain_flag, streaming_flags, transfer_flags};
 
 /// Makes the options of a server from its flags.
 type Configure<'a> = dyn Fn(&[String]) -> Result<Options, String> + 'a;
@@ -20,18 +24,8 @@ pub fn run(
     configure: &Configure<'_>,
     say: &mut dyn FnMut(&str),
 ) -> u8 {
-    if asks_for_help(words) {
-        say(&usage(program));
-        return 0;
-    }
     let result = run_words(program, words, surroundings, configure, say);
     exit_code(result, say)
-}
-
-/// Whether the words behind such a command ask for its usage.
-pub fn asks_for_help(words: &[String]) -> bool {
-    let is_help = |word: &String| matches!(word.as_str(), "-h" | "-help" | "--help");
-    words.iter().any(is_help)
 }
 
 /// The exit code for the result of such a command. `say` gets its error.
@@ -53,6 +47,7 @@ fn run_words(
     configure: &Configure<'_>,
     say: &mut dyn FnMut(&str),
 ) -> Result<bool, String> {
+    let refusal = || DESCRIPTION.refusal(program, words);
     let (mut transfer, mut others) = Transfer::from_words(words)?;
     let has_flags = others.len() < words.len();
     let is_config = |pair: &[String]| pair[0] == "-c" || pair[0] == "--config";
@@ -79,28 +74,17 @@ fn run_words(
             .iter()
             .any(|word| word.is_empty() || word.starts_with('-')) =>
         {
-            Err(usage(program))
+            Err(refusal())
         }
         [command @ ("import" | "export"), from, to] => {
             transfer.is_export = command == "export";
             transfer.copy(Path::new(from), Path::new(to), say)
         }
-        _ if has_flags => Err(usage(program)),
+        _ if has_flags => Err(refusal()),
         ["check", directory] => check::run(Path::new(directory), keys, say),
         ["repair", directory] => repair::run(Path::new(directory), keys, say),
         ["detach", directory] => detach::run(Path::new(directory), keys, say),
         ["downgrade", directory] => downgrade::run(Path::new(directory), keys, say),
-        _ => Err(usage(program)),
+        _ => Err(refusal()),
     }
-}
-
-fn usage(program: &str) -> String {
-    format!(
-        "Usage: {program} store check|repair|detach|downgrade DIR [-c FILE]\n       {program} \
-         store import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
-         --domain NAME is the JetStream domain of the nats-server that gets MQTT sessions\n\
-         -c names the configuration with the key of an encrypted store\n\
-         For the files of nats-streaming-server, add its flags, and perhaps --crc-poly NUMBER or \
-         --not-encrypted"
-    )
 }

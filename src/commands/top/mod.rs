@@ -42,6 +42,8 @@ use request::{Output, Refusal, Request};
 use state::State;
 use std::io::{self, IsTerminal, Write};
 
+pub(crate) use request::DESCRIPTION;
+
 /// Runs `trunkline top` with these arguments. Returns the exit code.
 pub fn run(words: &[String]) -> u8 {
     let outcome = match request::parse(words) {

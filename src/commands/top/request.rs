@@ -4,9 +4,9 @@
 //! same.
 
 use super::state::{LIMIT_MAX, Options, SortKey};
-use clap::builder::PossibleValuesParser;
+use crate::description::{Description, one_of, operand, option, switch};
 use clap::error::ErrorKind;
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -51,17 +51,20 @@ pub(super) enum Refusal {
 
 pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
     let words = words.iter().map(|word| with_claps_dashes(word));
-    let matches = command().try_get_matches_from(words).map_err(|error| {
-        let text = error.to_string();
-        if matches!(
-            error.kind(),
-            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
-        ) {
-            Refusal::Help(text)
-        } else {
-            Refusal::Mistake(text.trim_end().to_owned())
-        }
-    })?;
+    let matches = DESCRIPTION
+        .to_clap("trunkline")
+        .try_get_matches_from(words)
+        .map_err(|error| {
+            let text = error.to_string();
+            if matches!(
+                error.kind(),
+                ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
+            ) {
+                Refusal::Help(text)
+            } else {
+                Refusal::Mistake(text.trim_end().to_owned())
+            }
+        })?;
     let source = Source {
         base: base(&matches)?,
         authorities: matches.get_one("cacert").cloned(),
@@ -109,130 +112,96 @@ const LIMIT: u32 = 1024;
 /// The usual monitoring port.
 const PORT: u16 = 8222;
 
-fn command() -> Command {
-    let value = |name: &'static str, value: &'static str, help: &'static str| {
-        let argument = Arg::new(name).value_name(value).help(help);
-        if name.len() == 1 {
-            argument.short(name.chars().next())
-        } else {
-            argument.long(name)
-        }
-    };
-    let switch = |name: char, help: &'static str| {
-        let argument = Arg::new(name.to_string()).short(name);
-        argument.help(help).action(ArgAction::SetTrue)
-    };
+pub(crate) const DESCRIPTION: Description = Description {
+    name: "top",
+    summary: "Show live what a server does, in the terminal",
+    details: "It reads the monitoring port of any NATS server, which the server's flag -m opens. The flags\n\
+              are those of nats-top, with one dash or two. The key ? shows the other keys, and q quits.",
+    forms: &["[options] [URL]"],
+    examples: &[
+        (
+            "Find slow consumers",
+            "top broker.example.org:8222 -sort pending",
+        ),
+        (
+            "Watch the streams of the server on this machine",
+            "top -streams",
+        ),
+        (
+            "Write the connections as a table",
+            "top -o connections.csv -l ,",
+        ),
+    ],
+    arguments,
+    commands: &[],
+};
+
+fn arguments() -> Vec<Arg> {
+    let url = "The monitoring port, as host:8222 or https://host:8443 [default: 127.0.0.1:8222]";
+    let port =
+        |name, help: &str| option(name, "PORT", help).value_parser(value_parser!(u16).range(1..));
+    let file = |name, help: &str| option(name, "FILE", help).value_parser(value_parser!(PathBuf));
     let sort_keys = SortKey::ALL.map(SortKey::name);
-    Command::new("trunkline top")
-        .no_binary_name(true)
-        .about("Shows live what a NATS server does, from its monitoring port")
-        .version(env!("CARGO_PKG_VERSION"))
-        .disable_help_flag(true)
-        .disable_version_flag(true)
-        .arg(Arg::new("url").value_name("URL").help(
-            "The monitoring port, such as host:8222 or https://host:8443 [default: 127.0.0.1:8222]",
-        ))
-        .arg(value("s", "HOST", "Host of the monitoring port").conflicts_with("url"))
-        .arg(
-            value("m", "PORT", "Monitoring port for HTTP [default: 8222]")
-                .value_parser(value_parser!(u16).range(1..))
-                .conflicts_with_all(["url", "ms"]),
+    let lines_of_keys: Vec<String> = sort_keys.chunks(7).map(|keys| keys.join(", ")).collect();
+    let sort = format!(
+        "The order of the connections [default: cid]:\n{}",
+        lines_of_keys.join(",\n")
+    );
+    vec![
+        operand("url", "URL", url),
+        option("s", "HOST", "Host of the monitoring port").conflicts_with("url"),
+        port("m", "Monitoring port for HTTP [default: 8222]").conflicts_with_all(["url", "ms"]),
+        port("ms", "Monitoring port for HTTPS").conflicts_with("url"),
+        option(
+            "n",
+            "CONNECTIONS",
+            "Show at most so many connections [default: 1024]",
         )
-        .arg(
-            value("ms", "PORT", "Monitoring port for HTTPS")
-                .value_parser(value_parser!(u16).range(1..))
-                .conflicts_with("url"),
+        .value_parser(value_parser!(u32).range(1..=i64::from(LIMIT_MAX))),
+        option("d", "SECONDS", "Time between refreshes [default: 1]").value_parser(seconds),
+        option(
+            "r",
+            "TIMES",
+            "Stop after so many refreshes [default: never, with -o 1]",
         )
-        .arg(
-            value(
-                "n",
-                "CONNECTIONS",
-                "Show at most so many connections [default: 1024]",
-            )
-            .value_parser(value_parser!(u32).range(1..=i64::from(LIMIT_MAX))),
-        )
-        .arg(value("d", "SECONDS", "Time between refreshes [default: 1]").value_parser(seconds))
-        .arg(
-            value(
-                "r",
-                "TIMES",
-                "Stop after so many refreshes [default: never, with -o 1]",
-            )
-            .value_parser(value_parser!(i32))
-            .allow_negative_numbers(true),
-        )
-        .arg(value(
+        .value_parser(value_parser!(i32))
+        .allow_negative_numbers(true),
+        option(
             "o",
             "FILE",
             "Write to a file instead of the screen; - is standard output",
-        ))
-        .arg(
-            value(
-                "l",
-                "DELIMITER",
-                "With -o: write a table with this text between the cells, and with all digits",
-            )
-            .value_parser(delimiter)
-            .requires("o"),
+        ),
+        option(
+            "l",
+            "DELIMITER",
+            "With -o: write a table with this text between the cells, and with all digits",
         )
-        .arg(
-            value("sort", "KEY", "The order of the connections [default: cid]")
-                .value_parser(PossibleValuesParser::new(sort_keys)),
+        .value_parser(delimiter)
+        .requires("o"),
+        one_of(option("sort", "KEY", sort), sort_keys),
+        switch("b", "Show bytes with all digits"),
+        switch("u", "Show subscriptions").long("display-subscriptions-column"),
+        switch(
+            "streams",
+            "Show streams and consumers instead of connections",
+        ),
+        switch(
+            "edges",
+            "Show leaf nodes and gateways instead of connections",
         )
-        .arg(switch('b', "Show bytes with all digits"))
-        .arg(switch('u', "Show subscriptions").long("display-subscriptions-column"))
-        .arg(
-            Arg::new("streams")
-                .long("streams")
-                .help("Show streams and consumers instead of connections")
-                .action(ArgAction::SetTrue),
-        )
-        .arg(
-            Arg::new("edges")
-                .long("edges")
-                .help("Show leaf nodes and gateways instead of connections")
-                .action(ArgAction::SetTrue)
-                .conflicts_with("streams"),
-        )
-        .arg(
-            Arg::new("lookup")
-                .long("lookup")
-                .help("Show host names instead of addresses")
-                .action(ArgAction::SetTrue),
-        )
-        .arg(
-            value(
-                "cacert",
-                "FILE",
-                "Trust these certificate authorities instead of the system's",
-            )
-            .value_parser(value_parser!(PathBuf)),
-        )
-        .arg(
-            value("cert", "FILE", "Client certificate")
-                .value_parser(value_parser!(PathBuf))
-                .requires("key"),
-        )
-        .arg(
-            value("key", "FILE", "Key of the client certificate")
-                .value_parser(value_parser!(PathBuf))
-                .requires("cert"),
-        )
-        .arg(switch('k', "Do not verify the server's certificate"))
-        .arg(
-            Arg::new("help")
-                .short('h')
-                .long("help")
-                .help("Print help")
-                .action(ArgAction::Help),
-        )
-        .arg(
-            Arg::new("version")
-                .short('v')
-                .long("version")
-                .help("Print the version")
-                .action(ArgAction::Version),
-        )
+        .conflicts_with("streams"),
+        switch("lookup", "Show host names instead of addresses"),
+        file(
+            "cacert",
+            "Trust these certificate authorities instead of the system's",
+        ),
+        file("cert", "Client certificate").requires("key"),
+        file("key", "Key of the client certificate").requires("cert"),
+        switch("k", "Do not verify the server's certificate"),
+        switch("version", "Print the version")
+            .short('v')
+            .action(ArgAction::Version),
+    ]
 }
 
 /// Clap wants one dash before a letter and two before a word. Go accepts both for both.

@@ -11,12 +11,15 @@
 //! clap does not know the forms with one dash. So the words are first brought into clap's form, and
 //! then clap reads them by the table of options.
 //!
+//! The crate `commands` knows the commands and their help. Only `doctor` is read here, because it
+//! takes the flags of the server.
+//!
 //! nats-server prints its usage and exits with 0 after a wrong flag. Trunkline exits with 1 after
 //! every error.
 
 use super::file::FileRequest;
 use super::flags::{Flag, Flags};
-use super::help::{dashed, help_text, tls_help_text};
+use super::help::{dashed, nearest};
 use super::identity::Identity;
 use super::io::Io;
 use super::language::Surroundings;
@@ -36,8 +39,10 @@ pub enum Action {
     Run(Box<Options>),
     /// Read a configuration file. Then run the server, or say whether the file is valid.
     Configure(Box<FileRequest>),
-    /// Print this text to standard output and exit with 0.
-    Help(String),
+    /// Print the help of the command that these words name, or the general help, and exit with 0.
+    Help(Vec<String>),
+    /// Print the text of `--help_tls` and exit with 0.
+    TlsHelp,
     /// Print [`Identity::version_line`] to standard output and exit with 0.
     Version,
     /// Send a signal to a running server.
@@ -54,20 +59,8 @@ pub enum Action {
         /// A configuration file whose archive is to be tried.
         config: Option<String>,
     },
-    /// Run `trunkline store` with these words.
-    Store(Vec<String>),
-    /// Run `trunkline archive` with these words.
-    Archive(Vec<String>),
-    /// Run `trunkline migrate` with these words.
-    Migrate(Vec<String>),
-    /// Run `trunkline health` with these words.
-    Health(Vec<String>),
-    /// Run `trunkline top` with these words.
-    Top(Vec<String>),
-    /// Show the tokens that these words are, or that they name as files.
-    Jwt(Vec<String>),
-    /// Explain a permission, with these arguments.
-    Explain(Vec<String>),
+    /// Run a command with the words behind its name. The name may be that of no command.
+    Command { name: String, words: Vec<String> },
 }
 
 /// `--signal command[=target]`.
@@ -102,7 +95,7 @@ impl SignalCommand {
         }
     }
 
-    const ALL: [SignalCommand; 6] = [
+    pub const ALL: [SignalCommand; 6] = [
         SignalCommand::Stop,
         SignalCommand::Quit,
         SignalCommand::Term,
@@ -131,8 +124,8 @@ impl std::error::Error for CommandLineError {}
 
 /// Reads `arguments`, the words after the program's name.
 ///
-/// As in nats-server, all flags are read first. Then come version, help, the words `version` and
-/// `help`, and a signal, in this order.
+/// As in nats-server, all flags are read first. Then come version, help, a command and a signal, in
+/// this order.
 ///
 /// # Errors
 /// All texts begin with the program's name. nats-server leaves it out in texts about flags.
@@ -179,15 +172,14 @@ fn action(
         return Ok(Action::Version);
     }
     if requests.help {
-        return Ok(Action::Help(help_text(identity)));
+        return Ok(Action::Help(words));
     }
     if requests.tls_help {
-        return Ok(Action::Help(tls_help_text()));
+        return Ok(Action::TlsHelp);
     }
     match words.first().map(|word| word.to_lowercase()).as_deref() {
         None => {}
-        Some("version") => return Ok(Action::Version),
-        Some("help") => return Ok(Action::Help(help_text(identity))),
+        Some("help") => return Ok(Action::Help(words.split_off(1))),
         Some("doctor") => {
             return Ok(Action::Doctor {
                 shards: draft.options.shards,
@@ -198,15 +190,9 @@ fn action(
                 config: requests.config,
             });
         }
-        Some("store") => return Ok(Action::Store(words.split_off(1))),
-        Some("archive") => return Ok(Action::Archive(words.split_off(1))),
-        Some("migrate") => return Ok(Action::Migrate(words.split_off(1))),
-        Some("health") => return Ok(Action::Health(words.split_off(1))),
-        Some("top") => return Ok(Action::Top(words.split_off(1))),
-        Some("explain") => return Ok(Action::Explain(words.split_off(1))),
-        Some("jwt") => return Ok(Action::Jwt(words.split_off(1))),
         Some(_) => {
-            return Err(format!("unrecognized command: {}", go_quote(&words[0])));
+            let name = words.remove(0);
+            return Ok(Action::Command { name, words });
         }
     }
     if let Some(text) = requests.signal {
@@ -394,18 +380,15 @@ fn command() -> Command {
 
 fn unknown_flag(name: &str) -> String {
     let mut text = format!("flag provided but not defined: -{name}");
-    let nearest = rows()
+    let names = rows()
         .filter(|row| {
             !matches!(
                 row.kind,
                 OptionKind::Unsupported { .. } | OptionKind::Replaced { .. }
             )
         })
-        .flat_map(|row| row.flags)
-        .map(|known| (strsim::damerau_levenshtein(name, known), known))
-        .filter(|(distance, known)| *distance <= known.len() / 3)
-        .min();
-    if let Some((_, known)) = nearest {
+        .flat_map(|row| row.flags);
+    if let Some(known) = nearest(name, names.copied()) {
         text.push_str("; did you mean ");
         text.push_str(&dashed(known));
         text.push('?');

@@ -1,21 +1,17 @@
-//! The help text, made from the table. Its layout is nats-server's.
+//! The help for the server's flags, made from the table. Its layout is nats-server's.
 //!
 //! *Control path.* Pure.
 
-use super::identity::Identity;
 use super::table::{Group, Row, rows};
 use super::tls::{CIPHER_SUITES, CURVES, available};
 use std::fmt::Write;
 
-/// The text of `--help`.
-pub(super) fn help_text(identity: &Identity) -> String {
-    let program = &identity.program;
-    let mut text = format!(
-        "\nUsage: {program} [options]\n       {program} doctor [--store DIR] [-c FILE]\n       {program} health [URL]\n       {program} store check|repair|detach|downgrade DIR\n       {program} store import|export FROM TO\n       {program} migrate -c FILE [--back] [--dry-run]\n       {program} migrate --from URL --to URL [--dry-run|--cut-over|--abort]\n       {program} archive list|verify|restore|export|resolve -c FILE\n       {program} top [URL]\n       {program} jwt FILE|TOKEN...\n       {program} explain -c FILE --user USER --publish|--subscribe SUBJECT\n"
-    );
+/// The part of `--help` that lists the flags. It begins with an empty line.
+pub fn flags_help_text() -> String {
+    let mut text = String::new();
     for (group, title) in HEADINGS {
         let _ = write!(text, "\n{title}:\n");
-        for row in rows().filter(|row| row.group == *group && !row.flags.is_empty()) {
+        for row in described_rows().filter(|row| row.group == *group) {
             push_row(&mut text, row);
         }
     }
@@ -33,8 +29,23 @@ pub(super) fn help_text(identity: &Identity) -> String {
     text
 }
 
+/// The options whose flags the help describes: those that have an effect.
+pub fn described_rows() -> impl Iterator<Item = &'static Row> {
+    let has_heading = |row: &Row| HEADINGS.iter().any(|(group, _)| *group == row.group);
+    rows().filter(move |row| !row.flags.is_empty() && has_heading(row))
+}
+
+/// The name that `word` differs from least, if at most a third of its letters differ.
+pub fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    names
+        .map(|name| (strsim::damerau_levenshtein(word, name), name))
+        .filter(|(distance, name)| *distance <= name.len() / 3)
+        .min()
+        .map(|(_, name)| name)
+}
+
 /// The text of `--help_tls`.
-pub(super) fn tls_help_text() -> String {
+pub fn tls_help_text() -> String {
     let mut text = TLS_EXAMPLE.to_owned();
     let lists = [
         (
@@ -54,7 +65,7 @@ pub(super) fn tls_help_text() -> String {
 
 /// The flag with the dashes of nats-server's help text: one for short names and for names in upper
 /// case.
-pub(super) fn dashed(name: &str) -> String {
+pub fn dashed(name: &str) -> String {
     let short = name.len() <= 2 || name.bytes().all(|byte| byte.is_ascii_uppercase());
     format!("{}{name}", if short { "-" } else { "--" })
 }

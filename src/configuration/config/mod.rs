@@ -54,7 +54,7 @@ mod finish;
 mod flags;
 pub mod flow;
 pub mod gateway;
-mod help;
+pub mod help;
 mod host_port;
 pub mod identity;
 pub mod io;

@@ -35,6 +35,13 @@ fn options(words: &[&str]) -> Options {
     }
 }
 
+fn command(name: &str, words: &[&str]) -> Result<Action, String> {
+    Ok(Action::Command {
+        name: name.to_owned(),
+        words: words.iter().copied().map(String::from).collect(),
+    })
+}
+
 /// Without the program's name in front.
 fn error(words: &[&str]) -> String {
     let text = read(words).expect_err("a refusal");
@@ -99,7 +106,7 @@ fn switches_take_a_value_only_after_an_equals_sign() {
     assert!(options(&["-D"]).debug);
     assert!(!options(&["-D", "--debug=false"]).debug);
     assert!(!options(&["-T=0"]).logtime);
-    assert_eq!(error(&["-T", "false"]), r#"unrecognized command: "false""#);
+    assert_eq!(read(&["-T", "false"]), command("false", &[]));
     assert_eq!(
         error(&["-D=maybe"]),
         r#"invalid boolean value "maybe" for -D: parse error"#
@@ -126,8 +133,8 @@ fn an_error_names_the_malformed_flag() {
     assert_eq!(error(&["-p"]), "flag needs an argument: -p");
     assert_eq!(error(&["---p", "1"]), "bad flag syntax: ---p");
     assert_eq!(error(&["--=1"]), "bad flag syntax: --=1");
-    assert_eq!(error(&["-"]), r#"unrecognized command: "-""#);
-    assert_eq!(error(&["--", "-p", "3"]), r#"unrecognized command: "-p""#);
+    assert_eq!(read(&["-"]), command("-", &[]));
+    assert_eq!(read(&["--", "-p", "3"]), command("-p", &["3"]));
     assert_eq!(
         error(&["-p", "abc"]),
         r#"invalid value "abc" for flag -p: expected a whole number, -1 to 65535"#
@@ -206,7 +213,7 @@ fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
 #[test]
 fn commands_come_after_flags() {
     assert_eq!(read(&["-v"]), Ok(Action::Version));
-    assert_eq!(read(&["-D", "Version"]), Ok(Action::Version));
+    assert_eq!(read(&["-D", "top", "-h"]), command("top", &["-h"]));
     assert_eq!(read(&["-h", "-v"]), Ok(Action::Version));
     let doctor = |shards, pin| {
         let store = None;
@@ -224,10 +231,10 @@ fn commands_come_after_flags() {
         read(&["--shards", "3", "--pin", "never", "doctor"]),
         doctor(Some(3), Pin::Never)
     );
-    let Ok(Action::Help(help)) = read(&["help"]) else {
-        panic!("no help")
-    };
-    assert!(help.contains("Usage: trunkline [options]"), "{help}");
+    for words in [["help", "top"], ["-h", "top"]] {
+        assert_eq!(read(&words), Ok(Action::Help(vec!["top".to_owned()])));
+    }
+    let help = help::flags_help_text();
     assert!(
         help.contains(
             "    -a, --addr, --net <host>         Bind to host address (default: 0.0.0.0)"
@@ -333,9 +340,8 @@ fn flags_turn_tls_on() {
         error(&["--tlscert", "c.pem"]),
         "TLS Server private key must be present and valid"
     );
-    let Ok(Action::Help(help)) = read(&["--help_tls"]) else {
-        panic!("no help")
-    };
+    assert_eq!(read(&["--help_tls"]), Ok(Action::TlsHelp));
+    let help = help::tls_help_text();
     assert!(
         help.contains("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"),
         "{help}"

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-mod terminal;
+pub(crate) mod terminal;
 
 use crate::support::cluster::{eventually, require};
 use crate::support::{Certificates, ClosedPort, Launch, RawClient, Server};

@@ -1,0 +1,69 @@
+//! What a word that is no command may have meant: a command, a file, a signal or a flag.
+//!
+//! The text begins as nats-server's does. Under the name `nats-server`, it is the same unless there
+//! is something to suggest.
+
+use super::descriptions;
+use std::path::Path;
+use trunkline_base::go_text::go_quote;
+use trunkline_configuration::config::help::{dashed, nearest};
+use trunkline_configuration::config::table::find_flag;
+use trunkline_configuration::config::{Identity, SignalCommand};
+
+/// The whole line for standard error.
+pub(super) fn refusal(identity: &Identity, word: &str) -> String {
+    let program = &identity.program;
+    let advice = match meant(word) {
+        Some(words) => format!("; did you mean `{program} {words}`?"),
+        None if identity.is_nats_server() => String::new(),
+        None => format!("; `{program} --help` lists the commands"),
+    };
+    format!(
+        "{program}: unrecognized command: {}{advice}",
+        go_quote(word)
+    )
+}
+
+/// The command that `word` resembles, or the one that has a command of this name.
+pub(super) fn similar_command(word: &str) -> Option<String> {
+    let word = word.to_lowercase();
+    let parent = descriptions().find(|it| it.commands.iter().any(|it| it.name == word));
+    match parent {
+        Some(parent) => Some(format!("{} {word}", parent.name)),
+        None => nearest(&word, descriptions().map(|it| it.name).chain(["help"])).map(String::from),
+    }
+}
+
+/// The words behind the program's name that do what `word` seems to ask for.
+fn meant(word: &str) -> Option<String> {
+    let path = Path::new(word);
+    let with_file = |words: &str| Some(format!("{words} {}", for_a_shell(word)));
+    match path.extension().and_then(|it| it.to_str()) {
+        Some("conf" | "cfg" | "config") => with_file("-c"),
+        Some("creds" | "jwt") => with_file("jwt"),
+        _ => signal(word)
+            .or_else(|| find_flag(word).map(|_| dashed(word)))
+            .or_else(|| similar_command(word))
+            .or_else(|| with_file("-c").filter(|_| path.is_file())),
+    }
+}
+
+fn signal(word: &str) -> Option<String> {
+    let signal = match SignalCommand::ALL
+        .into_iter()
+        .find(|it| it.name() == word)?
+    {
+        // `--signal stop` kills the server, which is more than the word asks for.
+        SignalCommand::Stop => SignalCommand::Term,
+        signal => signal,
+    };
+    Some(format!("--signal {}", signal.name()))
+}
+
+fn for_a_shell(word: &str) -> String {
+    let is_plain = |it: char| it.is_alphanumeric() || "./_-".contains(it);
+    match word.chars().all(is_plain) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,238 @@
+//! The description of a command: what it does, what it takes, and examples. Pure.
+//!
+//! Each command has one, beside its code. Its help, the suggestions after a typing error and the
+//! shells' completions are all made from it. It runs nothing.
+
+use clap::builder::PossibleValuesParser;
+use clap::{Arg, ArgAction, Command, ValueHint};
+use std::fmt::Write;
+use trunkline_base::go_text::go_quote;
+use trunkline_configuration::config::SignalCommand;
+use trunkline_configuration::config::help::{dashed, nearest};
+use trunkline_configuration::config::table::{OptionKind, Request, Row};
+
+/// A command, or a command of a command.
+#[derive(Debug)]
+pub(crate) struct Description {
+    pub(crate) name: &'static str,
+    /// One line without a full stop, for lists of commands.
+    pub(crate) summary: &'static str,
+    /// Whole sentences, in lines of at most 100 columns.
+    pub(crate) details: &'static str,
+    /// Each way to call the command, as the words behind its name.
+    pub(crate) forms: &'static [&'static str],
+    pub(crate) examples: &'static [Example],
+    pub(crate) arguments: fn() -> Vec<Arg>,
+    pub(crate) commands: &'static [Description],
+}
+
+/// A purpose, and the words behind the program's name that achieve it.
+pub(crate) type Example = (&'static str, &'static str);
+
+impl Description {
+    /// The command for clap. `parent` is what the user types before its name.
+    pub(crate) fn to_clap(&self, parent: &str) -> Command {
+        let path = format!("{parent} {}", self.name);
+        let program = parent.split(' ').next().unwrap_or(parent);
+        let examples = examples(program, self.examples);
+        Command::new(self.name)
+            .bin_name(&path)
+            .display_name(&path)
+            .no_binary_name(true)
+            .version(env!("CARGO_PKG_VERSION"))
+            .disable_version_flag(true)
+            .disable_help_subcommand(true)
+            .about(self.summary)
+            .override_usage(self.usage(&path))
+            .before_help(format!("{}.\n{}", self.summary, self.details))
+            .after_help(format!("Examples:\n{}", examples.trim_end()))
+            .help_template("{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}")
+            .args((self.arguments)())
+            .subcommands(self.commands.iter().map(|it| it.to_clap(&path)))
+    }
+
+    /// The help of this command, or of its command that is among `words`.
+    pub(crate) fn help(&self, program: &str, words: &[String]) -> String {
+        let mut command = match self.command_among(words) {
+            Some(command) => command.to_clap(&format!("{program} {}", self.name)),
+            None => self.to_clap(program),
+        };
+        command.render_help().to_string()
+    }
+
+    /// The text for `words` that the command has refused: the mistake, if it is a wrong name, and
+    /// the usage.
+    pub(crate) fn refusal(&self, program: &str, words: &[String]) -> String {
+        let (topic, name) = match self.command_among(words) {
+            Some(command) => (command, format!("{} {}", self.name, command.name)),
+            None => (self, self.name.to_owned()),
+        };
+        let mistake = match topic.commands {
+            [] => words.iter().find_map(|word| topic.unknown_flag(word)),
+            _ => Some(topic.missing_command(words)),
+        };
+        let mistake = mistake.as_deref().unwrap_or("needs other arguments");
+        let path = format!("{program} {name}");
+        let usage = topic.usage(&path);
+        format!("{name} {mistake}\nUsage: {usage}\n`{path} --help` says more.")
+    }
+
+    /// The flag of this command that `word` resembles, with its dashes.
+    pub(crate) fn similar_flag(&self, word: &str) -> Option<String> {
+        let name = flag_in(word)?.trim_start_matches('-');
+        let flags = self.flags();
+        nearest(name, flags.iter().map(String::as_str)).map(|name| match name.len() {
+            1 => dashed(name),
+            _ => format!("--{name}"),
+        })
+    }
+
+    fn command_among(&self, words: &[String]) -> Option<&'static Description> {
+        let commands = self.commands;
+        let named = |word: &String| commands.iter().find(|it| it.name == word);
+        words.iter().find_map(named)
+    }
+
+    fn usage(&self, path: &str) -> String {
+        let line = |form: &&str| format!("{path} {form}").trim_end().to_owned();
+        let lines: Vec<String> = self.forms.iter().map(line).collect();
+        lines.join("\n       ")
+    }
+
+    /// The names of its flags, without dashes.
+    fn flags(&self) -> Vec<String> {
+        let mut names = vec!["help".to_owned()];
+        for argument in (self.arguments)() {
+            names.extend(argument.get_short().map(String::from));
+            names.extend(argument.get_long().map(String::from));
+        }
+        names
+    }
+
+    fn unknown_flag(&self, word: &str) -> Option<String> {
+        let flag = flag_in(word)?;
+        match self.similar_flag(word) {
+            Some(similar) if similar == flag => None,
+            Some(similar) => Some(format!("has no flag {flag}; did you mean {similar}?")),
+            None => Some(format!("has no flag {flag}")),
+        }
+    }
+
+    fn missing_command(&self, words: &[String]) -> String {
+        let names: Vec<&str> = self.commands.iter().map(|it| it.name).collect();
+        let similar = |word: &String| Some((go_quote(word), nearest(word, names.iter().copied())?));
+        match words.iter().find_map(similar) {
+            Some((word, name)) => format!("has no command {word}; did you mean {name}?"),
+            None => format!("needs one of these commands: {}", names.join(", ")),
+        }
+    }
+}
+
+/// The word without its value, which may be a secret. `None` if the word is no flag.
+pub(crate) fn flag_in(word: &str) -> Option<&str> {
+    word.split('=').next().filter(|it| it.starts_with('-'))
+}
+
+/// Examples as lines that a shell accepts.
+pub(crate) fn examples(program: &str, examples: &[Example]) -> String {
+    let mut text = String::new();
+    for (purpose, words) in examples {
+        let _ = writeln!(text, "  # {purpose}\n  {program} {words}");
+    }
+    text
+}
+
+/// A flag without a value. A name of one letter gets one dash.
+pub(crate) fn switch(name: &'static str, help: &'static str) -> Arg {
+    named(name).help(help).action(ArgAction::SetTrue)
+}
+
+/// A flag with a value. The shells complete a `FILE` and a `DIR`.
+pub(crate) fn option(name: &'static str, value: &str, help: impl Into<String>) -> Arg {
+    with_value(named(name).help(help.into()), value)
+}
+
+/// An argument without a flag, which the help shows as `value`.
+pub(crate) fn operand(name: &'static str, value: &str, help: &'static str) -> Arg {
+    let operand = with_value(Arg::new(name).help(help), value);
+    match operand.get_value_hint() {
+        // While zsh waits for such a value, it lists the flags but inserts none.
+        ValueHint::Other => operand.value_hint(ValueHint::Unknown),
+        _ => operand,
+    }
+}
+
+/// `-c FILE` and `--config FILE`.
+pub(crate) fn config(help: &'static str) -> Arg {
+    option("config", "FILE", help).short('c')
+}
+
+/// The flag `name` of the server, from its row in the table of options.
+pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
+    if row.is_switch() {
+        return switch(name, row.help);
+    }
+    // Other signs have a meaning in the scripts of the shells.
+    let value = row.operand.trim_matches(['<', '>']).to_uppercase();
+    let is_plain = value.bytes().all(|it| it.is_ascii_uppercase());
+    let flag = option(name, if is_plain { &value } else { "VALUE" }, row.help);
+    let choices = match row.kind {
+        OptionKind::Request(Request::Signal) => {
+            SignalCommand::ALL.map(SignalCommand::name).to_vec()
+        }
+        _ => match CHOICES.iter().find(|(it, _)| row.flags.contains(it)) {
+            Some((_, choices)) => choices.to_vec(),
+            None => return flag,
+        },
+    };
+    one_of(flag, choices)
+}
+
+/// A flag whose value is one of these words. Its help text must name them.
+pub(crate) fn one_of(flag: Arg, words: impl IntoIterator<Item = &'static str>) -> Arg {
+    flag.value_parser(PossibleValuesParser::new(words))
+        .hide_possible_values(true)
+        // With another hint, bash puts no space behind the word.
+        .value_hint(ValueHint::Unknown)
+}
+
+/// The flags of the server that take one of a few words.
+const CHOICES: &[(&str, &[&str])] = &[
+    ("io", &["auto", "io_uring", "epoll"]),
+    ("pin", &["auto", "always", "never"]),
+    ("placement", &["pack", "spread"]),
+    ("log_format", &["text", "json"]),
+    ("store", &["memory", "file"]),
+];
+
+fn named(name: &'static str) -> Arg {
+    match name.len() {
+        1 => Arg::new(name).short(name.chars().next()),
+        _ => Arg::new(name).long(name),
+    }
+}
+
+fn with_value(argument: Arg, value: &str) -> Arg {
+    let hint = match value {
+        "FILE" | "PATH" | "FILE|TOKEN" => ValueHint::FilePath,
+        "DIR" | "FROM" | "TO" => ValueHint::DirPath,
+        _ => ValueHint::Other,
+    };
+    argument.value_name(value.to_owned()).value_hint(hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_configuration::config::table::{Draft, find_flag};
+
+    #[test]
+    fn the_server_takes_each_word_that_is_offered_for_its_flags() {
+        for (flag, choices) in CHOICES {
+            let row = find_flag(flag).unwrap();
+            for choice in *choices {
+                assert_eq!(row.set(&mut Draft::default(), choice), Ok(()), "{flag}");
+            }
+        }
+    }
+}
