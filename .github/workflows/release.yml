@@ -58,11 +58,12 @@ jobs:
         run: |
           mkdir dist
           scripts/packaging/with-old-glibc scripts/packaging/build-deb --output dist/
-      # The step before has built both programs.
+      # The step before has built both programs, and written the completions.
       - name: Archive of the programs
         run: |
           install -D --strip --target-directory="$NAME" target/pgo/trunkline target/release/trunkline-bench
           cp LICENSE README.md CHANGELOG.md target/release/third-party-notices "$NAME"
+          cp --recursive target/release/completions scripts/packaging/trunkline.8 "$NAME"
           "$NAME/trunkline" --version
           tar --create --gzip --file="dist/$NAME.tar.gz" "$NAME"
       - uses: actions/upload-artifact@v4
