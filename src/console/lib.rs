@@ -9,6 +9,7 @@
 //! | `web/` | the JavaScript, HTML and CSS; `page.js` begins |
 //! | `web/vendor/` | their libraries, from `scripts/packaging/vendor-console` |
 //! | `page` | serves these files |
+//! | `definitions` | what the server would make of a user's configuration of a stream or consumer |
 //! | `feed` | an event each second: the server and its shards |
 //! | `lists` | lists of the whole cluster, which are searched, sorted and paged here |
 //! | `summaries` | short summaries of this server |
@@ -16,6 +17,7 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+mod definitions;
 mod feed;
 mod lists;
 mod page;
@@ -37,6 +39,9 @@ const PAGES: &[Route] = &[
     }),
     ("/dashboard/cluster", |context, _| {
         Box::pin(summaries::cluster::cluster(context))
+    }),
+    ("/dashboard/definitions", |context, query| {
+        Box::pin(definitions::definitions(context, query))
     }),
     ("/dashboard/edges", |context, _| {
         Box::pin(summaries::edges::edges(context))

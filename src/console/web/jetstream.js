@@ -1,16 +1,30 @@
-// Requests of the logged-in user, as any client makes them.
+// Requests of the logged-in user, as any client makes them, and how the server would read the
+// configurations in them.
 
 import { useEffect, useState } from "./vendor/views.js";
 import { reason } from "./format.js";
+import { askText } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
 /** @typedef {{subject: string, headers: string[][], data: Uint8Array, seq?: number, time?: string, reply?: string}} Message */
+/** `existing` is what `config` would replace, and `consumer_limits` are those of a consumer's stream. @typedef {{kind: "stream" | "consumer", config: Row, existing?: Row, consumer_limits?: Row}} Question */
+/** @typedef {{key: string, now: unknown, wanted: unknown}} Difference */
+/** What the server would store, or with `error` why it would not. It has no `config` if the server cannot read it. @typedef {{config?: Row, error?: string, isTooLarge?: boolean, hints: string[], differences: Difference[]}} Reading */
 
 export const ANSWER_WITHIN_MS = 5000;
+const INVALID_JSON = 10025;
 const NO_MESSAGE = 10037;
 export const WRONG_SEQUENCE = 10071;
 const TOO_LARGE = "The console cannot show messages with a sequence above 2^53. Use a NATS client.";
+/** The limits of a request for `/dashboard/definitions`. */
+const QUESTIONS_MAX = 200;
+const QUESTION_BYTES_MAX = 512 * 1024;
+const PACKED_MAX = 60_000;
+/** Proxies often take a request line of only 8 KiB. */
+const PACKED_FOR_PROXIES = 6000;
+/** The statuses with which a server or a proxy refuses a long request line. */
+const TOO_LONG = [414, 431];
 
 /** @type {(subject: string, mayHaveWildcards?: boolean) => string} */
 export function checkedSubject(subject, mayHaveWildcards = false) {
@@ -51,8 +65,46 @@ export async function store(session, subject, data, headers = [], timeout = ANSW
   return answer;
 }
 
-/** @type {(session: Session, call: string, body?: Row) => Promise<Row>} */
-export const api = (session, call, body) => store(session, `$JS.API.${call}`, body ? JSON.stringify(body) : "");
+/** Compressed with zlib, in base64 for URLs. @type {(text: Blob) => Promise<string>} */
+async function packedOf(text) {
+  const data = new Uint8Array(await new Response(text.stream().pipeThrough(new CompressionStream("deflate"))).arrayBuffer());
+  return btoa(Array.from(data, byte => String.fromCharCode(byte)).join("")).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+}
+
+/** Asks in one request, or by halves if that would be too long. @type {(questions: Question[]) => Promise<Reading[]>} */
+async function readTogether(questions) {
+  const text = new Blob([JSON.stringify(questions.map(one => ({ ...one, config: JSON.stringify(one.config), existing: JSON.stringify(one.existing) })))]);
+  const packed = text.size <= QUESTION_BYTES_MAX && await packedOf(text);
+  if (questions.length > 1 && (!packed || packed.length > PACKED_FOR_PROXIES)) {
+    const half = questions.length >> 1;
+    return [...await readTogether(questions.slice(0, half)), ...await readTogether(questions.slice(half))];
+  }
+  const tooLarge = (/** @type {string} */ forWhat) => questions.map(() => ({ error: `The configuration is too large for ${forWhat}. Use a NATS client.`, isTooLarge: true, hints: [], differences: [] }));
+  if (!packed || packed.length > PACKED_MAX) return tooLarge("the console");
+  return askText("definitions", { packed }).then(answer => JSON.parse(answer, exactly), error => {
+    if (!TOO_LONG.includes(error.status)) throw error;
+    return tooLarge("a proxy in front of the console");
+  });
+}
+
+/** What the server would make of each configuration. It changes nothing. @type {(questions: Question[], work?: import("./dialogs.js").Work) => Promise<Reading[]>} */
+export async function readingsOf(questions, work) {
+  /** @type {Reading[]} */
+  const readings = [];
+  while (readings.length < questions.length) {
+    work?.signal.throwIfAborted();
+    work?.report(readings.length / questions.length, `${readings.length} of ${questions.length} read`);
+    readings.push(...await readTogether(questions.slice(readings.length, readings.length + QUESTIONS_MAX)));
+  }
+  return readings;
+}
+
+/** The API's text for a configuration that it cannot read may name no key, so the error gets a better one. @type {(session: Session, call: string, body?: Row) => Promise<Row>} */
+export const api = (session, call, body) => store(session, `$JS.API.${call}`, body ? JSON.stringify(body) : "").catch(async error => {
+  if (error.code !== INVALID_JSON || !body || !/^\w+\.(CREATE|UPDATE)\./.test(call)) throw error;
+  const [reading] = await readingsOf([call.startsWith("STREAM.") ? { kind: "stream", config: body } : { kind: "consumer", config: body.config }]).catch(() => []);
+  throw reading && !reading.config && !reading.isTooLarge ? Object.assign(error, { message: reading.error }) : error;
+});
 
 /**
  * Changes a stream of a list, or one of its consumers. If the user's account is not known, it may

@@ -1,7 +1,8 @@
 // What a new configuration of a stream would destroy, for the question before it is saved.
 
 import { some } from "./format.js";
-import { getMessage } from "./jetstream.js";
+import { getMessage, readingsOf } from "./jetstream.js";
+import { shortDurations } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -21,9 +22,9 @@ async function olderThan(session, { config, state }, time) {
   return Math.ceil(state.messages * share);
 }
 
-/** A sentence about the messages that `edited` would destroy, or "" if there are none. @type {(session: Session, exactInfo: Row, edited: Row) => Promise<string>} */
-export async function lossOf(session, exactInfo, edited) {
-  const [info, after] = [exactInfo, edited].map(rounded);
+/** A sentence about the messages that an update would destroy, or "" if there are none. `stored` is what the server makes of it. @type {(session: Session, exactInfo: Row, stored: Row) => Promise<string>} */
+export async function lossBy(session, exactInfo, stored) {
+  const [info, after] = [exactInfo, stored].map(rounded);
   const { config: before, state } = info;
   if (!state.messages) return "";
   const all = some(state.messages, "message");
@@ -37,4 +38,12 @@ export async function lossOf(session, exactInfo, edited) {
   if (bySubject > 0) return `This destroys up to ${Math.min(state.messages, bySubject + Math.max(lost, 0)).toLocaleString()} of the stream's ${all}.`;
   if (lost <= 0) return "";
   return `This destroys ${lost === byCount || lost === state.messages ? "" : "about "}${lost.toLocaleString()} of the stream's ${all}.`;
+}
+
+/** The same for a configuration as a user has written it, with hints about what is probably not meant. It throws if the server cannot read it. @type {(session: Session, info: Row, edited: Row) => Promise<string>} */
+export async function lossOf(session, info, edited) {
+  const [{ config, error, isTooLarge, hints }] = await readingsOf([{ kind: "stream", config: edited, existing: info.config }]);
+  if (isTooLarge) return "This configuration is too large for the console to tell whether the change destroys messages.";
+  if (!config) throw new Error(error);
+  return [await lossBy(session, info, config), ...hints, ...shortDurations(config)].filter(Boolean).join(" ");
 }

@@ -54,13 +54,17 @@ async function get(url, signal) {
   return send();
 }
 
+/** The text of a page. An error has the `status` of a refusal. @type {(path: string, values: Record<string, unknown>) => Promise<string>} */
+export async function askText(path, values) {
+  const response = await get(`${urlOf(path)}?${query(values)}`, AbortSignal.timeout(ANSWER_WITHIN_MS));
+  if (!response.ok) throw Object.assign(new Error(await response.text()), { status: response.status });
+  return response.text();
+}
+
 /** @type {(path: string, values: Record<string, unknown>) => Promise<Row>} */
 export async function ask(path, values) {
   const fresh = performance.now() - changedAt < 2 * EVERY_MS;
-  const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
-  const response = await get(`${urlOf(path)}?${query({ ...values, fresh })}`, signal);
-  if (!response.ok) throw new Error(await response.text());
-  const data = await response.json();
+  const data = JSON.parse(await askText(path, { ...values, fresh }));
   for (const row of data.rows ?? []) noteAccountName(row);
   return data;
 }

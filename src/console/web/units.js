@@ -1,6 +1,10 @@
 // Settings that are numbers: counts, sizes and durations, which users type with units. Any other
-// text is refused, because a limit that is misread destroys messages.
+// text is refused, because a limit that is misread destroys messages. In JSON they have no units,
+// so the console adds these when it shows them.
 
+import { bytes, span } from "./format.js";
+
+/** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./dialogs.js").Setting} Setting */
 /** The largest first. The last one is that of a number without a unit. @typedef {[string, number][]} Units */
 
@@ -19,6 +23,10 @@ const BYTES = {
 const NANOSECONDS = { ...Object.fromEntries(DURATIONS), "": 1e9, w: 604800e9, min: 60e9 };
 /** The largest number of the API. */
 const LARGEST = 2 ** 63;
+const DURATION_KEYS = ["max_age", "duplicate_window", "subject_delete_marker_ttl", "ack_wait", "backoff", "inactive_threshold", "idle_heartbeat", "max_expires", "priority_timeout"];
+const SIZE_KEYS = ["max_bytes", "max_msg_size"];
+/** A duration of fewer nanoseconds was probably meant in seconds or milliseconds. */
+const SHORT = 100e6;
 
 /** The value of a number with one of these units, or NaN. @type {(text: string, units: Record<string, number>) => number} */
 function read(text, units) {
@@ -28,8 +36,8 @@ function read(text, units) {
 
 /** @type {(text: string) => number} */
 function readSize(text) {
-  const bytes = read(text, BYTES);
-  return /[kmgt]/i.test(text) ? Math.round(bytes) : bytes;
+  const value = read(text, BYTES);
+  return /[kmgt]/i.test(text) ? Math.round(value) : value;
 }
 
 /** A duration may have several parts, as in `1h30m`. @type {(text: string) => number} */
@@ -64,3 +72,24 @@ export const amount = (label, key) => setting(label, key, "a whole number such a
 export const size = (label, key) => ({ ...setting(label, key, "a size such as 512KB or 1.5GB", readSize, SIZES), placeholder: "such as 512KB or 1.5GB" });
 /** @type {(label: string, key: string) => Setting} */
 export const duration = (label, key) => ({ ...setting(label, key, "a duration such as 30s, 1h30m or 7d", readDuration, DURATIONS), placeholder: "such as 30s, 1h30m or 7d" });
+
+/** The value of a setting, rounded and with its unit. @type {(key: string, value: unknown) => string} */
+export function withUnit(key, value) {
+  if (Array.isArray(value)) return `[${value.map(one => withUnit(key, one)).join(", ")}]`;
+  if (value === null) return "not set";
+  if (value === -1 || value === 0 && key === "max_age") return "no limit";
+  // A number above 2^53 is raw JSON.
+  const text = JSON.stringify(value);
+  if (!/^\d+$/.test(text)) return text;
+  const number = Number(text);
+  if (DURATION_KEYS.includes(key)) return number < 1000 ? `${text}\u00a0ns` : span(number / 1e9);
+  return SIZE_KEYS.includes(key) ? bytes(number) : text;
+}
+
+/** A sentence for each duration that was probably not meant in nanoseconds. `config` is as the server has read it. @type {(config: Row) => string[]} */
+export const shortDurations = config => [config, config.consumer_limits ?? {}].flatMap(part => DURATION_KEYS.flatMap(key => {
+  const short = [part[key]].flat().find(value => typeof value === "number" && value > 0 && value < SHORT);
+  // The server has copied the first backoff there.
+  if (!short || key === "ack_wait" && part.backoff) return [];
+  return [`${key} is ${withUnit(key, short)}, because durations are in nanoseconds. For ${short}\u00a0s, write ${short}000000000.`];
+}));

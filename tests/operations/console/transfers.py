@@ -5,6 +5,10 @@ import base64
 import json
 import pathlib
 import random
+import urllib.error
+import urllib.parse
+import urllib.request
+import zlib
 
 from actions import REFUSED, logged_in, region, state
 from playwright.async_api import expect
@@ -190,6 +194,127 @@ async def preview(page, content):
 
 
 async def of_definitions(stage):
+    await as_the_server_reads_them(stage)
+    await in_an_editor(stage)
+    await on_a_lenient_server_below_a_path(stage)
+    await exported_and_imported(stage)
+
+
+async def as_the_server_reads_them(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    await add_stream(client, "FULL", "full", 100)
+    await add_stream(client, "TWICE", "twice", consumer_limits={"inactive_threshold": 3600 * 10**9})
+    await add_stream(client, "FIXED", "fixed", storage="memory")
+    await add_consumer(client, "TWICE", "same")
+    await add_consumer(client, "TWICE", "slow", ack_wait=60 * 10**9)
+    page = await logged_in(stage, broker, "admin", "streams")
+    dialog = await preview(page, b"""[
+      {"name": "FULL", "subjects": ["full"], "Max_Msgs": 5},
+      {"name": "TWICE", "subjects": ["twice"], "max_msgs": 1, "max_msgs": 7, "max_bytes": 2048, "MAX_BYTES": 1,
+       "consumer_limits": {"inactive_threshold": 3600000000000}, "consumers": [
+        {"durable_name": "same", "ack_policy": "explicit"},
+        {"durable_name": "slow", "ack_policy": "explicit"},
+        {"durable_name": "hasty", "ack_policy": "explicit", "ack_wait": 30},
+        {"durable_name": "worded", "ack_wait": "30s", "ack_policy": "Explicit"}]},
+      {"name": "FIXED", "subjects": ["fixed"]},
+      {"name": "QUEUE", "Retention": "WorkQueue", "consumers": [{"durable_name": "orphan"}]},
+      {"name": "TYPO", "max_msg": 5, "sources": [{"name": "FULL"}, {"name": "TWICE", "opt_start_seq": -1}]},
+      {"name": "YOUNG", "max_age": 3600}
+    ]""")
+    await expect(row(dialog, "Stream FULL")).to_contain_text("destroys 95 of the stream's 100 messages")
+    await expect(dialog.get_by_role("status")).to_have_text("6 failed, 3 different, 1 new, 1 same")
+    await expect(dialog).to_contain_text('Line 3 repeats the key "max_msgs"')
+    for title, text in [
+        ("Stream FULL", "max_msgs: no limit → 5"),
+        ("Stream TWICE", "max_msgs: no limit → 7"),
+        ("Stream TWICE", 'both as "MAX_BYTES" and as "max_bytes". The server takes 2048.'),
+        ("Consumer slow", "ack_wait: 1 min → 30 s"),
+        ("Consumer hasty", "ack_wait is 30 ns, because durations are in nanoseconds. For 30 s, write 30000000000."),
+        ("Consumer worded", "ack_wait must be a whole number of nanoseconds"),
+        ("Consumer worded", 'ack_policy must be "none", "all", "explicit" or "flow_control", not "Explicit".'),
+        ("Stream FIXED", "can not change storage type"),
+        ("Stream QUEUE", 'Retention must be "limits", "interest" or "workqueue", not "WorkQueue".'),
+        ("Consumer orphan", "Its stream cannot be created."),
+        ("Stream TYPO", "The server knows no setting max_msg. sources[1].opt_start_seq must be a whole number from 0 on, not -1."),
+        ("Stream YOUNG", "max_age is 3.6 µs"),
+    ]:
+        await expect(row(dialog, title)).to_contain_text(text)
+    await stage.inspect(page, "import-mistakes")
+    await row(dialog, "Consumer hasty").get_by_text("Settings").click()
+    await expect(row(dialog, "Consumer hasty")).to_contain_text("max_waiting: 512")
+    for title in ["Stream FULL", "Stream TWICE", "Consumer slow"]:
+        await row(dialog, title).get_by_role("checkbox").check()
+    await press(dialog, "Import")
+    await expect(dialog.get_by_role("alert")).to_contain_text("Consumer hasty of TWICE: ack_wait is 30 ns")
+    await stage.inspect(page, "import-hints")
+    await press(dialog, "Import anyway")
+    await expect(dialog.get_by_role("status")).to_have_text("6 failed, 3 updated, 1 created, 1 same")
+    assert (await state(client, "FULL"))["messages"] == 5
+    twice = (await api(client, "STREAM.INFO.TWICE"))["config"]
+    assert (twice["max_msgs"], twice["max_bytes"]) == (7, 2048), twice
+    assert (await api(client, "CONSUMER.INFO.TWICE.slow"))["config"]["ack_wait"] == 30 * 10**9
+
+
+async def in_an_editor(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    await add_stream(client, "FULL", "full", 100)
+    config = json.dumps((await api(client, "STREAM.INFO.FULL"))["config"])
+    page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=FULL")
+    for label, verb, text, why in [
+        ("Edit", "Save", config.replace('"max_msgs": -1', '"Max_Msgs": 5'), "destroys 95 of the stream's 100 messages"),
+        ("Edit", "Save", config.replace('"old"', '"New"'), 'discard must be "old" or "new", not "New".'),
+        ("New consumer", "Create", '{"durable_name": "C", "replay_policy": "fast"}', 'replay_policy must be "instant" or "original"'),
+    ]:
+        await press(page, label)
+        dialog = page.get_by_role("dialog")
+        await dialog.get_by_text("All settings").click()
+        await dialog.locator("[name=json]").fill(text)
+        await press(dialog, verb)
+        await expect(dialog.get_by_role("alert")).to_contain_text(why)
+        await press(dialog, "Cancel")
+        await expect(dialog).to_have_count(0)
+    assert (await state(client, "FULL"))["messages"] == 100
+
+
+def status_of(url, questions):
+    packed = base64.urlsafe_b64encode(zlib.compress(questions.encode())).decode().rstrip("=")
+    try:
+        with urllib.request.urlopen(f"{url}?packed={packed}") as answer:
+            return answer.status
+    except urllib.error.HTTPError as refusal:
+        return refusal.code
+
+
+async def on_a_lenient_server_below_a_path(stage):
+    limits = "strict: false, limits { max_ack_pending: 10, duplicate_window: 10s }"
+    broker = await stage.broker("east-1", f'jetstream {{ store_dir: STORE, {limits} }}\nconsole: "127.0.0.1:-1"\nhttp_base_path: /nats')
+    page = await stage.page(f"{broker.own_console}#/streams")
+    noise = random.Random(1).randbytes(60_000).hex()
+    content = json.dumps([
+        {"Name": "LOOSE", "max_msg": 5, "Consumers": [{"Durable_Name": "C", "ack_policy": "explicit"}]},
+        {"name": "LARGE", "subjects": [f"large.{number}" for number in range(1024)], "metadata": {"noise": noise[:60_000]}},
+        {"name": "HUGE", "metadata": {"noise": noise}},
+    ]).encode()
+    dialog = await preview(page, content)
+    await expect(row(dialog, "Stream LOOSE")).to_contain_text("The server knows no setting max_msg.")
+    await expect(row(dialog, "Stream HUGE")).to_contain_text("too large for the console")
+    await press(dialog, "Import")
+    await press(dialog, "Import anyway")
+    await expect(dialog.get_by_role("status")).to_have_text("1 failed, 3 created")
+    await press(dialog, "Close")
+    # The defaults that come from the server's limits are no differences.
+    dialog = await preview(page, json.dumps(json.loads(content)[0]).encode())
+    await expect(dialog.get_by_role("status")).to_have_text("2 same")
+
+    url = urllib.parse.urljoin(broker.own_console, "/nats/dashboard/definitions")
+    one = {"kind": "stream", "config": "{}"}
+    for questions, status in [(json.dumps([one] * 200), 200), (json.dumps([one] * 201), 400), ("[]".ljust(2**19), 200), ("[]".ljust(2**19 + 1), 400), ("{", 400)]:
+        assert await asyncio.to_thread(status_of, url, questions) == status, len(questions)
+
+
+async def exported_and_imported(stage):
     broker = await stage.broker("east-1", CONFIG)
     shop, other = [await stage.client(broker, user=user, password="p") for user in ["admin", "other"]]
     await add_stream(shop, "ORDERS", "orders.>", max_msgs=2**63 - 1, max_age=365 * 86_400 * 10**9, metadata={"team": "é // a,]"})
@@ -218,6 +343,8 @@ async def of_definitions(stage):
         (export.replace(b'"consumers"', b'"consumer"'), 'unknown key "consumer"'),
         (b'[{"name": "A"}, {"name": "A"}]', "stream A twice"),
         (b'{"durable_name": "C"}', "without its stream"),
+        (b'{"streams": [{"name": "A"}],\n"streams": []}', 'Line 2 repeats the key "streams"'),
+        (b'{"name": "A", "Name": "B"}', 'both "name" and "Name"'),
     ]:
         await act(page, "Import", "Preview", {"file": file(content)}, fails=why)
     # As PowerShell saves it, after an edit.
@@ -277,9 +404,15 @@ async def of_more_definitions_than_a_page(stage):
     await asyncio.gather(*(add_stream(client, name, name, storage="memory") for name in names))
     await asyncio.gather(*(add_consumer(client, names[-1], name) for name in names))
     page = await logged_in(stage, broker, "admin", "streams")
-    streams = json.loads((await saved(page, act(page, "Export")))[1])["streams"]
+    _, export = await saved(page, act(page, "Export"))
+    streams = json.loads(export)["streams"]
     assert [one["config"]["name"] for one in streams] == names
     assert [one["durable_name"] for one in streams[-1]["consumers"]] == names
+    lengths = []
+    page.on("request", lambda request: lengths.append(len(request.url)))
+    dialog = await preview(page, export)
+    await expect(dialog.get_by_role("status")).to_have_text("520 same")
+    assert max(lengths) < 8000, "nginx would refuse it"
 
 
 async def of_an_offline_stream(stage):

@@ -1,0 +1,184 @@
+//! Says which keys of a configuration the server's reader refuses or passes over, and why.
+//!
+//! The reader's own texts are Go's, which clients expect, and some of them name no key. This file
+//! has no list of keys or types. It gives the reader each part of a configuration alone, and tries
+//! which other values the reader takes in that place.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use trunkline_base::json_errors;
+use trunkline_jetstream::json::{self, UnknownFields};
+
+/// Users do not read more about one definition.
+const SENTENCES_MAX: usize = 5;
+
+/// A step on the way from a configuration to one of its values.
+#[derive(Clone, Copy, Debug)]
+enum Step<'a> {
+    Key(&'a str),
+    Item(usize),
+}
+
+/// Reads a configuration as the API does. Sentences about the keys without effect come with it.
+///
+/// # Errors
+/// Sentences about the keys that are refused.
+pub(super) fn read<T: DeserializeOwned + Serialize>(
+    text: &str,
+    unknown: UnknownFields,
+) -> Result<(T, Vec<String>), String> {
+    let given = json_errors::decode(text.as_bytes())?;
+    let mut sentences = Vec::new();
+    let config = json::read::<T>(text.as_bytes(), unknown).map_err(|in_gos_words| {
+        find_refused::<T>(&given, &[], unknown, &mut sentences);
+        match sentences.is_empty() {
+            true => in_gos_words,
+            false => sentences.join(" "),
+        }
+    })?;
+    if unknown == UnknownFields::Ignore {
+        find_refused::<T>(&given, &[], UnknownFields::Refuse, &mut sentences);
+    }
+    let taken = serde_json::to_value(&config).unwrap_or_default();
+    find_repeated(&given, &taken, &[], &mut sentences);
+    sentences.truncate(SENTENCES_MAX);
+    Ok((config, sentences))
+}
+
+/// Adds a sentence for each of the smallest parts of `value` that the reader refuses.
+fn find_refused<T: DeserializeOwned>(
+    value: &Value,
+    path: &[Step<'_>],
+    unknown: UnknownFields,
+    sentences: &mut Vec<String>,
+) {
+    if sentences.len() >= SENTENCES_MAX || refusal::<T>(value, path, unknown).is_none() {
+        return;
+    }
+    let takes = |empty: Value| refusal::<T>(&empty, path, unknown).is_none();
+    match value {
+        Value::Object(object) if takes(json!({})) => {
+            for (key, part) in object {
+                find_refused::<T>(part, &then(path, Step::Key(key)), unknown, sentences);
+            }
+        }
+        Value::Array(items) if takes(json!([])) => {
+            for (index, part) in items.iter().enumerate() {
+                find_refused::<T>(part, &then(path, Step::Item(index)), unknown, sentences);
+            }
+        }
+        _ if refusal::<T>(value, path, UnknownFields::Ignore).is_none() => {
+            sentences.push(format!("The server knows no setting {}.", name_of(path)));
+        }
+        _ => {
+            let (name, given) = (name_of(path), value.to_string());
+            let wanted = wanted_at::<T>(path);
+            sentences.push(format!("{name} must be {wanted}, not {given:.100}."));
+        }
+    }
+}
+
+/// What the reader takes in a place.
+fn wanted_at<T: DeserializeOwned>(path: &[Step<'_>]) -> String {
+    let refusal = |sample: Value| refusal::<T>(&sample, path, UnknownFields::Ignore);
+    if refusal(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {
+        return "a whole number of nanoseconds, such as 30000000000 for 30 s".to_owned();
+    }
+    let samples = [
+        (json!(true), "true or false"),
+        (json!(i64::MIN), "a whole number"),
+        (json!(-1), "a whole number up to 2147483647"),
+        (json!(0), "a whole number from 0 on"),
+        (json!([]), "a list in [ ]"),
+        (json!({}), "an object in { }"),
+        (json!("?"), "a text in quotes"),
+        (
+            json!("2030-01-31T12:00:00Z"),
+            "a time such as \"2030-01-31T12:00:00Z\"",
+        ),
+    ];
+    let mut samples = samples.into_iter();
+    let fitting = samples.find_map(|(sample, words)| refusal(sample).is_none().then_some(words));
+    (fitting.map(str::to_owned))
+        .or_else(|| choices_at::<T>(path))
+        .unwrap_or_else(|| "another value".to_owned())
+}
+
+/// The values of an enum. serde's own reader lists them in its error, as in
+/// ``unknown variant `?`, expected `old` or `new` ``.
+fn choices_at<T: DeserializeOwned>(path: &[Step<'_>]) -> Option<String> {
+    // That reader knows the keys only in lower case.
+    let text = alone(&json!("?"), path).to_lowercase();
+    let error = serde_json::from_str::<T>(&text).err()?.to_string();
+    let (_, expected) = error.split_once("expected")?;
+    let names = expected.split('`').skip(1).step_by(2);
+    let names = names.filter(|name| !name.is_empty());
+    let quoted: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
+    let (last, others) = quoted.split_last()?;
+    Some(format!("{} or {last}", others.join(", ")))
+}
+
+/// Adds a sentence for each key that `given` has in several spellings. `taken` is what the reader
+/// has made of `given`.
+fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mut Vec<String>) {
+    for (index, item) in given.as_array().into_iter().flatten().enumerate() {
+        let path = then(path, Step::Item(index));
+        find_repeated(item, &taken[index], &path, sentences);
+    }
+    let mut spellings: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (key, _) in given.as_object().into_iter().flatten() {
+        let same = spellings.entry(key.to_ascii_lowercase()).or_default();
+        same.push(key);
+    }
+    for (name, keys) in &spellings {
+        let (path, value) = (then(path, Step::Key(name)), &taken[name]);
+        match keys[..] {
+            [key] if !value.is_null() => find_repeated(&given[key], value, &path, sentences),
+            // The keys of the metadata differ by their case, so the reader keeps them all.
+            [one, other, ..] if taken.get(one).is_none() || taken.get(other).is_none() => {
+                let (name, value) = (name_of(&path), value.to_string());
+                let value = if value == "null" { "none" } else { &value };
+                sentences.push(format!(
+                    "{name} is given both as \"{one:.100}\" and as \"{other:.100}\". \
+                     The server takes {value:.100}."
+                ));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Why the reader refuses a configuration that has nothing but this value.
+fn refusal<T: DeserializeOwned>(
+    value: &Value,
+    path: &[Step<'_>],
+    unknown: UnknownFields,
+) -> Option<String> {
+    json::read::<T>(alone(value, path).as_bytes(), unknown).err()
+}
+
+/// The JSON of a configuration that has nothing but this value.
+fn alone(value: &Value, path: &[Step<'_>]) -> String {
+    let wrap = |inner: String, step: &Step<'_>| match step {
+        Step::Key(key) => format!("{{{}:{inner}}}", Value::from(*key)),
+        Step::Item(_) => format!("[{inner}]"),
+    };
+    path.iter().rev().fold(value.to_string(), wrap)
+}
+
+fn then<'a>(path: &[Step<'a>], step: Step<'a>) -> Vec<Step<'a>> {
+    [path, &[step]].concat()
+}
+
+/// A path as in `sources[0].name`.
+fn name_of(path: &[Step<'_>]) -> String {
+    let written = |step: &Step<'_>| match step {
+        Step::Key(key) => format!(".{key:.100}"),
+        Step::Item(index) => format!("[{index}]"),
+    };
+    let name: String = path.iter().map(written).collect();
+    let name = name.strip_prefix('.');
+    name.unwrap_or("The configuration").to_owned()
+}

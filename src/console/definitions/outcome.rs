@@ -1,0 +1,128 @@
+//! The configuration that the server would store, by the defaults and checks of the JetStream API.
+//!
+//! Some defaults depend on limits or on other streams, which this page must not reveal. Where a
+//! definition leaves such a setting out, an update keeps the existing value, and a new stream or
+//! consumer leaves it open. The page saves the result, so the server stores what the preview shows.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use trunkline_jetstream::config::extensions::{Metadata, OF_CONSUMERS, OF_STREAMS};
+use trunkline_jetstream::config::{
+    self as streams, AccountLimits, ConsumerLimits, ServerLimits, StreamConfig,
+};
+use trunkline_jetstream::consumer::config::{self as consumers, ConsumerConfig, Surroundings};
+use trunkline_jetstream::errors::ApiError;
+use trunkline_jetstream::json::Nanos;
+
+/// The configuration of a stream or of a consumer.
+pub(super) trait Definition: DeserializeOwned + Serialize {
+    /// What the server would store in place of `existing`. `limits` are those of a consumer's
+    /// stream.
+    fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError>;
+
+    /// A sentence about metadata that probably does not do what was meant.
+    fn warning(&self) -> Option<String>;
+
+    /// As JSON, without what the server adds, and without a pause, which is a state.
+    fn settings(&self) -> Value;
+}
+
+impl Definition for StreamConfig {
+    fn stored(&self, existing: Option<&Self>, _: ConsumerLimits) -> Result<Self, ApiError> {
+        let (account, server) = (AccountLimits::default(), ServerLimits::default());
+        let mut config = streams::check(self.clone(), &account, &server)?;
+        if self.duplicate_window == Nanos::ZERO {
+            let kept = existing.map_or(Nanos::ZERO, |it| it.duplicate_window);
+            config.duplicate_window = match config.max_age {
+                Nanos::ZERO => kept,
+                age => kept.min(age),
+            };
+        }
+        let Some(existing) = existing else {
+            return streams::check_switches(None, &config).map(|()| config);
+        };
+        // A mirror takes this from an origin in its account.
+        if (config.mirror.as_ref()).is_some_and(|origin| origin.external.is_none()) {
+            config.mirror_direct = existing.mirror_direct;
+        }
+        streams::update(existing, config)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let text = OF_STREAMS.warning(&users_part(&self.metadata))?;
+        Some(sentence(&text))
+    }
+
+    fn settings(&self) -> Value {
+        let own = StreamConfig {
+            metadata: users_part(&self.metadata),
+            ..self.clone()
+        };
+        serde_json::to_value(own).unwrap_or_default()
+    }
+}
+
+impl Definition for ConsumerConfig {
+    fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError> {
+        let mut config = self.clone();
+        if config.name.is_empty() {
+            config.name.clone_from(&config.durable);
+        }
+        let mut stream = StreamConfig {
+            consumer_limits: limits,
+            num_replicas: config.num_replicas,
+            ..StreamConfig::default()
+        };
+        let account = AccountLimits::default();
+        consumers::fill_in(&mut config, &around(&stream, &account), false)?;
+        if self.max_ack_pending == 0 {
+            config.max_ack_pending = existing.map_or(0, |it| it.max_ack_pending);
+        }
+        if self.max_batch == 0 {
+            config.max_batch = existing.map_or(0, |it| it.max_batch);
+        }
+        // The same import may change the stream first, so its limits must refuse nothing here.
+        stream.consumer_limits = ConsumerLimits::default();
+        consumers::check(&config, &around(&stream, &account))?;
+        if let Some(existing) = existing {
+            consumers::update(existing, &config, false)?;
+        }
+        Ok(config)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let text = OF_CONSUMERS.warning(&users_part(&self.metadata))?;
+        Some(sentence(&text))
+    }
+
+    fn settings(&self) -> Value {
+        let own = ConsumerConfig {
+            metadata: users_part(&self.metadata),
+            pause_until: None,
+            ..self.clone()
+        };
+        serde_json::to_value(own).unwrap_or_default()
+    }
+}
+
+fn around<'a>(stream: &'a StreamConfig, account: &'a AccountLimits) -> Surroundings<'a> {
+    Surroundings {
+        stream,
+        account,
+        max_ack_pending: 0,
+        max_request_batch: 0,
+    }
+}
+
+fn users_part(metadata: &Metadata) -> Metadata {
+    let mut own = metadata.clone();
+    own.retain(|key, _| !key.starts_with("_nats."));
+    own
+}
+
+/// The server's warnings lack their subject, and may end in a question.
+fn sentence(warning: &str) -> String {
+    let end = if warning.ends_with('?') { "" } else { "." };
+    format!("It {warning}{end}")
+}
