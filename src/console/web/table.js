@@ -12,6 +12,8 @@ import { needsLogin, useList } from "./polling.js";
 
 const PAGE_ROWS = 50;
 const TYPING_MS = 250;
+/** A column makes room for a word of so many letters. A longer one may break. */
+const WHOLE_WORD_MAX = 18;
 /** The orders in which the lowest value comes first. */
 const ASCENDING = ["name", "cid"];
 /** The fields that tell the rows of a table apart. A row has some of them. */
@@ -53,6 +55,16 @@ export function Pending({ answer }) {
   return answer.data ? null : html`<p class="quiet">Loading…</p>`;
 }
 
+/** The text of a view, without that of its components. @type {(view: any) => string} */
+const textOf = view => typeof view === "string" ? view : Array.isArray(view) ? view.map(textOf).join(" ") : view?.props ? textOf(view.props.children) : "";
+
+/** @type {(column: Column, row: Row) => View} */
+function cellOf({ title, kind, cell }, row) {
+  const view = cell(row);
+  const fits = () => textOf(view).split(" ").every(word => word.length <= WHOLE_WORD_MAX);
+  return html`<td class=${kind ?? (fits() ? "whole-words" : "long-words")} data-title=${title}>${view}</td>`;
+}
+
 /** @type {(props: {columns: Column[], rows: Row[], order?: {sort: string, reverse: boolean}}) => View} */
 export function Table({ columns, rows, order }) {
   /** @type {(column: Column) => View} */
@@ -68,7 +80,7 @@ export function Table({ columns, rows, order }) {
   return rows.length > 0 && html`<table>
     <thead><tr>${columns.map(heading)}</tr></thead>
     <tbody>${rows.map(row => html`<tr key=${keyOf(row)}>
-      ${columns.map(column => html`<td class=${column.kind} data-title=${column.title}>${column.cell(row)}</td>`)}
+      ${columns.map(column => cellOf(column, row))}
     </tr>`)}</tbody>
   </table>`;
 }
