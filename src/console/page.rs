@@ -20,13 +20,14 @@ macro_rules! files {
 
 /// The files of the page, by their type.
 pub(super) const FILES: &[Route] = files! {
-    CSS: "style.css" "vendor/charts.css";
+    CSS: "pictures.css" "style.css" "vendor/charts.css";
     JAVASCRIPT: "accounts.js" "address.js" "charts.js" "chunks.js" "connections.js" "consumers.js"
         "definitions-export.js" "definitions-file.js" "definitions-import.js" "definitions.js"
-        "dialogs.js" "files.js" "find.js" "first-programs.js" "first-steps.js" "format.js"
-        "jetstream.js" "keys.js" "letters.js" "live.js" "login.js" "losses.js" "messages.js"
-        "objects.js" "overview.js" "page.js" "payload.js" "polling.js" "scan.js" "server.js"
-        "stores.js" "streams.js" "table.js" "topology.js" "trace-events.js" "trace-stream.js"
+        "dialogs.js" "files.js" "find.js" "first-programs.js" "first-steps.js" "flow.js"
+        "format.js" "jetstream.js" "keys.js" "letters.js" "live.js" "login.js" "losses.js"
+        "messages.js" "objects.js" "overview.js" "page.js" "pairs.js" "payload.js" "picture.js"
+        "polling.js" "scan.js" "server.js" "stores.js" "streams.js" "table.js" "topology.js"
+        "topology-details.js" "topology-picture.js" "trace-events.js" "trace-stream.js"
         "trace.js" "units.js" "vendor/charts.js" "vendor/nats.js" "vendor/sha256.js"
         "vendor/views.js";
     TEXT: "vendor/LICENSES.txt";

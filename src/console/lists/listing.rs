@@ -17,7 +17,13 @@ pub(super) enum List {
     Troubles,
     Servers,
     Links,
+    /// The links between two servers as one row.
+    Pairs,
     Streams,
+    /// The streams that mirror or source one stream.
+    Copies,
+    /// The consumers of one stream as one row.
+    Flow,
     Stores,
     Consumers,
     /// Those that deliver to a client with the subscriptions in `inboxes`.
@@ -39,7 +45,10 @@ const LISTS: &[(&str, List, &[&str])] = &[
         List::Links,
         &["name", "pending", "in_msgs", "out_msgs", "dropped"],
     ),
+    ("pairs", List::Pairs, &["trouble"]),
     ("streams", List::Streams, OF_STREAMS),
+    ("copies", List::Copies, &["trouble"]),
+    ("flow", List::Flow, &["name"]),
     ("stores", List::Stores, OF_STREAMS),
     ("consumers", List::Consumers, OF_CONSUMERS),
     ("consumers_of_client", List::ConsumersOfClient, OF_CONSUMERS),

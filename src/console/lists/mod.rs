@@ -10,9 +10,14 @@
 //! |---|---|
 //! | `listing` | the order of rows, parts, and their merge |
 //! | `parts` | this server's part of each list |
+//! | `pairs` | its links, added up for each other server |
+//! | `flow`, `copies` | what reads from one stream: its consumers in sum, its mirrors and sources |
 //! | `peers` | the parts of the other servers |
 
+mod copies;
+mod flow;
 mod listing;
+mod pairs;
 mod parts;
 mod peers;
 

@@ -4,6 +4,7 @@
 //! stream or a consumer has its whole state and configuration, as they are now.
 
 use super::listing::{List, Part, Wanted, largest_first};
+use super::{copies, flow, pairs};
 use crate::summaries::edges::Link;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -12,6 +13,7 @@ use trunkline_jetstream::cluster::report::StrandedReport;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::uptime;
 use trunkline_monitor::pages::connz;
+use trunkline_monitor::pages::gatewayz::cluster_of;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Refusal;
 use trunkline_monitor::troubles::census::{self, Census, Urgency};
@@ -30,7 +32,8 @@ pub(super) async fn own(
     }
     match wanted.list {
         List::Servers => return server(context, query).await,
-        List::Links => return links(context, wanted).await,
+        List::Links => return links(context, wanted, query).await,
+        List::Pairs => return pairs::part(context, wanted).await,
         List::Connections | List::ClientsOfConsumer => {
             return connections(context, wanted, query).await;
         }
@@ -46,6 +49,8 @@ pub(super) async fn own(
         List::Troubles => troubles(rules::find(context, &census).await?, wanted, query)?,
         List::Consumers => consumers(&census, wanted, query, |_| true),
         List::ConsumersOfClient => consumers_of_client(context, &census, wanted, query).await?,
+        List::Copies => copies::part(context, &census, wanted, query).await?,
+        List::Flow => flow::part(&census, wanted, query),
         List::Letters => letters(&census, wanted, query),
         List::Accounts => accounts(context, &census, wanted).await?,
         _ => streams(context, &census, wanted, query).await?,
@@ -129,7 +134,7 @@ fn chooses(query: &Query, argument: &str, name: &str) -> bool {
 }
 
 /// The figure by which the worst comes first, and among equals the largest.
-fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
+pub(super) fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
     let rank = match trouble.map(|trouble| trouble.level) {
         Some(Level::Critical) => 2,
         Some(Level::Warning) => 1,
@@ -359,16 +364,17 @@ async fn connections(
     })
 }
 
-async fn links(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusal> {
+/// `kind`, `peer` and `cluster` choose the links of one pair.
+async fn links(context: &MonitorContext, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
     let own = &context.server_state.info.server_name;
-    let all = [
-        context.links().await?,
-        context.gateways().await?,
-        context.leafs().await?,
-    ];
+    let all = pairs::all_links(context).await?;
     let keyed: Vec<_> = all
         .iter()
-        .flatten()
+        .filter(|link| {
+            chooses(query, "kind", pairs::kind_of(link))
+                && chooses(query, "peer", &link.facts.server_name)
+                && chooses(query, "cluster", cluster_of(link))
+        })
         .map(|link| {
             let facts = &link.facts;
             (

@@ -5,6 +5,7 @@ import { href, streamLink } from "./address.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
 import { Export, Import } from "./definitions.js";
 import { Ask, Editor, Field } from "./dialogs.js";
+import { Flow } from "./flow.js";
 import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
@@ -163,6 +164,7 @@ export function Stream({ place }) {
       <${Table} columns=${ORIGINS} rows=${origins} />
       <${Table} columns=${REPLICAS} rows=${replicas} />
     </section>
+    <${Flow} stream=${row} />
     ${session && !isFilling && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
     <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}

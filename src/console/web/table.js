@@ -92,6 +92,24 @@ export const Pager = ({ offset, size, total, go }) => (total > size || offset > 
   <button type="button" disabled=${offset + size >= total} onClick=${() => go(offset + size)}>Next</button>
 </div>`;
 
+/** A field whose text is an argument of the address. @type {(props: {label: string, argument: string, place: Place}) => View} */
+export function Search({ label, argument, place }) {
+  const typing = useRef(0);
+  /** @type {(event: {target: HTMLInputElement}) => void} */
+  function search({ target }) {
+    clearTimeout(typing.current);
+    typing.current = window.setTimeout(() => {
+      typing.current = 0;
+      if (target.isConnected) change({ [argument]: target.value, offset: 0 });
+    }, TYPING_MS);
+  }
+  /** What the operator is typing is not overwritten. @type {(input: HTMLInputElement | null) => void} */
+  const fill = input => {
+    if (input && !typing.current && input !== document.activeElement) input.value = place[argument] ?? "";
+  };
+  return html`<input type="search" aria-label=${label} placeholder=${label} aria-keyshortcuts="/" spellcheck="false" ref=${fill} onInput=${search} />`;
+}
+
 /**
  * A list whose search, order and page are in the address. `only` chooses its rows.
  * @type {(props: {of: string, title: string, columns: Column[], sort: string, place: Place, only?: Row, tools?: View, empty: string}) => View}
@@ -100,26 +118,13 @@ export function List({ of, title, columns, sort, place, only = {}, tools, empty 
   const order = { sort: place.sort ?? sort, reverse: Boolean(place.reverse) };
   const offset = Number(place.offset) || 0;
   const answer = useList(of, { ...only, ...order, search: place.search, offset, limit: PAGE_ROWS });
-  const typing = useRef(0);
-  /** @type {(event: {target: HTMLInputElement}) => void} */
-  function search({ target }) {
-    clearTimeout(typing.current);
-    typing.current = window.setTimeout(() => {
-      typing.current = 0;
-      if (target.isConnected) change({ search: target.value, offset: 0 });
-    }, TYPING_MS);
-  }
-  /** What the operator is typing is not overwritten. @type {(input: HTMLInputElement | null) => void} */
-  const fill = input => {
-    if (input && !typing.current && input !== document.activeElement) input.value = place.search ?? "";
-  };
   /** @type {(event: {target: HTMLSelectElement}) => void} */
   const choose = ({ target }) => change({ sort: target.value, reverse: false, offset: 0 });
   const { rows = [], total = 0, age = 0, silent = 0 } = answer.data ?? {};
   return html`<section aria-label=${title}>
     <div class="row">
       <h2>${title} ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
-      <input type="search" aria-label="Search" placeholder="Search" aria-keyshortcuts="/" spellcheck="false" ref=${fill} onInput=${search} />
+      <${Search} label="Search" argument="search" place=${place} />
       <label class="narrow-only">Sort <select value=${order.sort} onChange=${choose}>
         ${columns.filter(column => column.sort).map(column => html`<option value=${column.sort}>${column.title}</option>`)}
       </select></label>

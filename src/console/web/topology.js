@@ -1,12 +1,16 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
-import { html } from "./vendor/views.js";
-import { bytes, count, endpoint, noAnswer, percent, plain, span, time } from "./format.js";
-import { ACCOUNT, FIGURES, figureOf, TroubleList } from "./overview.js";
+import { html, useState } from "./vendor/views.js";
+import { bytes, count, noAnswer, percent, plain, some, time } from "./format.js";
+import { FIGURES, figureOf, TroubleList } from "./overview.js";
+import { PAIRS_MAX, usePairs } from "./pairs.js";
 import { useList } from "./polling.js";
-import { List, Measure, number, Pending, Table, text } from "./table.js";
+import { List, Measure, Pending, Search, Table, text } from "./table.js";
+import { Details, LINKS } from "./topology-details.js";
+import { TopologyPicture } from "./topology-picture.js";
 
 /** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./address.js").Place} Place */
 /** @typedef {import("./table.js").Column} Column */
 /** @typedef {import("./vendor/views.js").View} View */
 
@@ -45,20 +49,6 @@ const SERVERS = [
   store("Memory store", "memory"),
 ];
 
-/** @type {Column[]} */
-const LINKS = [
-  { title: "Link", sort: "name", cell: link => plain(`${link.server} → ${link.name}`) },
-  { title: "Kind", kind: "short", cell: link => link.kind },
-  text("Cluster", "cluster"),
-  ACCOUNT,
-  { title: "Address", kind: "short", cell: endpoint },
-  { title: "RTT", kind: "number", cell: link => span(link.rtt_us / 1e6) },
-  number("Pending", "pending", bytes),
-  number("Messages in", "in_msgs"),
-  number("Messages out", "out_msgs"),
-  number("Dropped", "dropped"),
-];
-
 /** The servers that are missed, those that are silent, and those that answer. @type {(answering: Row[], silent: string[], troubles: Row[]) => Row[]} */
 function serversOf(answering, silent, troubles) {
   const ofKind = (/** @type {string} */ kind) => troubles.filter(trouble => trouble.kind === kind && trouble.server);
@@ -72,18 +62,49 @@ function serversOf(answering, silent, troubles) {
   return [...down.map(trouble => ({ name: trouble.server, missing: trouble })), ...late.map(name => ({ name, isSilent: true })), ...rows];
 }
 
-/** @type {(props: {place: import("./address.js").Place}) => View} */
+/** The picture, with its search and its dialog. @type {(props: {servers: Row[], place: Place}) => View} */
+function Drawing({ servers, place }) {
+  const { answer, pairs } = usePairs();
+  const search = (place.leaf ?? "").trim().toLowerCase();
+  const leaves = pairs.filter(pair => pair.kind === "leaf");
+  const found = pairs.filter(({ kind, name, cluster }) => kind !== "leaf" || `${name} ${cluster}`.toLowerCase().includes(search));
+  return html`<section aria-label="Topology">
+    <div class="row">
+      <h2>Topology</h2>
+      ${(leaves.length > 0 || search) && html`<${Search} label="Find a leaf node" argument="leaf" place=${place} />
+        <span class="quiet" role="status">${search && `${leaves.length - pairs.length + found.length} of `}${some(leaves.length, "leaf node")}</span>`}
+    </div>
+    <${Pending} answer=${answer} />
+    ${answer.data?.total > PAIRS_MAX && html`<p class="warning">${some(answer.data?.total - PAIRS_MAX, "leaf node")} did not fit into the picture. The list of all links has them.</p>`}
+    ${answer.data && servers.length > 0 && html`<${TopologyPicture} servers=${servers} pairs=${found} isSearched=${Boolean(search)} />`}
+    ${pairs.length > 0 && html`<p class="quiet legend">A line has the messages per second in both directions. Choose a box, or the figure on a route, to see its links.</p>`}
+    ${answer.data && place.show && html`<${Details} choice=${place} pairs=${found} />`}
+  </section>`;
+}
+
+/** The list is asked for only while it shows. @type {(props: {place: Place}) => View} */
+function AllLinks({ place }) {
+  const [isOpen, setOpen] = useState(Boolean(place.search || place.sort || place.offset));
+  return html`<details open=${isOpen} onToggle=${(/** @type {{target: HTMLDetailsElement}} */ { target }) => setOpen(target.open)}>
+    <summary>All links as a list</summary>
+    ${isOpen && html`<${List} of="links" title="Links" columns=${LINKS} sort="name" place=${place} empty="There are no routes, leaf nodes or gateways." />`}
+  </details>`;
+}
+
+/** @type {(props: {place: Place}) => View} */
 export function Topology({ place }) {
   const servers = useList("servers", { history: 10, limit: 1000 });
   /** @type {Row[]} */
   const troubles = useList("troubles", { of_servers: true, limit: 1000 }).data?.rows ?? [];
+  const rows = serversOf(servers.data?.rows ?? [], servers.data?.silent_servers ?? [], troubles);
   return html`
+    <${Drawing} servers=${servers.data ? rows : []} place=${place} />
     <section aria-label="Servers">
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
       <${TroubleList} troubles=${troubles} />
       ${servers.data?.silent > 0 && html`<p class="warning">${noAnswer(servers.data ?? {})}.</p>`}
-      <${Table} columns=${SERVERS} rows=${serversOf(servers.data?.rows ?? [], servers.data?.silent_servers ?? [], troubles)} />
+      <${Table} columns=${SERVERS} rows=${rows} />
     </section>
-    <${List} of="links" title="Links" columns=${LINKS} sort="name" place=${place} empty="There are no routes, leaf nodes or gateways." />`;
+    <${AllLinks} place=${place} />`;
 }

@@ -9,6 +9,7 @@ import actions
 import causes
 import finding
 import first_steps
+import pictures
 import transfers
 import troubles
 from playwright.async_api import async_playwright
@@ -24,6 +25,8 @@ ROWS = [
     [transfers.of_a_keys_history, transfers.of_objects, transfers.of_uploads_that_fail, transfers.of_an_offline_stream],
     [transfers.of_definitions, transfers.of_more_definitions_than_a_page, actions.while_a_server_is_late, first_steps.with_a_login_that_is_late],
     [finding.traces_on_one_server, finding.traces_over_links, finding.in_a_stream, finding.formatted_json],
+    [pictures.picture_of_the_topology, pictures.picture_of_seven_servers, pictures.picture_of_500_leaf_nodes, pictures.picture_of_more_pairs_than_fit],
+    [pictures.picture_of_a_flow, pictures.picture_of_1000_consumers, pictures.of_whole_names_and_placeholders],
 ]
 
 

@@ -1,0 +1,134 @@
+//! This server's links, added up for each server at their other end, and the configured links that
+//! are down. The picture of the topology is drawn from these *pairs*.
+
+use super::listing::{Part, Wanted};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::dials;
+use trunkline_monitor::pages::gatewayz::cluster_of;
+use trunkline_monitor::reply::Refusal;
+use trunkline_routing::links::LinkKind;
+use trunkline_shards::session::route::RouteRecord;
+
+/// The order of the rows. A list that is cut off lacks only the last: leaf nodes that are fine.
+#[derive(Clone, Copy, Debug)]
+enum Place {
+    Backbone,
+    Down,
+    StrainedLeaf,
+    Leaf,
+}
+
+/// The sum of the links to one server.
+#[derive(Debug, Default, Serialize)]
+struct Pair<'a> {
+    kind: &'static str,
+    name: &'a str,
+    cluster: &'a str,
+    links: usize,
+    /// Of the slowest link.
+    rtt_us: u128,
+    /// Of the fullest link, because the limit applies to each link.
+    pending: usize,
+    in_msgs: u64,
+    in_bytes: u64,
+    out_msgs: u64,
+    out_bytes: u64,
+    dropped: u64,
+}
+
+impl Pair<'_> {
+    fn add(&mut self, link: &RouteRecord) {
+        self.links += 1;
+        self.rtt_us = self.rtt_us.max(link.facts.round_trip.as_micros());
+        self.pending = self.pending.max(link.pending);
+        self.in_msgs += link.received.messages;
+        self.in_bytes += link.received.bytes;
+        self.out_msgs += link.sent.messages;
+        self.out_bytes += link.sent.bytes;
+        self.dropped += link.dropped;
+    }
+
+    fn place(&self) -> Place {
+        match self.kind {
+            "leaf" if self.pending > 0 || self.dropped > 0 => Place::StrainedLeaf,
+            "leaf" => Place::Leaf,
+            _ => Place::Backbone,
+        }
+    }
+}
+
+/// What the other end of a link is. Both directions of a gateway are one kind.
+pub(super) fn kind_of(link: &RouteRecord) -> &'static str {
+    match link.facts.kind() {
+        LinkKind::Route => "route",
+        LinkKind::Spoke => "leaf",
+        LinkKind::Hub => "hub",
+        LinkKind::GatewayIn | LinkKind::GatewayOut => "gateway",
+    }
+}
+
+/// The routes, gateways and leaf node links of this server.
+pub(super) async fn all_links(context: &MonitorContext) -> Result<Vec<RouteRecord>, Refusal> {
+    let mut all = context.links().await?;
+    all.extend(context.gateways().await?);
+    all.extend(context.leafs().await?);
+    Ok(all)
+}
+
+/// Each row has this server's clock in `at_ms`, so that two answers give a rate.
+pub(super) async fn part(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusal> {
+    let links = all_links(context).await?;
+    let at_ms = context.clock().nanos() / 1_000_000;
+    let mut pairs: BTreeMap<[&str; 3], Pair<'_>> = BTreeMap::new();
+    for link in &links {
+        let (kind, name, cluster) = (kind_of(link), &*link.facts.server_name, cluster_of(link));
+        let new = || Pair {
+            kind,
+            name,
+            cluster,
+            ..Pair::default()
+        };
+        let pair = pairs.entry([name, cluster, kind]).or_insert_with(new);
+        pair.add(link);
+    }
+    let up = pairs
+        .iter()
+        .map(|(names, pair)| (pair.place(), names.join(" "), json!(pair)));
+    let down = down(context).into_iter().enumerate();
+    let down = down.map(|(index, row)| (Place::Down, format!("{index:06}"), row));
+    let info = &context.server_state.info;
+    let all: Vec<(Place, String, Value)> = up
+        .chain(down)
+        .map(|(place, key, row)| (place, format!("{key} {}", info.server_id), row))
+        .collect();
+    let rows = all
+        .iter()
+        .map(|(place, key, row)| (*place as u64, &**key, row));
+    Ok(wanted.part(rows, |row| {
+        let mut row = row.clone();
+        row["server"] = json!(info.server_name);
+        row["at_ms"] = json!(at_ms);
+        row
+    }))
+}
+
+/// The links that this server dials in vain. A route to a server that has left has its `name`.
+fn down(context: &MonitorContext) -> Vec<Value> {
+    let faults = context.server_state.mesh.route_faults.iter();
+    let routes = faults.filter(|one| !one.is_namesake).map(|one| {
+        let dial = json!({"name": one.departed, "urls": [one.address], "error": one.reason});
+        json!({"kind": "route", "down": dial})
+    });
+    let edges = [
+        ("gateway", dials::gateways(context)),
+        ("hub", dials::remotes(context)),
+    ];
+    let edges = edges.into_iter().flat_map(|(kind, dials)| {
+        let down = dials.into_iter().filter(|dial| !dial.is_up);
+        down.map(move |dial| json!({"kind": kind, "down": dial}))
+    });
+    routes.chain(edges).collect()
+}
