@@ -76,6 +76,10 @@ impl Deployment {
         }
     }
 
+    pub(crate) fn has_announced_key(&self) -> Result<bool, Error> {
+        Ok(!self.names(KEYS, names::number)?.is_empty())
+    }
+
     pub fn streams(&self) -> Result<Vec<u64>, Error> {
         let folders = self.bucket.folders(&self.whole_name(STREAMS))?;
         Ok(folders.iter().filter_map(|it| names::number(it)).collect())

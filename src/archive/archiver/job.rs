@@ -53,6 +53,8 @@ pub(super) struct ClaimCheck {
     pub(super) own: Option<Claim>,
     pub(super) renews: bool,
     pub(super) is_forked: bool,
+    /// The id of the key is gone with the claim, which `resolve` would have left.
+    pub(super) is_emptied: bool,
 }
 
 impl Job {
@@ -120,6 +122,7 @@ impl ClaimCheck {
         let mut all = claims::list(context.deployment)?;
         self.own.take_if(|own| !all.contains(own));
         let Some(own) = &mut self.own else {
+            self.is_emptied = !context.deployment.has_announced_key()?;
             return Ok(());
         };
         // A copy that has just started continues the row, until the original makes its next claim.

@@ -234,7 +234,7 @@ impl Archiver {
             return Some(Work::CheckClaims(ClaimCheck {
                 own: Some(claim),
                 renews: self.claim_at <= now,
-                is_forked: false,
+                ..ClaimCheck::default()
             }));
         }
         if self.collect_at <= now {
@@ -278,6 +278,11 @@ impl Archiver {
 
     fn finish_check(&mut self, deployment: Option<Arc<Deployment>>, check: &ClaimCheck, now: Now) {
         self.opened = deployment.zip(check.own);
+        if check.is_emptied {
+            let text = "its objects were deleted from the bucket, and its earlier points are lost";
+            self.log(Level::Error, format!("is not whole: {text}"));
+            self.troubles.damaged = Some(text.to_owned());
+        }
         if self.opened.is_none() {
             self.log(
                 Level::Warn,

@@ -105,6 +105,7 @@ fn a_started_copy_is_a_trouble_until_it_is_resolved() {
     world.resolve();
     world.catch_up();
     assert!(!world.server.archiver.troubles.is_forked);
+    assert_eq!(world.server.archiver.troubles.damaged, None);
 }
 
 #[test]
@@ -135,6 +136,8 @@ fn an_emptied_bucket_is_filled_again() {
     let mut world = busy_world();
     world.bucket.state().objects.clear();
     world.catch_up();
+    let damage = world.server.archiver.troubles.damaged.as_deref();
+    assert!(damage.is_some_and(|text| text.contains("were deleted")));
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub(super) fn export(
         [] => {
             report(deployment, &reader.faults)?;
             return Err(format!(
-                "the archive has no stream {wanted:?} at that time. `archive list` shows the streams, and --at reaches a deleted one"
+                "the archive has no point of a stream {wanted:?}. `archive list` shows the names and periods of the streams. A deleted one needs --at with a time in its period"
             ));
         }
         _ => {

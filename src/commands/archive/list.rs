@@ -91,6 +91,9 @@ pub(super) fn show_fork<'a>(claims: impl Iterator<Item = &'a Claim>) {
         ));
     }
     show_line(
+        "Without --discard, each stream gets its newest point, whichever copy has written it.",
+    );
+    show_line(
         "--discard WRITER leaves out the points of a copy, and `archive resolve` ends the fork.",
     );
 }

@@ -1,11 +1,15 @@
-//! Tries the bucket of the archive: writes, reads, lists and deletes one object below its prefix.
+//! Tries the bucket of the archive: writes, reads, lists and deletes one object below its prefix,
+//! and compares the key with that of the archive which is there.
 
 use crate::migrate::configure;
 use crate::output::show_line;
+use std::sync::Arc;
 use trunkline_archive::Bucket;
+use trunkline_archive::deployment::Deployment;
 use trunkline_archive::format::keys::random;
 use trunkline_configuration::config::Identity;
 use trunkline_configuration::config::archive::Archive;
+use trunkline_configuration::model::Secret;
 use trunkline_os::clock::Clock;
 use trunkline_runtime::probe::Finding;
 use trunkline_server::archive::bucket_of;
@@ -26,7 +30,10 @@ pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
         bucket_of(&options).transpose()?,
         options.jetstream?.archive?,
     );
-    let result = bucket.and_then(|it| try_bucket(&it, &archive));
+    let result = bucket.and_then(|bucket| {
+        let found = try_bucket(&bucket, &archive)?;
+        try_key(Arc::new(bucket), &archive).map(|()| found)
+    });
     let remedy = result
         .is_err()
         .then(|| format!("Check {config}, and the bucket that it names"));
@@ -55,4 +62,16 @@ fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
             options.url()
         )),
     }
+}
+
+/// Fails if the bucket has deployments, and the key opens none of them.
+fn try_key(bucket: Arc<dyn Bucket>, options: &Archive) -> Result<(), String> {
+    let (key, mut result) = (options.key.as_ref().map(Secret::expose), Ok(()));
+    for id in Deployment::all(&*bucket)? {
+        match Deployment::open(Arc::clone(&bucket), id, key) {
+            Ok(_) => return Ok(()),
+            Err(why) => result = Err(why.into()),
+        }
+    }
+    result
 }

@@ -52,6 +52,10 @@ fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
     }
     await_point(&mut client, "S");
     archive.expect("archive export S out", 0, "messages: 3");
+    archive.expect("doctor", 0, "written, read, listed and deleted");
+    let other_key = Archive::at(mock.address, "key: secret-of-another-archive");
+    other_key.expect("doctor", 1, "encrypted with another key");
+    Archive::at(mock.address, "").expect("doctor", 1, "no key is configured");
 }
 
 #[test]
@@ -89,12 +93,12 @@ fn credentials_come_from_the_named_source_alone() {
                 of_bucket.iter().filter(is_signed).count(),
                 state.objects.len()
             ),
-            (4, 0),
+            (5, 0),
             "{of_bucket:?}"
         );
         assert_eq!(
             others.iter().filter(|it| it.contains("proof")).count(),
-            4 * requests,
+            5 * requests,
             "{others:?}"
         );
     }
