@@ -8,6 +8,7 @@ import { Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
+import { hintsFor } from "./losses.js";
 import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Facts, List, number, Pending, Table, text } from "./table.js";
@@ -78,7 +79,7 @@ function save(session, stream, action, config) {
 
 /** @type {(props: {session: Session, stream: Row}) => View} */
 export const NewConsumer = ({ session, stream }) => html`<${Editor} label="New consumer" title="New consumer of ${plain(stream.name)}"
-  settings=${SETTINGS} config=${{ ack_policy: "explicit", deliver_policy: "all" }}
+  settings=${SETTINGS} config=${{ ack_policy: "explicit", deliver_policy: "all" }} lossOf=${hintsFor("consumer")}
   save=${(/** @type {Row} */ config) => save(session, stream, "create", config)} />`;
 
 /** @type {(props: {place: Place}) => View} */
@@ -168,7 +169,7 @@ function Actions({ session, stream, info }) {
   const remove = () => changeStream(session, stream, `CONSUMER.DELETE.${names}`)
     .then(() => location.assign(href("stream", { acc: stream.account, stream: stream.name })));
   return html`
-    <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config}
+    <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config} lossOf=${hintsFor("consumer")}
       latest=${async () => (await changeStream(session, stream, `CONSUMER.INFO.${names}`)).config}
       note=${info.config.backoff && "Its backoff, in All settings, comes before the wait for an ack."}
       save=${(/** @type {Row} */ config) => save(session, stream, "update", config)} />

@@ -47,3 +47,9 @@ export async function lossOf(session, info, edited) {
   if (!config) throw new Error(error);
   return [await lossBy(session, info, config), ...hints, ...shortDurations(config)].filter(Boolean).join(" ");
 }
+
+/** Only the hints, for a consumer or a new stream. The server names its own refusals when it is saved. @type {(kind: "stream" | "consumer") => (edited: Row) => Promise<string>} */
+export const hintsFor = kind => async edited => {
+  const [{ config, hints }] = await readingsOf([{ kind, config: edited }]);
+  return [...hints, ...shortDurations(config ?? {})].join(" ");
+};

@@ -9,7 +9,7 @@ import { Flow } from "./flow.js";
 import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
-import { lossOf } from "./losses.js";
+import { hintsFor, lossOf } from "./losses.js";
 import { Messages } from "./messages.js";
 import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
@@ -77,7 +77,7 @@ const SETTINGS = [
 export function Streams({ place }) {
   const session = useSessionIn(place.acc);
   const tools = session && html`<${Export} session=${session} /><${Import} session=${session} />
-    <${Editor} label="New stream" title="New stream" settings=${SETTINGS}
+    <${Editor} label="New stream" title="New stream" settings=${SETTINGS} lossOf=${hintsFor("stream")}
     config=${{ retention: "limits", storage: "file", num_replicas: 1, discard: "old" }}
     save=${(/** @type {Row} */ config) => api(session, `STREAM.CREATE.${checkedName(config.name)}`, config)} />`;
   return html`<${List} of="streams" title="Streams" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools} empty="There are no streams." />`;

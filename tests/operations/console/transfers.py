@@ -265,6 +265,7 @@ async def in_an_editor(stage):
     for label, verb, text, why in [
         ("Edit", "Save", config.replace('"max_msgs": -1', '"Max_Msgs": 5'), "destroys 95 of the stream's 100 messages"),
         ("Edit", "Save", config.replace('"old"', '"New"'), 'discard must be "old" or "new", not "New".'),
+        ("New consumer", "Create", '{"durable_name": "C", "Ack_Wait": 30}', "ack_wait is 30 ns"),
         ("New consumer", "Create", '{"durable_name": "C", "replay_policy": "fast"}', 'replay_policy must be "instant" or "original"'),
     ]:
         await press(page, label)
