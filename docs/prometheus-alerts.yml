@@ -20,6 +20,27 @@ groups:
         expr: trunkline_trouble{kind=~"disk|stream_offline"}
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
+      - alert: TrunklineDiskStalls
+        expr: trunkline_trouble{kind=~"slow_disk"}
+        for: 5m
+        annotations:
+          summary: "The disk of {{ $labels.server_name }} stalls again and again"
+      - alert: TrunklineWorkLost
+        expr: max without (level, about, instance, server_name) (trunkline_trouble{kind=~"dropped|given_up"})
+        labels: {level: critical}
+        annotations:
+          summary: "Messages of {{ or $labels.stream_name $labels.account \"a server\" }} are lost: {{ $labels.failure }}"
+      # A refusal stays a trouble for a minute, so a failover alone does not raise this.
+      - alert: TrunklineWorkRefused
+        expr: max without (about, instance, server_name) (trunkline_trouble{kind=~"refused|disconnected"})
+        for: 3m
+        annotations:
+          summary: "Clients of {{ or $labels.stream_name $labels.account \"a server\" }} fail: {{ $labels.failure }}"
+      - alert: TrunklineBacklogGrows
+        expr: max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"backlog_growing"}[2m]))
+        for: 10m
+        annotations:
+          summary: "Consumer {{ $labels.consumer_name }} of {{ $labels.stream_name }} falls behind"
       - alert: TrunklineMessagesLost
         expr: trunkline_trouble{kind=~"messages_lost|replica_forked"}
         annotations:
@@ -30,7 +51,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.server_name }} differs from those of its cluster"
       - alert: TrunklineMisconfigured
-        expr: trunkline_trouble{kind=~"metadata|shared_domain"}
+        expr: trunkline_trouble{kind=~"metadata|shared_domain|filter_unmatched"}
         for: 5m
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
@@ -119,7 +140,7 @@ groups:
           or trunkline_trouble{kind=~"server_missing|replica_behind|route_down|leaf_down|gateway_down"}
         for: 5m
         annotations:
-          summary: "{{ or $labels.about $labels.stream_name }}: {{ $labels.kind }}"
+          summary: "{{ or $labels.stream_name $labels.about }}: {{ $labels.kind }}"
       - alert: TrunklineCredentialEnds
         expr: trunkline_trouble{kind=~"certificate|token"}
         annotations:

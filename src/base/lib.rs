@@ -14,6 +14,7 @@
 //! | [`codec`], [`encoding`] | numbers and strings in files and frames, and compressed bodies |
 //! | [`go_json`], [`json_errors`], [`go_text`] | JSON and texts as Go reads and prints them |
 //! | [`log`], [`visible`] | records for the server's log, and what a terminal may show |
+//! | [`failures`] | counts of work that was refused, dropped or given up |
 //! | [`histogram`] | durations in classes that double |
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
@@ -24,6 +25,7 @@ pub mod bytes;
 pub mod clock;
 pub mod codec;
 pub mod encoding;
+pub mod failures;
 pub mod fnv;
 pub mod go_json;
 pub mod go_text;

@@ -163,6 +163,8 @@ pub const SURVEYED_SUBSCRIBERS: usize = 32;
 /// Streams, and consumers of one stream, that a shard describes in one turn for the monitor.
 pub const SURVEYED_STREAMS: usize = 64;
 pub const SURVEYED_CONSUMERS: usize = 64;
+/// Rows of failures on one page.
+pub const SURVEYED_FAILURES: usize = 64;
 /// Subjects, sources and entries of metadata that count as one more of these streams.
 pub const SURVEYED_ENTRIES: usize = 128;
 

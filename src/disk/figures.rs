@@ -27,11 +27,16 @@ type Unreadable = BTreeMap<u64, (Arc<StreamDirectory>, Instant)>;
 /// A failed read is forgotten after this time. A consumer that waits tries again much sooner.
 const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
 
-/// Since the start, but for `waiting_bytes`.
+/// A write with its flush that takes this long is a stall of the disk.
+pub const FLUSH_STALL: Duration = Duration::from_secs(1);
+
+/// Since the start, but for `waiting_bytes` and `longest_commit_batch`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Figures {
     /// How long it took to write and flush the changes of a stream.
     pub commit_batches: Histogram,
+    /// Since the last [`StoreFigures::take_longest_commit_batch`].
+    pub longest_commit_batch: Duration,
     /// Commit batches by their size, in the classes of [`COMMIT_BATCH_STEPS`], and one for larger
     /// ones.
     pub commit_batch_sizes: [u64; COMMIT_BATCH_STEPS.len() + 1],
@@ -77,6 +82,10 @@ pub(super) enum Kind {
 impl StoreFigures {
     pub fn get(&self) -> Figures {
         self.with(|figures| *figures)
+    }
+
+    pub fn take_longest_commit_batch(&self) -> Duration {
+        self.with(|figures| std::mem::take(&mut figures.longest_commit_batch))
     }
 
     fn with<T>(&self, use_them: impl FnOnce(&mut Figures) -> T) -> T {
@@ -138,6 +147,7 @@ impl StoreFigures {
                 figures.commit_batch_sizes[larger] += 1;
                 figures.commit_batch_bytes += bytes;
                 figures.waiting_bytes -= bytes;
+                figures.longest_commit_batch = figures.longest_commit_batch.max(took);
                 figures
                     .commit_batches
                     .record(Now::ZERO, Now::ZERO.after(took));

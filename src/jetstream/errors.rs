@@ -18,6 +18,11 @@ pub struct ApiError {
 }
 
 impl ApiError {
+    /// Whether it is one of these errors, with any detail in its text.
+    pub(crate) fn is_among(&self, errors: &[ApiError]) -> bool {
+        errors.iter().any(|one| one.err_code == self.err_code)
+    }
+
     /// The error with `detail` in place of `{…}` in its text.
     #[must_use]
     pub fn with(&self, detail: impl fmt::Display) -> ApiError {
@@ -62,7 +67,17 @@ macro_rules! errors {
         };)*
 
         #[cfg(test)]
-        const ALL: &[ApiError] = &[$($name),*];
+        pub(crate) const ALL: &[ApiError] = &[$($name),*];
+
+        impl ApiError {
+            /// The name of its constant.
+            pub(crate) fn name(&self) -> &'static str {
+                match self.err_code {
+                    $($err_code => stringify!($name),)*
+                    _ => "OTHER_ERROR",
+                }
+            }
+        }
     };
 }
 

@@ -27,6 +27,7 @@
 //! | `file_work` | file operations between a shard and the threads of the disk |
 //! | `json` | JSON by Go's rules |
 //! | `errors` | codes and texts |
+//! | `failures` | errors and statuses as the monitor counts them |
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
@@ -42,6 +43,7 @@ pub mod config;
 pub mod consumer;
 pub mod coordinator;
 pub mod errors;
+pub mod failures;
 pub mod file_work;
 pub mod host;
 pub mod ids;

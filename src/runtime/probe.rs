@@ -29,7 +29,7 @@ pub struct Finding {
 #[derive(Debug)]
 pub struct Diagnosis {
     pub findings: Vec<Finding>,
-    /// The findings that keep io_uring from the broker, if it can do without.
+    /// Findings that do not keep the broker from running, such as a forbidden io_uring.
     pub warnings: Vec<Finding>,
 }
 

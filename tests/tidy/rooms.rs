@@ -42,7 +42,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "account_directory answers errors ids interest json",
             "file_work patterns room schedule",
             "config",
-            "capacity consumer",
+            "capacity consumer failures",
             "owners",
             "api portable",
             "advisory snapshot",

@@ -11,8 +11,9 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use trunkline_disk::figures::FLUSH_STALL;
 use trunkline_disk::wal::WalFile;
-use trunkline_runtime::probe::Finding;
+use trunkline_runtime::probe::{Diagnosis, Finding};
 
 /// Flushes that are measured, and the longest time for them.
 const FLUSHES: u64 = 1000;
@@ -27,8 +28,8 @@ const WRITTEN_MAX: u64 = 256 << 20;
 const WRITING_MAX: Duration = Duration::from_secs(3);
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Measures the disk of a directory.
-pub(super) fn examine(directory: &str) -> Vec<Finding> {
+/// Measures the disk of a directory. A disk that stalls can still hold a store, so it is a warning.
+pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     let directory = Path::new(directory);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let path = directory.canonicalize();
@@ -40,7 +41,8 @@ pub(super) fn examine(directory: &str) -> Vec<Finding> {
         found: format!("{} is on {kind} ({source})", directory.display()),
         remedy: None,
     };
-    let mut findings = vec![place, mount.promise(&path)];
+    let (findings, warnings) = (&mut diagnosis.findings, &mut diagnosis.warnings);
+    findings.extend([place, mount.promise(&path)]);
     match Scratch::new(directory).and_then(|scratch| Ok((scratch.flush()?, scratch.write()?))) {
         Ok((mut flushes, bandwidth)) => {
             flushes.sort_unstable();
@@ -49,11 +51,15 @@ pub(super) fn examine(directory: &str) -> Vec<Finding> {
                 flushes[index].as_secs_f64() * 1000.0
             };
             let (median, slow, count) = (millis(50), millis(99), flushes.len());
-            findings.push(Finding {
+            let flush = Finding {
                 what: "flush",
                 found: format!("median {median:.3} ms, p99 {slow:.3} ms, of {count}"),
-                remedy: None,
-            });
+                remedy: stall(&flushes),
+            };
+            match flush.remedy {
+                Some(_) => warnings.push(flush),
+                None => findings.push(flush),
+            }
             findings.push(Finding {
                 what: "bandwidth",
                 found: format!("{bandwidth:.0} MB/s written and flushed"),
@@ -67,7 +73,16 @@ pub(super) fn examine(directory: &str) -> Vec<Finding> {
             remedy: Some("the server must be able to write to the directory".to_owned()),
         }),
     }
-    findings
+}
+
+/// What to do if one of these flushes has stalled.
+fn stall(flushes: &[Duration]) -> Option<String> {
+    let longest = flushes.iter().max().filter(|it| **it >= FLUSH_STALL)?;
+    Some(format!(
+        "the disk has stalled for {:.1} s, and publishers would wait as long: look for other \
+         writers and for a limit of its operations, or use another disk",
+        longest.as_secs_f64()
+    ))
 }
 
 /// Writes single blocks as a write-ahead log does.
@@ -274,6 +289,14 @@ mod tests {
 33 22 0:41 / /built rw - overlay overlay rw,lowerdir=/a,upperdir=/b,workdir=/c,volatile
 34 22 0:42 / /layers rw - overlay overlay rw,lowerdir=/a,upperdir=/volatile,workdir=/c
 ";
+
+    #[test]
+    fn one_stall_among_many_flushes_is_a_warning() {
+        let mut flushes = vec![Duration::from_millis(200); 1000];
+        assert_eq!(stall(&flushes), None);
+        flushes[7] = Duration::from_millis(3036);
+        assert!(stall(&flushes).is_some_and(|text| text.contains("stalled for 3.0 s")));
+    }
 
     #[test]
     fn the_nearest_mount_counts() {

@@ -51,8 +51,10 @@ pub fn run(
     config: Option<&str>,
 ) -> ExitCode {
     let mut diagnosis = probe::examine(shards, memory_limit, pin, io);
+    if let Some(store) = store {
+        disk::examine(store, &mut diagnosis);
+    }
     let findings = &mut diagnosis.findings;
-    findings.extend(store.into_iter().flat_map(disk::examine));
     findings.extend(config.and_then(|file| bucket::examine(identity, file)));
     show(&diagnosis);
     let findings = diagnosis.findings;

@@ -65,7 +65,8 @@ fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>
         let history = state.history.lines(width, &state.options);
         lines.extend(history.into_iter().map(Line::from));
     }
-    lines.push(Line::default());
+    let troubles = summary::further_troubles(state);
+    lines.push(Line::styled(troubles, Style::new().fg(Color::Yellow)));
     lines.push(summary::list(state).into());
     let (titles, rows) = Table::of(state).aligned(Some(width));
     let reversed = Style::new().add_modifier(Modifier::REVERSED);

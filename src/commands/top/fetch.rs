@@ -6,9 +6,10 @@
 
 use super::edges::Edges;
 use super::request::Source;
-use super::sample::{Connections, Sample};
+use super::sample::{Connections, Sample, Server};
 use super::state::Options;
 use super::streams::Streams;
+use super::troubles::Listed;
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};
 use std::path::Path;
@@ -144,7 +145,11 @@ impl Reader {
                 "/connz?limit={limit}&sort={sort}&subs={subscriptions}&auth=1"
             ))?;
         }
-        let server = self.page("/varz")?;
+        let server: Server = self.page("/varz")?;
+        if *with_streams && !*with_edges && !streams.disabled && !server.trunkline.is_empty() {
+            streams.troubles = self.console_list("troubles");
+            streams.disks = self.console_list("servers");
+        }
         Ok(Sample {
             at: self.started.elapsed(),
             server,
@@ -152,6 +157,12 @@ impl Reader {
             streams,
             edges,
         })
+    }
+
+    /// The rows of a list of the console. Without it, `/jsz` has the troubles that this server sees.
+    fn console_list<T: DeserializeOwned>(&self, of: &str) -> Vec<T> {
+        let list = self.page::<Listed<T>>(&format!("/dashboard/list?of={of}&limit=1000"));
+        list.map(|list| list.rows).unwrap_or_default()
     }
 
     fn page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {

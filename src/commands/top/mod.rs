@@ -12,6 +12,7 @@
 //! | `names` | the threads that look up host names |
 //! | `state` | rates, rows and their order |
 //! | `streams`, `replicas` | the list of streams and consumers; leaders and replicas |
+//! | `troubles` | the troubles and the flush times of the whole cluster |
 //! | `edges` | the list of leaf nodes and gateways |
 //! | `history` | the traffic of the session, as sparklines |
 //! | `summary`, `table`, `figure` | lines, cells and numbers as text |
@@ -34,6 +35,7 @@ mod state;
 mod streams;
 mod summary;
 mod table;
+mod troubles;
 
 use super::output::show;
 use fetch::Fetcher;

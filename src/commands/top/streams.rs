@@ -5,6 +5,7 @@ use super::replicas::Group;
 use super::sample::{list, text as printed};
 use super::state::Options;
 use super::table::{Column, number, text};
+use super::troubles::{Disk, Trouble};
 use serde::Deserialize;
 use std::collections::HashMap;
 
@@ -24,6 +25,11 @@ pub(super) struct Streams {
     pub(super) catalog: Option<Group>,
     #[serde(rename = "account_details", deserialize_with = "list")]
     accounts: Vec<Account>,
+    /// Of the whole cluster, the worst first. Those of rows leave with [`Streams::take_rows`].
+    #[serde(skip)]
+    pub(super) troubles: Vec<Trouble>,
+    #[serde(skip)]
+    pub(super) disks: Vec<Disk>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -46,14 +52,6 @@ struct Stream {
     consumers: Vec<Consumer>,
     /// By consumer. The stream's own has an empty name. nats-server tells none.
     troubles: HashMap<String, Trouble>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct Trouble {
-    level: String,
-    #[serde(deserialize_with = "printed")]
-    kind: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -146,6 +144,16 @@ impl Streams {
         }
         // nats-server lists streams in random order.
         rows.sort_by(|left, right| left.key.cmp(&right.key));
+        // The worst trouble of a row comes last, and stays.
+        self.troubles.reverse();
+        self.troubles.retain(|trouble| {
+            let key = trouble.key();
+            let place = rows.binary_search_by(|row| row.key.cmp(&key));
+            place
+                .map(|place| rows[place].trouble = Some(trouble.clone()))
+                .is_err()
+        });
+        self.troubles.reverse();
         let mut streams: Vec<&[StreamRow]> = rows
             .chunk_by(|left, right| left.key[..2] == right.key[..2])
             .collect();

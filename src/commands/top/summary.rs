@@ -2,6 +2,7 @@
 
 use super::figure;
 use super::state::{Options, Rates, State};
+use super::troubles;
 
 /// The server and its traffic. Nothing before its first answer.
 pub(super) fn server(state: &State) -> Vec<String> {
@@ -56,6 +57,11 @@ pub(super) fn server(state: &State) -> Vec<String> {
     ]
 }
 
+/// The line between the server and its list. It is empty unless troubles have no row.
+pub(super) fn further_troubles(state: &State) -> String {
+    troubles::line(&state.stream_totals().troubles)
+}
+
 /// What the table lists.
 pub(super) fn list(state: &State) -> String {
     match state.options.with_streams {
@@ -93,7 +99,7 @@ fn streams(state: &State) -> String {
             line.push_str(&format!("  Missing: {missing}"));
         }
     }
-    line
+    line + &troubles::flush_times(&totals.disks)
 }
 
 /// How many connections there are, and how many of them are in the table.

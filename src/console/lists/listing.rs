@@ -15,6 +15,7 @@ const ROWS_MAX: usize = 20_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum List {
     Troubles,
+    Failures,
     Servers,
     Links,
     /// The links between two servers as one row.
@@ -39,6 +40,7 @@ pub(super) enum List {
 /// The lists, each with the orders that it has. The first is its usual one.
 const LISTS: &[(&str, List, &[&str])] = &[
     ("troubles", List::Troubles, &["trouble"]),
+    ("failures", List::Failures, &["count", "last"]),
     ("servers", List::Servers, &["name"]),
     (
         "links",
@@ -228,7 +230,13 @@ impl Wanted {
         }
         rows.sort_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
         // Several servers may tell of one trouble.
-        rows.dedup_by(|(one, _), (other, _)| one == other);
+        rows.dedup_by(|(key, row), (kept_key, kept)| {
+            // A replica knows better than its leader how far it has come.
+            if key == kept_key && row.get("reached").is_some() {
+                std::mem::swap(row, kept);
+            }
+            key == kept_key
+        });
         let total = total.saturating_sub(sent - rows.len());
         let page = rows.into_iter().skip(self.offset).take(self.limit);
         let rows: Vec<Value> = page.map(|(_, row)| row).collect();

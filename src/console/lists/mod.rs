@@ -10,11 +10,14 @@
 //! |---|---|
 //! | `listing` | the order of rows, parts, and their merge |
 //! | `parts` | this server's part of each list |
+//! | `accounts`, `failures` | its accounts with their limits; what it has refused, dropped or given up |
 //! | `pairs` | its links, added up for each other server |
 //! | `flow`, `copies` | what reads from one stream: its consumers in sum, its mirrors and sources |
 //! | `peers` | the parts of the other servers |
 
+mod accounts;
 mod copies;
+mod failures;
 mod flow;
 mod listing;
 mod pairs;
@@ -39,6 +42,7 @@ pub(super) fn names_clients(query: &Query) -> bool {
         List::Connections,
         List::ClientsOfConsumer,
         List::ConsumersOfClient,
+        List::Failures,
     ];
     Wanted::read(query).is_ok_and(|it| of_clients.contains(&it.list))
         || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()

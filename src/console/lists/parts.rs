@@ -4,10 +4,10 @@
 //! stream or a consumer has its whole state and configuration, as they are now.
 
 use super::listing::{List, Part, Wanted, largest_first};
-use super::{copies, flow, pairs};
+use super::{accounts, copies, failures, flow, pairs};
 use crate::summaries::edges::Link;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use trunkline_base::clock::Now;
 use trunkline_jetstream::cluster::report::StrandedReport;
 use trunkline_monitor::context::MonitorContext;
@@ -33,6 +33,7 @@ pub(super) async fn own(
     match wanted.list {
         List::Servers => return server(context, query).await,
         List::Links => return links(context, wanted, query).await,
+        List::Failures => return failures::part(context, wanted, query).await,
         List::Pairs => return pairs::part(context, wanted).await,
         List::Connections | List::ClientsOfConsumer => {
             return connections(context, wanted, query).await;
@@ -52,7 +53,7 @@ pub(super) async fn own(
         List::Copies => copies::part(context, &census, wanted, query).await?,
         List::Flow => flow::part(&census, wanted, query),
         List::Letters => letters(&census, wanted, query),
-        List::Accounts => accounts(context, &census, wanted).await?,
+        List::Accounts => accounts::part(context, &census, wanted, query).await?,
         _ => streams(context, &census, wanted, query).await?,
     };
     if let ([(_, row)], true) = (&mut part.rows[..], query.boolean("detail")?) {
@@ -129,7 +130,7 @@ fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
 }
 
 /// Whether an argument is missing, or has this value.
-fn chooses(query: &Query, argument: &str, name: &str) -> bool {
+pub(super) fn chooses(query: &Query, argument: &str, name: &str) -> bool {
     ["", name].contains(&query.text(argument))
 }
 
@@ -295,47 +296,6 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
     })
 }
 
-/// All rows, because their order is known only when the servers' figures are added up.
-async fn accounts(
-    context: &MonitorContext,
-    census: &Census,
-    wanted: &Wanted,
-) -> Result<Part, Refusal> {
-    let figures = context.surveyor.scan().await?.accounts().await?;
-    let mut stored: BTreeMap<&str, [u64; 2]> = BTreeMap::new();
-    for stream in census.streams.iter().map(|row| &row.shown) {
-        let [streams, bytes] = stored.entry(&stream.account).or_default();
-        (*streams, *bytes) = (*streams + 1, *bytes + stream.bytes);
-    }
-    let all = context
-        .accounts()
-        .filter(|(_, one)| wanted.finds(&format!("{} {}", one.name, one.tag()).to_lowercase()));
-    let rows = all.map(|(id, account)| {
-        let (own, [streams, bytes]) = (
-            figures.of(id),
-            stored.get(&*account.name).copied().unwrap_or_default(),
-        );
-        let row = json!({
-            "account": account.name,
-            "name": account.tag(),
-            "connections": own.sums.connections,
-            "subscriptions": own.subscriptions,
-            "in_msgs": own.received().messages,
-            "out_msgs": own.sent().messages,
-            "slow_consumers": own.ended.slow_consumers,
-            "streams": streams,
-            "bytes": bytes,
-        });
-        ((0, format!("{} {}", account.tag(), account.name)), row)
-    });
-    let rows: Vec<_> = rows.collect();
-    Ok(Part {
-        total: rows.len(),
-        rows,
-        age: 0,
-    })
-}
-
 async fn connections(
     context: &MonitorContext,
     wanted: &Wanted,
@@ -428,6 +388,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal
         "uptime": uptime(context.clock().since(Now::ZERO)),
         "streams": totals.streams,
         "stores": stores,
+        "flushes": context.trends.history.borrow().flushes.times(),
         "samples": samples,
     });
     let key = (

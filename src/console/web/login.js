@@ -75,8 +75,31 @@ async function adviceFor(address) {
   return `Check that a WebSocket listener is at this address${trust}, and that it allows the origin ${location.origin}.`;
 }
 
+/**
+ * Connects, or fails as soon as the server refuses. Unless the credentials are the reason, the library
+ * would drop the server's error, and wait for its timeout.
+ * @type {(nats: Session["nats"], options: Row) => Promise<Session["connection"]>}
+ */
+const connect = (nats, options) => new Promise((resolve, reject) => {
+  /** @type {(event: MessageEvent) => void} */
+  function hear({ data }) {
+    const refusal = /^-ERR '(?!Auth)(.*)'\r$/m.exec(new TextDecoder().decode(data))?.[1];
+    if (refusal) reject(Object.assign(new Error(refusal), { name: "Refusal" }));
+  }
+  const listening = new AbortController();
+  /** @type {(url: string) => Promise<Row>} */
+  async function wsFactory(url) {
+    const socket = new WebSocket(url);
+    socket.addEventListener("message", hear, { signal: listening.signal });
+    return { socket, encrypted: url.startsWith("wss:") };
+  }
+  // The library changes the options that it gets.
+  nats.wsconnect({ ...options, wsFactory }).then(resolve, reject).finally(() => listening.abort());
+});
+
 /** @type {(error: Row, options: Row) => Promise<string>} */
 async function whyNot(error, { servers, user, token, authenticator }) {
+  if (error?.name === "Refusal") return `The server refuses the login: ${error.message}.`;
   if (!/Authorization|Authentication/.test(error?.name)) {
     return `No connection to ${servers}${error?.message ? ` (${error.message})` : ""}. ${await adviceFor(servers)}`;
   }
@@ -106,8 +129,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
     options.authenticator = authenticator(new TextEncoder().encode(text.startsWith("SU") ? text : `${text}\n`));
   } else if (token) options.token = token;
   else if (user) Object.assign(options, { user, pass: password });
-  // The library changes the options that it gets.
-  const connection = await nats.wsconnect({ ...options }).catch(async error => {
+  const connection = await connect(nats, options).catch(async error => {
     throw new Error(await whyNot(error, options));
   });
   const known = await connection.request("$SYS.REQ.USER.INFO", "", { timeout: LOGIN_WITHIN_MS }).then(reply => reply.json().data, () => null);

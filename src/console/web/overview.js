@@ -38,16 +38,27 @@ function sumOf(servers, figure, ago) {
 }
 
 /** What a trouble is about. @type {(trouble: Row) => View} */
-function subjectOf({ kind, about, account, stream, consumer, server }) {
+function subjectOf({ kind, about, account, stream, consumer, server, failure }) {
   if (kind.startsWith("slow_") && server) return link(about, "connections", { server });
   const within = account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
   if (consumer) return html`Consumer ${consumerLink(account, stream, consumer)} of ${plain(stream)}${within}`;
   if (stream) return html`Stream ${streamLink(account, stream)}${within}${about && ` on ${plain(about)}`}`;
-  return account ? plain(about) : link(about, "topology", {});
+  if (failure) return html`${plain(about)}${account && within}`;
+  return account ? link(about, "account", { acc: account }) : link(about, "topology", {});
+}
+
+/** How far a replica has come. Only the stream's leader knows where it ends. @type {(props: {trouble: Row}) => View} */
+function Progress({ trouble: { account, stream, reached } }) {
+  const last = useList("streams", { acc: account, stream, limit: 1 }).data?.rows[0]?.last_seq;
+  const ofAll = last >= reached && last > 0 && ` of ${last.toLocaleString()} (${Math.floor(reached / last * 100)}\u00a0%)`;
+  return html`It has reached message ${reached.toLocaleString()}${ofAll}`;
 }
 
 /** The link from a trouble to its cause. @type {(trouble: Row) => View} */
-function leadOf({ kind, account, stream, sequence, server, cid, overtaken }) {
+function leadOf(trouble) {
+  const { kind, account, stream, consumer, sequence, server, cid, overtaken, failure } = trouble;
+  if (trouble.reached !== undefined) return html`<${Progress} trouble=${trouble} />`;
+  if (failure && !sequence) return link("Show whom it hits", "failures", { acc: account, stream, consumer, failure });
   if (sequence) return link(`Show message #${sequence}`, "stream", { acc: account, stream, from: sequence });
   if (cid) return link(`Show connection ${cid}`, "connection", { server, cid });
   if (overtaken) return link("Show the consumer", "consumer", { acc: account, stream, consumer: overtaken });

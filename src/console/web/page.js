@@ -1,10 +1,11 @@
 // The frame of the console: its heading, which says whether anything is wrong, and its pages.
 
 import { html, render, useEffect } from "./vendor/views.js";
-import { Accounts } from "./accounts.js";
+import { Account, Accounts } from "./accounts.js";
 import { href, query, useAddress } from "./address.js";
 import { Connection, Connections } from "./connections.js";
 import { Consumer, Consumers } from "./consumers.js";
+import { Failures } from "./failures.js";
 import { count, plain } from "./format.js";
 import { Letters } from "./letters.js";
 import { Live } from "./live.js";
@@ -22,6 +23,7 @@ import { TracePage } from "./trace.js";
 /** Address, view, and title. One without a title belongs to the page before it. @type {[string, Function, string?][]} */
 const PAGES = [
   ["", Overview, "Overview"], ["troubles", Troubles],
+  ["failures", Failures, "Failures"],
   ["streams", Streams, "Streams"], ["stream", Stream],
   ["consumers", Consumers, "Consumers"], ["consumer", Consumer],
   ["stores", Stores, "Stores"],
@@ -29,7 +31,7 @@ const PAGES = [
   ["messages", Live, "Messages"],
   ["trace", TracePage, "Trace"],
   ["connections", Connections, "Connections"], ["connection", Connection],
-  ["accounts", Accounts, "Accounts"],
+  ["accounts", Accounts, "Accounts"], ["account", Account],
   ["topology", Topology, "Topology"],
   ["server", Server, "This server"],
 ];
@@ -80,8 +82,8 @@ function Console() {
     document.title = `${level === "good" ? "" : `(${word}) `}${heading} – ${title}`;
   }, [word, title]);
   // A page is made anew for another stream or connection, but not for another order or search.
-  const { acc, stream, consumer, server, cid } = place;
-  const key = query({ page, acc, stream, consumer, server, cid });
+  const { acc, stream, consumer, server, cid, failure } = place;
+  const key = query({ page, acc, stream, consumer, server, cid, failure });
   return html`
     <header>
       <button type="button" class="skip" onClick=${() => main().focus()}>To the content</button>

@@ -17,7 +17,7 @@ const WHOLE_WORD_MAX = 18;
 /** The orders in which the lowest value comes first. */
 const ASCENDING = ["name", "cid"];
 /** The fields that tell the rows of a table apart. A row has some of them. */
-const IDENTITY = ["server", "cid", "account", "stream", "consumer", "name", "subject", "key", "about", "kind"];
+const IDENTITY = ["server", "cid", "account", "stream", "consumer", "name", "subject", "key", "about", "kind", "failure"];
 
 /**
  * A row keeps its elements when new figures change the order. Otherwise a link that has the focus,

@@ -1,7 +1,7 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
 import { html, useState } from "./vendor/views.js";
-import { bytes, count, noAnswer, percent, plain, some, time } from "./format.js";
+import { bytes, count, noAnswer, percent, plain, some, span, time } from "./format.js";
 import { FIGURES, figureOf, TroubleList } from "./overview.js";
 import { PAIRS_MAX, usePairs } from "./pairs.js";
 import { useList } from "./polling.js";
@@ -16,6 +16,12 @@ import { TopologyPicture } from "./topology-picture.js";
 
 /** @type {(title: string, figure: number, show: (value: number) => string) => Column} */
 const figure = (title, figure, show) => ({ title, kind: "number", cell: server => server.samples && show(figureOf(server, figure) ?? 0) });
+
+/** Of the last five minutes. @type {(title: string, field: string) => Column} */
+const flush = (title, field) => ({
+  title, kind: "number",
+  cell: ({ flushes }) => flushes && html`<span class=${flushes[field] >= 1 ? "warning" : ""}>${span(flushes[field])}</span>`,
+});
 
 /** @type {(title: string, kind: string) => Column} */
 const store = (title, kind) => ({
@@ -45,6 +51,8 @@ const SERVERS = [
   figure("Out /s", FIGURES.out_msgs, count),
   figure("CPU", FIGURES.cpu, percent),
   figure("Memory", FIGURES.memory, bytes),
+  flush("Mean flush", "mean_seconds"),
+  flush("Longest flush", "longest_seconds"),
   store("File store", "file"),
   store("Memory store", "memory"),
 ];

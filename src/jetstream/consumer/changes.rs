@@ -2,6 +2,7 @@
 //! *Appends and removals: hot path.*
 
 use super::config::{self, ConsumerConfig, DeliverPolicy};
+use super::output::REMOVED_UNACKED;
 use super::output::{Event, Output};
 use super::pending::AckWaits;
 use super::progress_log::Origin;
@@ -103,7 +104,7 @@ impl Consumer {
                     sequence,
                     consumer_sequence: entry.consumer_sequence,
                     deliveries: entry.deliveries.into(),
-                    reason: "Unacknowledged message was deleted".to_owned(),
+                    reason: REMOVED_UNACKED.to_owned(),
                 }),
             );
         }

@@ -1,8 +1,11 @@
 //! What a consumer wants to have done. *Hot path.*
 
+use super::config::{ConsumerConfig, dead_letter_subject};
 use super::delivery::Delivery;
 use super::status::Status;
+use crate::config::StreamConfig;
 use std::sync::Arc;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_log::{Position, Sequence};
 
 /// A subject that a client has chosen for answers. Many outputs go to the same one.
@@ -81,4 +84,51 @@ pub enum Event {
         group: String,
         reason: &'static str,
     },
+}
+
+/// The reason of [`Event::Terminated`] if the stream has removed a message that awaited its ack.
+pub(super) const REMOVED_UNACKED: &str = "Unacknowledged message was deleted";
+
+impl Event {
+    /// The failure that it tells of, if a message has ended without an ack.
+    pub fn failure(&self, stream: &StreamConfig, consumer: &ConsumerConfig) -> Option<Failure> {
+        let (sequence, mut failure) = match self {
+            Event::MaxDeliveries { sequence, .. } => {
+                // Dead letters lose nothing, and have troubles of their own.
+                let is_kept = dead_letter_subject(consumer).is_some();
+                let reason = Reason::new(Outcome::GivenUp, "max_deliver").expected_if(is_kept);
+                let text = format!(
+                    "no ack came, and its max_deliver is {}",
+                    consumer.max_deliver
+                );
+                (sequence, Failure::new(reason, text))
+            }
+            Event::Terminated {
+                sequence, reason, ..
+            } if reason == REMOVED_UNACKED => {
+                // In a bucket, a newer value takes the place of the one before.
+                let reason = Reason::new(Outcome::Dropped, "removed_before_ack")
+                    .expected_if(stream.max_msgs_per_subject > 0);
+                let text = "a limit of the stream, or a request, has removed them before their ack";
+                (sequence, Failure::new(reason, text))
+            }
+            Event::Terminated {
+                sequence, reason, ..
+            } => {
+                let terminated = Reason::new(Outcome::GivenUp, "terminated").expected_if(true);
+                let failure = Failure::new(terminated, "its client has terminated them");
+                (sequence, failure.with_detail(reason))
+            }
+            Event::Created
+            | Event::Deleted
+            | Event::Naked { .. }
+            | Event::Acked { .. }
+            | Event::Paused
+            | Event::Resumed
+            | Event::Pinned { .. }
+            | Event::Unpinned { .. } => return None,
+        };
+        failure.example.sequence = Some(*sequence);
+        Some(failure)
+    }
 }

@@ -3,6 +3,7 @@
 
 use crate::json::Nanos;
 use std::fmt;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_log::Sequence;
 
@@ -41,6 +42,41 @@ pub enum Status {
     WrongPin(Unfilled),
     /// The request has a pin, but another client has the valid one.
     PinMismatch,
+}
+
+impl Status {
+    /// `None` if it refuses nothing: most pulls end with a status.
+    #[inline]
+    pub fn failure(&self) -> Option<Failure> {
+        let (name, is_expected) = match self {
+            Status::IdleHeartbeat { .. }
+            | Status::FlowControl
+            | Status::NoMessages
+            | Status::Timeout(_)
+            | Status::RequestsPending
+            | Status::BatchCompleted(_)
+            | Status::LeadershipChange
+            | Status::ServerShutdown(_) => return None,
+            Status::BadRequest(_) | Status::RequiredApiLevel => ("bad_request", false),
+            Status::PushBased => ("consumer_is_push_based", false),
+            Status::BatchTooLarge(_) => ("max_batch", false),
+            Status::ExpiresTooLate(_) => ("max_expires", false),
+            Status::BytesTooMany(_) => ("max_bytes", false),
+            Status::TooManyWaiting => ("max_waiting", false),
+            // A pull for so many bytes ends like this whenever the next message does not fit.
+            Status::MessageTooLarge(_) => ("message_exceeds_pull", true),
+            Status::ConsumerDeleted => ("consumer_deleted", true),
+            Status::WrongPin(_) | Status::PinMismatch => ("wrong_pin", true),
+        };
+        Some(self.failure_as(Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected)))
+    }
+
+    #[cold]
+    fn failure_as(&self, reason: Reason) -> Failure {
+        let block = self.to_string();
+        let line = block.trim_start_matches("NATS/1.0 ").lines().next();
+        Failure::new(reason, line.unwrap_or_default().to_owned())
+    }
 }
 
 /// The header block.

@@ -4,6 +4,7 @@
 use super::view::StreamView;
 use crate::advisory::{Advisory, ClusterEvent};
 use crate::consumer::{Event, Interest};
+use trunkline_base::failures::{Failure, Outcome, Reason};
 
 impl StreamView<'_> {
     /// Tells of the atomic batches that a stream has given up.
@@ -12,6 +13,10 @@ impl StreamView<'_> {
             && let Some((batch, reason)) = open.stream.intake().next_abandoned_batch()
         {
             let stream = open.stream.config().name.clone();
+            let abandoned = Reason::new(Outcome::GivenUp, "batch_abandoned");
+            let text = format!("an atomic batch was abandoned ({reason:?})").to_lowercase();
+            let failure = Failure::new(abandoned, text).of_stream(&stream, "");
+            self.context.responder.failures.add(failure);
             let advisory = Advisory::BatchAbandoned {
                 stream: &stream,
                 batch: &batch,
@@ -41,6 +46,11 @@ impl StreamView<'_> {
             let stream = open.stream.config().name.clone();
             let consumer = open.stream.consumers().get(&name);
             let pause_until = consumer.and_then(|consumer| consumer.config().pause_until);
+            let failure = consumer.and_then(|it| event.failure(open.stream.config(), it.config()));
+            if let Some(failure) = failure {
+                let failures = &mut self.context.responder.failures;
+                failures.add(failure.of_stream(&stream, &name));
+            }
             let is_new = matches!(event, Event::Created) && self.context.cluster.is_some();
             if is_new && let Some(cluster) = &open.stream.replicas_of_consumer(&name) {
                 let elected = ClusterEvent::Leader {

@@ -80,3 +80,11 @@ impl Audits {
 pub(super) fn is_ticket(to: &[u8]) -> bool {
     to.starts_with(TICKET) && to.len() >= TICKET.len() + DIGITS
 }
+
+/// The client's own reply subject in a ticket, or any other subject as it is.
+pub(super) fn reply_in(to: &[u8]) -> &[u8] {
+    match is_ticket(to) {
+        true => &to[TICKET.len() + DIGITS..],
+        false => to,
+    }
+}

@@ -16,6 +16,7 @@ use super::view::StreamView;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::ApiError;
+use crate::failures;
 use crate::ids::StreamId;
 use crate::restored::Outage;
 use crate::stream::{Publication, publish_refusal};
@@ -139,6 +140,9 @@ pub(super) fn refuse_message(
     message: &Publication<'_>,
     error: ApiError,
 ) {
+    let failure = failures::of_publish(&error, config).of_stream(&config.name, "");
+    let failure = failure.of_message(message.subject.as_bytes(), message.reply);
+    responder.failures.add(failure);
     if !config.no_ack {
         let payload = publish_refusal(&config.name, &error);
         responder.answer(message.reply, b"", &payload);

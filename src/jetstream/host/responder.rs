@@ -7,6 +7,7 @@ use crate::answers::{Answer, Answers};
 use crate::api::{ApiCounts, Call, Kind, Server};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
+use crate::failures::{self, Failures};
 use crate::json::Time;
 use crate::stream::{Outlet, Publication, refusal};
 use std::borrow::Cow;
@@ -31,6 +32,7 @@ pub(super) struct Responder {
     pub(super) audits: Audits,
     /// Its part of the account's counts.
     pub(super) requests: ApiCounts,
+    pub(super) failures: Failures,
     /// What an operator should know.
     pub(super) troubles: Vec<String>,
     /// The work of its owner.
@@ -58,6 +60,7 @@ impl Responder {
             answers: Answers::default(),
             audits: Audits::default(),
             requests: ApiCounts::default(),
+            failures: Failures::default(),
             troubles: Vec::new(),
             meter: Meter::default(),
         }
@@ -79,6 +82,26 @@ impl Responder {
 
     /// Answers a client. Without a reply subject it wants no answer.
     pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        self.answer_call(None, to, headers, payload);
+    }
+
+    /// The same for a request that is known. If it is refused, that counts for its stream.
+    pub(super) fn answer_call(
+        &mut self,
+        call: Option<&Call<'_>>,
+        to: &[u8],
+        headers: &[u8],
+        payload: &[u8],
+    ) {
+        if let Some(failure) = failures::of_answer(audit::reply_in(to), headers, payload) {
+            let (stream, consumer) = call.map_or(("", ""), |it| (it.stream, it.consumer));
+            self.failures.add(failure.of_stream(stream, consumer));
+        }
+        self.send(to, headers, payload);
+    }
+
+    /// Sends an answer whose failure, if it has one, is counted.
+    fn send(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
         if to.is_empty() {
             return;
         }
@@ -97,13 +120,14 @@ impl Responder {
     /// Answers as if nothing had subscribed to the subject of a message.
     pub(super) fn no_responders(&mut self, message: &Publication<'_>) {
         let headers = no_responders_headers(message.subject.as_bytes());
-        self.answer(message.reply, &headers, b"");
+        let subject = self.without_domain(message.subject.as_bytes());
+        self.answer_call(Call::of(&subject).as_ref(), message.reply, &headers, b"");
     }
 
     /// Answers a request to the API with an error.
     pub(super) fn refuse(&mut self, call: &Call<'_>, to: &[u8], error: ApiError) {
         self.count_refusals(call, 1);
-        self.answer(to, b"", &refusal(call, error));
+        self.answer_call(Some(call), to, b"", &refusal(call, error));
     }
 
     pub(super) fn count_refusals(&mut self, call: &Call<'_>, count: u64) {
@@ -127,7 +151,7 @@ impl Responder {
             domain: &self.server.domain,
         };
         let payload = advisory.payload(&origin, self.server.max_payload);
-        self.answer(advisory.subject().as_bytes(), b"", &payload);
+        self.send(advisory.subject().as_bytes(), b"", &payload);
     }
 
     /// The payload of an advisory about a leader. That for the system account names the account.
@@ -153,6 +177,10 @@ impl Responder {
     /// Sends all its answers.
     #[inline]
     pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
+        if !self.failures.is_empty() {
+            let failures = self.failures.take();
+            failures.into_iter().for_each(|one| outlet.count(one));
+        }
         while let Some(answer) = self.answers.pop(Position::default()) {
             outlet.send(&answer.into());
         }
@@ -209,7 +237,7 @@ impl Responder {
     /// Sends an answer to the client that has asked, and reports it.
     pub(super) fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
         let (number, reply) = ticket[TICKET.len()..].split_at(DIGITS);
-        self.answer(reply, headers, payload);
+        self.send(reply, headers, payload);
         let Some(audited) = self.audits.take(number) else {
             return;
         };

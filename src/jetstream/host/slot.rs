@@ -158,8 +158,13 @@ impl StreamSlot {
 
     #[inline]
     pub(super) fn as_open_mut(&mut self) -> Option<&mut OpenStream> {
+        self.name_and_open().map(|(_, open)| open)
+    }
+
+    #[inline]
+    pub(super) fn name_and_open(&mut self) -> Option<(&String, &mut OpenStream)> {
         match &mut self.state {
-            State::Open(open) | State::Recovering(open) => Some(open),
+            State::Open(open) | State::Recovering(open) => Some((&self.name, open)),
             _ => None,
         }
     }

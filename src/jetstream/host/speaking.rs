@@ -1,15 +1,17 @@
 //! Gives the messages of a host's streams to an outlet, one stream after the other. *Hot path.*
 
-use super::audit::is_ticket;
+use super::audit::{is_ticket, reply_in};
 use super::responder::Responder;
 use super::stream_host::StreamHost;
 use crate::stream::{Outgoing, Outlet};
 use trunkline_base::budget::price;
+use trunkline_base::failures::{Failure, kept};
 
 /// The outlet of one stream. It counts the messages, and takes out the answers that are reported.
 struct Speaker<'a, O> {
     outlet: &'a mut O,
     responder: &'a mut Responder,
+    stream: &'a str,
     has_audits: bool,
     messages: u64,
 }
@@ -32,6 +34,13 @@ impl<O: Outlet> Outlet for Speaker<'_, O> {
         self.messages += 1;
         self.outlet.send(message)
     }
+
+    #[cold]
+    fn count(&mut self, mut failure: Failure) {
+        self.stream.clone_into(&mut failure.whom.stream);
+        failure.example.inbox = kept(reply_in(failure.example.inbox.as_bytes()));
+        self.outlet.count(failure);
+    }
 }
 
 impl StreamHost {
@@ -42,10 +51,11 @@ impl StreamHost {
         responder.drain(outlet);
         while let Some(key) = scheduler.speaking.take() {
             let slot = &mut self.streams[key];
-            let Some(open) = slot.as_open_mut() else {
+            let Some((stream, open)) = slot.name_and_open() else {
                 continue;
             };
             let mut speaker = Speaker {
+                stream,
                 has_audits: responder.audits.have_begun(),
                 outlet: &mut *outlet,
                 responder: &mut *responder,

@@ -20,6 +20,10 @@ impl Stream {
     #[inline]
     fn drain_answers(&mut self, outlet: &mut impl Outlet) {
         let (durable, replies) = (self.core.log.durable(), &mut self.core.replies);
+        if !replies.failures.is_empty() {
+            let failures = replies.failures.take();
+            failures.into_iter().for_each(|one| outlet.count(one));
+        }
         while let Some((answer, reply, is_of_service)) =
             replies.next_queue(durable).pop_with_reply(durable)
         {

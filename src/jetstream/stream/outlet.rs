@@ -1,6 +1,7 @@
 //! Where the messages of streams leave. *Hot path.*
 
 use super::messages::Outgoing;
+use trunkline_base::failures::Failure;
 
 /// Takes the messages of an account for its clients, in order.
 ///
@@ -9,6 +10,9 @@ use super::messages::Outgoing;
 pub trait Outlet {
     /// Sends a message. Returns whether a subscription has got it.
     fn send(&mut self, message: &Outgoing<'_>) -> bool;
+
+    /// Counts work that was refused, dropped or given up.
+    fn count(&mut self, failure: Failure);
 }
 
 impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
@@ -16,4 +20,7 @@ impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
     fn send(&mut self, message: &Outgoing<'_>) -> bool {
         self(message)
     }
+
+    /// A closure takes messages only.
+    fn count(&mut self, _failure: Failure) {}
 }

@@ -7,7 +7,9 @@
 
 use crate::answers::{AckWriter, Answer, Answers, Held, Topic};
 use crate::errors::{ApiError, STREAM_GENERAL};
+use crate::failures::{self, API_START, Failures};
 use crate::json;
+use trunkline_base::failures::Outcome;
 use trunkline_log::{Log, Position, Sequence};
 
 /// The replies of one stream that have not left yet.
@@ -22,13 +24,11 @@ pub(super) struct Replies {
     copies_wait_for: Position,
     /// How many requests were refused.
     pub(super) refusals: u64,
+    pub(super) failures: Failures,
 }
 
 /// Further gets wait until the first of so many copied bytes have left.
 const COPIED_BYTES_MAX: usize = 4 << 20;
-
-/// Each answer of the API begins with its type.
-pub(super) const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
 
 /// Whether a payload is an answer of the API, and no copy of a message.
 #[inline]
@@ -87,11 +87,13 @@ impl Replies {
     /// The disk has taken nothing for a while. Of the answers of the API that have waited long
     /// enough, reports leave, and `error` takes the place of the others.
     pub(super) fn review(&mut self, durable: Position, error: &ApiError) {
-        let early = &mut self.early;
+        let (early, failed) = (&mut self.early, &mut self.failures);
         self.ordered.review(durable, |answer, is_report| {
             if is_report {
                 return early.push(Position::default(), answer);
             }
+            let failure = failures::of_error(Outcome::RefusedRequest, error);
+            failed.add(failure.of_message(b"", answer.to));
             early.write(Position::default(), answer.to, b"", |bytes| {
                 bytes.extend_from_slice(&error_in_place_of(answer.payload, error));
             });
@@ -106,6 +108,9 @@ impl Replies {
             headers,
             payload,
         };
+        if let Some(failure) = failures::of_answer(to, headers, payload) {
+            self.failures.add(failure);
+        }
         if log.fault().is_none() || to.is_empty() {
             return self.hold_back(log, answer, true);
         }

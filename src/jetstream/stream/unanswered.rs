@@ -10,11 +10,12 @@
 
 use super::Stream;
 use super::admission::publish_refusal;
-use super::replies::{API_START, confirms_request, error_in_place_of, outcome_unknown};
+use super::replies::{confirms_request, error_in_place_of, outcome_unknown};
 use super::request::NO_RESPONDERS;
 use crate::answers::{Answer, Answers, Held, Topic};
 use crate::consumer::ReplySubject;
 use crate::errors::CLUSTER_NOT_AVAILABLE;
+use crate::failures::API_START;
 use trunkline_log::Position;
 
 /// The answers that a stream has held when it ceased to lead.

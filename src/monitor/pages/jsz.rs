@@ -535,7 +535,7 @@ impl StreamDetail {
             troubles.extend(
                 consumers
                     .iter()
-                    .filter_map(|it| Some((it.name.clone(), of_consumer(it)?))),
+                    .filter_map(|it| Some((it.name.clone(), of_consumer(&stream, it)?))),
             );
         }
         let detail = |consumer| match wanted.config {

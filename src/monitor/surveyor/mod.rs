@@ -22,8 +22,12 @@ pub(super) use streaming::Adapter;
 pub(super) use streams::StreamsOfAccount;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
+use trunkline_base::clock::Now;
+use trunkline_base::failures::{Recent, RowKey};
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
-use trunkline_base::limits::{SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
+use trunkline_base::limits::{
+    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_FAILURES, SURVEYED_RECORDS,
+};
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 use trunkline_runtime::directive::{
@@ -434,6 +438,25 @@ impl Scan<'_> {
             let survey_query = SurveyQuery::SlowConsumers;
             if let SurveyPage::SlowConsumers(some) = self.surveyor.ask(shard, survey_query).await? {
                 all.extend(some);
+            }
+        }
+        Ok(all)
+    }
+
+    /// The recent failures of all shards. Several shards may have a row with the same key.
+    pub(super) async fn failures(&self, now: Now) -> Result<Vec<(RowKey, Recent)>, Refusal> {
+        let mut all = Vec::new();
+        for shard in self.surveyor.shards() {
+            let mut after = None;
+            while let SurveyPage::Failures(rows) = (self.surveyor)
+                .ask(shard, SurveyQuery::Failures { after, now })
+                .await?
+            {
+                after = (rows.get(SURVEYED_FAILURES - 1)).map(|(key, _)| Box::new(key.clone()));
+                all.extend(rows);
+                if after.is_none() {
+                    break;
+                }
             }
         }
         Ok(all)

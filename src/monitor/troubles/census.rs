@@ -3,12 +3,14 @@
 //! A count costs by their number, so the time between two counts grows with it. In a cluster, a
 //! stream is counted by its leader, or without one by the first of its servers that is up.
 
+use super::backlog::{self, Room};
 use super::letters::{self, Letters};
-use super::rules::Trouble;
+use super::rules::{self, Trouble};
 use super::stream_rules::{self, fullness};
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
 use serde::Serialize;
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
@@ -74,7 +76,7 @@ pub struct Stream {
     pub bytes: u64,
     /// Its subjects with messages: the keys of a bucket.
     keys: u64,
-    last_seq: u64,
+    pub(super) last_seq: u64,
     /// The part of its nearest limit that is used, in percent.
     pub full: Option<u64>,
     /// New messages in a second, since the count before.
@@ -101,6 +103,8 @@ pub struct Consumer {
     pub dead_letter_subject: Option<String>,
     /// Its lag at some times: seconds since the Unix epoch, and messages.
     trend: VecDeque<[u32; 2]>,
+    #[serde(skip)]
+    room: Option<Room>,
     pub trouble: Option<Trouble>,
 }
 
@@ -171,7 +175,7 @@ impl Consumer {
         self.pending + self.ack_pending
     }
 
-    fn row(account: &str, info: &ConsumerInfo) -> Row<Consumer> {
+    fn row(account: &str, stream: &StreamInfo, info: &ConsumerInfo) -> Row<Consumer> {
         let key = format!("{} {} {account}", info.name, info.stream);
         let shown = Consumer {
             account: account.to_owned(),
@@ -184,7 +188,8 @@ impl Consumer {
             waiting: info.num_waiting as u64,
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
-            trouble: stream_rules::of_consumer(info)
+            room: Room::of(stream, info),
+            trouble: stream_rules::of_consumer(stream, info)
                 .map(|found| found.of(account, &info.stream, &info.name)),
         };
         Row {
@@ -204,6 +209,7 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
     if is_due && context.server_state.options.jetstream.is_some() {
         let mut census = count(context).await?;
         census.follow(&last, context);
+        census.show_in_rows(rules::of_failures(context).await?);
         *last = Rc::new(census);
     }
     Ok(Rc::clone(&last))
@@ -211,7 +217,7 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
 
 async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
     let scan = context.surveyor.scan().await?;
-    let mut census = Census::default();
+    let (mut census, server) = (Census::default(), &context.server_state.info.server_name);
     let of_cluster = match context.server_state.options.is_replicated() {
         true => scan.letter_subjects().await?,
         false => BTreeSet::new(),
@@ -245,12 +251,14 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         for info in counted {
             let (name, mut row) = (&info.config.name, Stream::row(account, info));
             let own = consumers.remove(name).unwrap_or_default();
-            let found = stream_rules::of_stream(info, unhealthy.remove(name).as_ref(), &own);
+            let why = unhealthy.remove(name);
+            let why = why.map(|why| stream_rules::unhealthy(&why, server, Some(info)));
+            let found = stream_rules::of_stream(info, why, &own);
             let found = found.into_iter().map(|one| one.of(account, name, ""));
             let found: Vec<Trouble> = found.collect();
             let trouble = found.first().cloned();
             let own = own.iter().filter(|info| !info.config.direct);
-            let mut own: Vec<_> = own.map(|info| Consumer::row(account, info)).collect();
+            let mut own: Vec<_> = own.map(|one| Consumer::row(account, info, one)).collect();
             if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
                 own.iter_mut()
                     .for_each(|one| one.shown.trouble.clone_from(&trouble));
@@ -267,12 +275,10 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             let of_letters =
                 stream_rules::of_letters(info, &letters).map(|found| found.of(account, name, ""));
             census.troubles.extend(found.into_iter().skip(1));
-            census.troubles.extend(of_letters.clone());
+            census.troubles.extend(of_letters);
             census.letters.extend(letters);
             row.shown.lag = own.iter().map(|one| one.shown.lag()).max().unwrap_or(0);
-            let of_consumers = own.iter().filter_map(|one| one.shown.trouble.as_ref());
-            let worst = || of_consumers.min_by_key(|one| one.level).cloned();
-            row.shown.trouble = trouble.or_else(worst).or(of_letters);
+            row.shown.trouble = trouble;
             census.streams.push(row);
             census.consumers.extend(own);
         }
@@ -288,9 +294,10 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
                 .chain(consumers)
                 .for_each(|text| *text += &format!(" {}", tag.to_lowercase()));
         }
-        let others = unhealthy
-            .iter()
-            .map(|(name, why)| stream_rules::unhealthy(why).of(account, name, ""));
+        let others = unhealthy.iter().map(|(name, why)| {
+            let info = found.streams.iter().find(|info| info.config.name == *name);
+            stream_rules::unhealthy(why, server, info).of(account, name, "")
+        });
         census.troubles.extend(others);
     }
     census.at = Some(context.clock());
@@ -327,6 +334,48 @@ impl Census {
         }
     }
 
+    /// A row without a trouble shows that of its failures. A stream without one shows the worst of
+    /// its consumers, or else that of its dead letters.
+    fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
+        failures.sort_by_key(|one| Reverse(one.level));
+        let key = |one: &Trouble| {
+            format!("{} {} {}", one.consumer, one.stream, one.account)
+                .trim_start()
+                .to_owned()
+        };
+        let mut failures: HashMap<_, _> =
+            failures.into_iter().map(|one| (key(&one), one)).collect();
+        for Row { key, shown, .. } in &mut self.consumers {
+            shown.trouble = shown.trouble.take().or_else(|| failures.remove(key));
+        }
+        let of_consumers = self
+            .consumers
+            .iter()
+            .filter_map(|row| row.shown.trouble.as_ref());
+        let of_letters = self
+            .troubles
+            .iter()
+            .filter(|one| one.kind == "letters_waiting");
+        let mut others: Vec<&Trouble> = of_consumers.chain(of_letters).collect();
+        others.sort_by_key(|one| one.level);
+        // Of equal keys the last one stays.
+        let others = others.into_iter().rev();
+        let others: HashMap<_, _> = others
+            .map(|one| ([&*one.account, &*one.stream], one))
+            .collect();
+        for Row { key, shown, .. } in &mut self.streams {
+            let other = others
+                .get(&[&*shown.account, &*shown.name])
+                .copied()
+                .cloned();
+            shown.trouble = shown
+                .trouble
+                .take()
+                .or_else(|| failures.remove(key))
+                .or(other);
+        }
+    }
+
     /// Takes over the trends of the count before, and finds the rates since then.
     fn follow(&mut self, before: &Census, context: &MonitorContext) {
         let now = context.clock();
@@ -359,6 +408,11 @@ impl Census {
             let surplus = (old.clone().count() + usize::from(is_step)).saturating_sub(TREND_POINTS);
             let new = is_step.then_some([time, narrow(shown.lag())]);
             shown.trend = old.skip(surplus).chain(new).collect();
+            if let (None, Some(room)) = (&shown.trouble, shown.room) {
+                let growing = backlog::growing(&shown.trend, room);
+                shown.trouble =
+                    growing.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
+            }
         }
     }
 }

@@ -1,5 +1,7 @@
-//! The counters of the last hour, and the servers that have left the cluster lately.
+//! The counters of the last hour, what follows from their changes, and the servers that have left
+//! the cluster lately.
 
+use super::flushes::Flushes;
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
 use crate::surveyor::ShardCounts;
@@ -8,20 +10,25 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::{Failure, FailureTable, Outcome, Reason, Recent, RowKey};
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
+use trunkline_routing::router::Counters;
 
 pub(super) const STEP_SECONDS: u64 = 5;
 const SAMPLES_MAX: usize = 720;
 /// Slow consumers are a trouble for so long, which is so many samples.
 pub(super) const RECENT_MINUTES: usize = 5;
-const RECENT_SAMPLES: usize = 60;
+pub(super) const RECENT_SAMPLES: usize = 60;
 /// A server without JetStream may have left for good, so it is missed only for this long.
 const MISSED_FOR: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub struct History {
     samples: VecDeque<Sample>,
+    pub flushes: Flushes,
+    /// The drops that the routers count without their subjects, because they happen amid a delivery.
+    pub(crate) drops: FailureTable,
     /// The ids and the names of the other servers, and the names of those that have left.
     ids: BTreeSet<String>,
     names: BTreeSet<String>,
@@ -37,8 +44,16 @@ pub struct History {
 pub struct Sample([u64; 8], [u64; 2]);
 
 pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
-    let sample = Sample::new(context, &context.surveyor.counts().await?);
-    context.trends.history.borrow_mut().add(sample);
+    let (shards, now) = (context.surveyor.counts().await?, context.clock());
+    {
+        let mut history = context.trends.history.borrow_mut();
+        history.add(Sample::new(context, &shards));
+        history.note_drops(&shards, now);
+        if let Some(store) = &context.server_state.store {
+            let longest = store.take_longest_commit_batch();
+            history.flushes.add(&store.get(), longest, now);
+        }
+    }
     if let Some(catalog) = context.catalog().await? {
         let mut history = context.trends.history.borrow_mut();
         history.note_down(&catalog, context.clock());
@@ -93,7 +108,71 @@ fn slow(shards: &[ShardCounts]) -> [u64; 2] {
     [Totals::of(shards).slow.clients, dropped.sum()]
 }
 
+/// The counters of a router that are failures, each with its name and its text.
+fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 3] {
+    // No `..`, so that a new counter must be judged here.
+    let Counters {
+        dropped_link_full,
+        dropped_link_payload,
+        dropped_unfit,
+        // Messages without a subscriber are ordinary, also if it has only just left.
+        dropped_no_interest: _,
+        dropped_interest_gone: _,
+        dropped_group_gone: _,
+        refused_closing: _,
+        refused_by_group: _,
+        // This is the trouble `slow_drops`.
+        dropped_slow: _,
+        published: _,
+        delivered: _,
+        handed_on: _,
+        from_links: _,
+        to_links: _,
+    } = *counters;
+    [
+        (
+            dropped_link_full,
+            "link_full",
+            "a link to another server had no room for them",
+        ),
+        (
+            dropped_link_payload,
+            "link_max_payload",
+            "they exceed the max_payload of a leaf node or a hub",
+        ),
+        (
+            dropped_unfit,
+            "unfit_for_mqtt",
+            "their subjects are no MQTT topics, or they are too large for a device",
+        ),
+    ]
+}
+
 impl History {
+    fn note_drops(&mut self, shards: &[ShardCounts], now: Now) {
+        let mut sums: BTreeMap<_, u64> = BTreeMap::new();
+        for (count, name, text) in shards
+            .iter()
+            .flat_map(|it| drops_of(&it.counts.snapshot.routed))
+        {
+            *sums
+                .entry((Reason::new(Outcome::Dropped, name), text))
+                .or_default() += count;
+        }
+        for ((reason, text), sum) in sums {
+            let new = sum.saturating_sub(self.drops.totals().get(&reason).copied().unwrap_or(0));
+            if new > 0 {
+                self.drops.add(Failure::new(reason, text).times(new), now);
+            }
+        }
+    }
+
+    pub(super) fn recent_drops(&self, now: Now) -> impl Iterator<Item = (RowKey, Recent)> {
+        self.drops
+            .recent(None, now)
+            .map(|(key, row)| (key.clone(), row))
+    }
+
     fn add(&mut self, sample: Sample) {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();

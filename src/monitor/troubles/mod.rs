@@ -7,12 +7,19 @@
 //! |---|---|
 //! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
 //! | `stream_rules`, `archive_rules` | the same for a stream, a consumer or the archive |
+//! | `failures` | work that is refused, dropped or given up, whatever the reason |
+//! | `account_limits` | how much of each limit an account uses |
+//! | `backlog`, `flushes` | a backlog that grows, and a disk that stalls |
 //! | `census` | streams and consumers, with the trends of their lags |
 //! | `letters` | the dead letters in these streams |
 //! | `history` | the counters of the last hour, and the servers that have left |
 
+pub mod account_limits;
 mod archive_rules;
+mod backlog;
 pub mod census;
+pub mod failures;
+pub mod flushes;
 pub mod history;
 pub(crate) mod letters;
 pub mod link_rules;

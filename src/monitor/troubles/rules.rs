@@ -2,16 +2,16 @@
 //! all use these rules. docs/operating/console.md lists them.
 
 use super::archive_rules::of_archive;
-use super::census::{self, Census, Urgency};
+use super::census::Census;
 use super::disk_fault;
 use super::history::RECENT_MINUTES;
 use super::link_rules::of_links;
+use super::{account_limits, failures};
 use crate::context::MonitorContext;
 use crate::go_json::Time;
 use crate::reply::Refusal;
 use crate::slow_consumers::newest_slow_consumers;
 use serde::Serialize;
-use std::collections::BTreeMap;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 
@@ -61,12 +61,18 @@ pub struct Trouble {
     /// The consumer that loses messages to a limit of the stream.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) overtaken: String,
+    /// The outcome and the reason of the failures that it sums up.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) failure: String,
+    /// The last message of a replica that is behind.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) reached: Option<u64>,
 }
 
 impl Trouble {
     pub(super) fn warning(kind: &'static str, text: impl Into<String>) -> Trouble {
         let [about, account, stream, consumer] = Default::default();
-        let [cause, server, reason, overtaken] = Default::default();
+        let [cause, server, reason, overtaken, failure] = Default::default();
         Trouble {
             level: Level::Warning,
             kind,
@@ -82,6 +88,8 @@ impl Trouble {
             cid: None,
             sequence: None,
             overtaken,
+            failure,
+            reached: None,
         }
     }
 
@@ -117,9 +125,11 @@ impl Trouble {
             stream,
             consumer,
             kind,
+            failure,
             ..
         } = self;
-        format!("{account} {stream} {consumer} {about} {kind}")
+        let key = format!("{account} {stream} {consumer} {about} {kind} {failure}");
+        key.trim_end().to_owned()
     }
 }
 
@@ -134,16 +144,13 @@ pub(super) fn percent(used: u64, limit: impl TryInto<u64>) -> Option<u64> {
 }
 
 /// All troubles, the worst first, and each once.
-pub(crate) async fn all(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
-    find(context, &*census::take(context, Urgency::Usual).await?).await
-}
-
 pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Trouble>, Refusal> {
     let mut all = of_server(context).await?;
     all.extend(of_links(context).await?);
     all.extend(of_ends(context));
     all.extend(of_archive(context));
-    all.extend(of_accounts(context, census));
+    all.extend(account_limits::troubles(context, census));
+    all.extend(of_failures(context).await?);
     all.extend(census.troubles.iter().cloned());
     let of_streams = census
         .streams
@@ -157,6 +164,8 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
         of_streams
             .filter(|one| one.consumer.is_empty())
             .chain(of_consumers)
+            // Those of failures have just been found anew.
+            .filter(|one| one.failure.is_empty())
             .cloned(),
     );
     all.sort_by_cached_key(|one| (one.level, one.key()));
@@ -167,6 +176,14 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
         one.cause.clear();
     }
     Ok(all)
+}
+
+pub(super) async fn of_failures(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
+    let (rows, own) = (
+        failures::recent(context).await?,
+        &context.server_state.info.server_name,
+    );
+    Ok(failures::troubles(&rows, own, context.clock()))
 }
 
 async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
@@ -196,6 +213,8 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
                 .about(&server),
         );
     }
+    let stalls = context.trends.history.borrow().flushes.trouble();
+    all.extend(stalls.map(|one| one.about(&server)));
     let shards = context.surveyor.counts().await?;
     if shards.iter().any(|shard| shard.counts.in_lame_duck) {
         all.push(
@@ -239,7 +258,7 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
     Ok(all)
 }
 
-fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
+pub(super) fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
     Some(match used.filter(|used| *used >= NEAR_PERCENT)? {
         used @ 99.. => Trouble::critical(kind, format!("is {} % used", used.min(100))),
         used => Trouble::warning(kind, format!("is {used} % used")),
@@ -316,32 +335,6 @@ fn of_ends(context: &MonitorContext) -> Vec<Trouble> {
             one.about(format!("The token of account {}", account.tag()))
                 .of(&account.name, "", "")
         }));
-    }
-    all
-}
-
-/// In a cluster, a server sees only the streams that it counts.
-fn of_accounts(context: &MonitorContext, census: &Census) -> Vec<Trouble> {
-    let mut used: BTreeMap<&str, [u64; 2]> = BTreeMap::new();
-    for stream in census.streams.iter().map(|row| &row.shown) {
-        let bytes = stream.bytes.saturating_mul(stream.replicas.unsigned_abs());
-        used.entry(&stream.account).or_default()[usize::from(stream.is_in_memory())] += bytes;
-    }
-    let mut all = Vec::new();
-    for (_, account) in context.accounts() {
-        let (Some(limits), Some([file, memory])) = (&account.jetstream, used.get(&*account.name))
-        else {
-            continue;
-        };
-        for (kind, used) in [
-            ("file", percent(*file, limits.max_storage)),
-            ("memory", percent(*memory, limits.max_memory)),
-        ] {
-            let about = || format!("The {kind} storage of account {}", account.tag());
-            all.extend(
-                near("account_full", used).map(|one| one.about(about()).of(&account.name, "", "")),
-            );
-        }
     }
     all
 }

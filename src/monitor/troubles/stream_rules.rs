@@ -4,6 +4,7 @@ use super::letters::Letters;
 use super::rules::{Level, NEAR_PERCENT, Trouble, percent, some};
 use crate::go_json::uptime;
 use std::time::Duration;
+use trunkline_base::subject::intersection;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::extensions::{OF_CONSUMERS, OF_STREAMS};
@@ -17,26 +18,35 @@ const FULL_PERCENT: u64 = 99;
 /// A loss to `max_age` is a trouble for so long after the last message of the stream has expired.
 const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3600);
 
+/// A replica that lacks so many entries is behind. A busy one has some dozens on their way.
+const LAG_MIN: u64 = 200;
+/// The filters of a consumer are not checked if that takes more comparisons with subjects.
+const COMPARISONS_MAX: usize = 10_000;
+
 /// The part of its nearest limit that a stream uses, in percent.
 pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
     let (config, state) = (&info.config, &info.state);
     percent(state.messages, config.max_msgs).max(percent(state.bytes, config.max_bytes))
 }
 
-pub(super) fn unhealthy(why: &Unhealthy) -> Trouble {
+/// `replica` is the stream as the server called `own` has it.
+pub(super) fn unhealthy(why: &Unhealthy, own: &str, replica: Option<&StreamInfo>) -> Trouble {
     match why {
-        Unhealthy::NotCurrent(_) => Trouble::warning("replica_behind", why.to_string()),
+        Unhealthy::NotCurrent(_) => Trouble {
+            server: own.to_owned(),
+            reached: Some(replica.map_or(0, |info| info.state.last_seq)),
+            ..Trouble::warning("replica_behind", why.to_string()).about(format!("Server {own}"))
+        },
         Unhealthy::Unavailable(why) => Trouble::critical("stream_offline", why),
     }
 }
 
-/// The troubles of a stream, the worst first. `why` it is unhealthy, if it is.
+/// The troubles of a stream, the worst first. One of them is why it is `unhealthy`, if it is.
 pub(crate) fn of_stream(
     info: &StreamInfo,
-    why: Option<&Unhealthy>,
+    unhealthy: Option<Trouble>,
     consumers: &[ConsumerInfo],
 ) -> Vec<Trouble> {
-    let unhealthy = why.map(unhealthy);
     // The figures of a stream that does not run say nothing.
     let offline = unhealthy.clone().filter(|one| one.level == Level::Critical);
     if let Some(trouble) = leaderless(info).or(offline) {
@@ -59,6 +69,7 @@ pub(crate) fn of_stream(
         lost(info),
         full(info).or_else(|| overtaking_by_size(info, consumers)),
         degraded(info),
+        trailing(info),
         cut_off(info),
         by_age.min_by_key(|trouble| trouble.level),
         OF_STREAMS.warning(&info.config.metadata).map(of_metadata),
@@ -110,6 +121,21 @@ fn degraded(info: &StreamInfo) -> Option<Trouble> {
     names.first().map(|first| Trouble {
         cause: (*first).to_owned(),
         ..Trouble::warning("replica_missing", text())
+    })
+}
+
+/// The leader sends nothing more to a replica that takes nothing, which so cannot know of its lag.
+fn trailing(info: &StreamInfo) -> Option<Trouble> {
+    let peers = info.cluster.iter().flat_map(|cluster| &cluster.replicas);
+    let behind = peers.filter(|peer| !peer.offline && peer.lag >= LAG_MIN);
+    let last = behind.max_by_key(|peer| peer.lag)?;
+    let text = format!(
+        "is not current: it lacks {} entries of its leader's log",
+        last.lag
+    );
+    Some(Trouble {
+        server: last.name.clone(),
+        ..Trouble::warning("replica_behind", text).about(format!("Server {}", last.name))
     })
 }
 
@@ -214,10 +240,35 @@ fn messages(count: u64) -> String {
     some(count, "message")
 }
 
-pub(crate) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
+/// A filter that no subject of the stream can match. nats-server accepts it, so only this tells.
+fn unmatched_filter(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
+    let config = &stream.config;
+    // Such streams store other subjects than their own, and so may one whose subjects have changed.
+    let has_others = config.mirror.is_some()
+        || !config.sources.is_empty()
+        || config.subject_transform.is_some()
+        || consumer.num_pending > 0;
+    let filters = consumer.config.filters();
+    if has_others || filters.clone().count() * config.subjects.len() > COMPARISONS_MAX {
+        return None;
+    }
+    let meets = |filter: &str, subject: &String| {
+        intersection(filter.as_bytes(), subject.as_bytes()).is_some()
+    };
+    let mut unmatched =
+        filters.filter(|filter| !config.subjects.iter().any(|it| meets(filter, it)));
+    let text = format!(
+        "has the filter {}, which no subject of its stream can match",
+        unmatched.next()?
+    );
+    Some(Trouble::warning("filter_unmatched", text))
+}
+
+pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Trouble> {
     let (left, unacked) = (info.num_pending, info.num_ack_pending);
     let Some(stall) = &info.stall else {
-        return OF_CONSUMERS.warning(&info.config.metadata).map(of_metadata);
+        let of_settings = OF_CONSUMERS.warning(&info.config.metadata).map(of_metadata);
+        return of_settings.or_else(|| unmatched_filter(stream, info));
     };
     let trouble = match stall {
         Stall::Paused => {

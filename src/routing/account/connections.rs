@@ -28,6 +28,12 @@ impl Connections {
         self.here.load(Ordering::Relaxed)
     }
 
+    /// On all servers.
+    pub(super) fn total(&self) -> u32 {
+        self.count()
+            .saturating_add(self.remote.load(Ordering::Relaxed))
+    }
+
     pub(super) fn set_remote(&self, count: u32) {
         self.remote.store(count, Ordering::Relaxed);
     }

@@ -237,6 +237,11 @@ impl Account {
         self.connections.count()
     }
 
+    /// Its clients and its leaf nodes on all servers, as its limits count them.
+    pub fn peers_everywhere(&self) -> [u32; 2] {
+        [self.connections.total(), self.leafnodes.total()]
+    }
+
     /// Counts a new client. `false` if the account is at its limit.
     pub fn admit(&self) -> bool {
         self.connections.admit(self.connections_max())

@@ -17,6 +17,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::go_text::go_error;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::log::{Level, Record};
@@ -261,6 +262,7 @@ impl ShardIo {
             }
             Refusal::TlsTimeout => {
                 self.shard.note(id, Level::Debug, "TLS handshake timeout");
+                self.shard.count_failure(id, failed_handshake("timeout"));
                 CloseReason::TlsHandshakeFailure
             }
             Refusal::Tls(failure) => {
@@ -274,6 +276,10 @@ impl ShardIo {
                 };
                 let text = format!("TLS handshake error: {}", failure.text);
                 self.shard.note(id, level, &text);
+                if !failure.is_probe {
+                    self.shard
+                        .count_failure(id, failed_handshake(&failure.text));
+                }
                 CloseReason::TlsHandshakeFailure
             }
         };
@@ -292,4 +298,9 @@ impl ShardIo {
             self.log.push(Record::new(Level::Warn, text));
         }
     }
+}
+
+fn failed_handshake(why: &str) -> Failure {
+    let reason = Reason::new(Outcome::RefusedConnection, "tls_handshake");
+    Failure::new(reason, "the TLS handshake has failed").with_detail(why)
 }

@@ -1,6 +1,7 @@
 //! The other end of a session's connection: its address, how log lines name it, and what is sent to
 //! it besides messages.
 
+use super::failures;
 use super::role::Context;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -166,6 +167,14 @@ impl Endpoint {
     }
 
     pub(super) fn send_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
+        if let Some(failure) = failures::of_error(error) {
+            self.count(failure, context);
+        }
+        self.write_error(error, context);
+    }
+
+    /// Sends an error whose failure the caller counts.
+    pub(super) fn write_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
         context.router.charge(price::ERROR);
         if self.kind.is_mqtt() {
             return;

@@ -57,6 +57,7 @@ mod connected_user;
 mod coordinator;
 pub mod description;
 pub mod endpoint;
+mod failures;
 pub mod intake;
 mod internal_client;
 pub(crate) mod jetstream;

@@ -19,6 +19,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::FailureTable;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
@@ -234,6 +235,8 @@ pub struct Requests {
     pub checks: Vec<(ConnectionId, Check)>,
     /// What JetStream has lately told grants of its streams and consumers.
     pub recent_facts: RecentFacts,
+    /// What the shard has refused, dropped or given up.
+    pub failures: FailureTable,
     /// Accounts that have one client more or less.
     pub account_changes: Vec<Change>,
     /// In operator mode: accounts to load for their streams or for links, without a client.

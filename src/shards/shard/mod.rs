@@ -91,6 +91,7 @@ use std::sync::Arc;
 use surplus::Surplus;
 use trunkline_base::budget::{Budget, price};
 use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::failures::Failure;
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::limits::CHORE_STEPS;
@@ -346,6 +347,15 @@ impl Shard {
         if let Some(session) = self.sessions.slots.get(id) {
             let line = session.endpoint().line(text);
             self.sessions.log.add(level, line);
+        }
+    }
+
+    /// Counts a failure that has hit a connection below its session.
+    pub fn count_failure(&mut self, id: ConnectionId, failure: Failure) {
+        let sessions = &mut self.sessions;
+        if let Some(session) = sessions.slots.get(id) {
+            let failure = session.endpoint().hit_by(failure);
+            sessions.requests.failures.add(failure, sessions.now);
         }
     }
 

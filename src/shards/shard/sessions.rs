@@ -179,6 +179,15 @@ impl Sessions {
         }
         self.router.charge(price::SESSION);
         self.remember(id, reason);
+        if let Some(session) = self.slots.get(id)
+            && let Some(failure) = (session.endpoint()).failure_of_close(
+                reason,
+                session.describe(),
+                &self.settings.accounts,
+            )
+        {
+            self.requests.failures.add(failure, self.now);
+        }
         let Some(mut session) = self.slots.begin_closing(id) else {
             return;
         };

@@ -140,3 +140,27 @@ tests:
         exp_alerts:
           - exp_labels: {server_name: a}
             exp_annotations: {summary: a has changes older than 15 minutes that are not archived}
+
+  - name: lost work alerts at once, and refusals when they last
+    interval: 30s
+    input_series:
+      - series: trunkline_trouble{kind="given_up", level="critical", failure="given_up.max_deliver", about="Server a", stream_name="Q", server_name="a"}
+        values: 1 1 stale
+      - series: trunkline_trouble{kind="given_up", level="warning", failure="given_up.max_deliver", about="Server a", stream_name="Q", server_name="a"}
+        values: _ _ 1 1 1
+      - series: trunkline_trouble{kind="refused", level="warning", failure="refused_request.no_responders", about="Server a", account="SHOP", server_name="a"}
+        values: 1 1 1 stale _ 1 1 1 1 1 1 1
+    alert_rule_test:
+      - &lost
+        eval_time: 0s
+        alertname: TrunklineWorkLost
+        exp_alerts:
+          - exp_labels: {kind: given_up, level: critical, failure: given_up.max_deliver, stream_name: Q}
+            exp_annotations: {summary: "Messages of Q are lost: given_up.max_deliver"}
+      - {<<: *lost, eval_time: 2m}
+      - {eval_time: 4m, alertname: TrunklineWorkRefused}
+      - eval_time: 5m30s
+        alertname: TrunklineWorkRefused
+        exp_alerts:
+          - exp_labels: {kind: refused, level: warning, failure: refused_request.no_responders, account: SHOP}
+            exp_annotations: {summary: "Clients of SHOP fail: refused_request.no_responders"}

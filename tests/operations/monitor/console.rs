@@ -126,9 +126,11 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };
-    let code = ["rules", "link_rules", "stream_rules", "archive_rules"]
-        .map(|name| read(&format!("src/monitor/troubles/{name}.rs")))
-        .concat();
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/monitor/troubles");
+    let files = fs::read_dir(folder).expect("the folder");
+    let code: String = files
+        .map(|file| read(&file.expect("a file").path().to_string_lossy()))
+        .collect();
     let (guide, rules) = (
         read("docs/operating/console.md"),
         read("docs/prometheus-alerts.yml"),

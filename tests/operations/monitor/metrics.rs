@@ -220,6 +220,7 @@ fn the_documentation_lists_our_metrics() {
     let server = Launch::trunkline(2)
         .flags(["-m", "-1", "-js", "-sd", &store_dir])
         .config_line("max_pending: 1MB\nrate_limits { connection { msgs: 1000000 } }")
+        .config_line("accounts { LIMITED { limits { max_connections: 5 } } }")
         .config_line(&archive)
         .prelude("export AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b")
         .start()

@@ -6,6 +6,7 @@ mod activity;
 mod console;
 mod dashboard;
 pub(crate) mod edges;
+mod failures;
 mod http2;
 mod http2_client;
 mod http2_floods;

@@ -178,7 +178,7 @@ impl Front {
         self.responder.requests.total += 1;
         self.responder.requests.errors += 1;
         let payload = refusal(call, INVALID_JSON.with(text));
-        self.responder.answer(reply, b"", &payload);
+        self.responder.answer_call(Some(call), reply, b"", &payload);
     }
 
     /// Refuses a request for which there is no room.
@@ -416,7 +416,8 @@ impl Front {
     }
 
     fn refuse(&mut self, call: &Call<'_>, request: &Forwarded, error: ApiError) {
-        self.responder.count_refusals(call, 1);
-        self.answer(request, &refusal(call, error));
+        let (message, audited) = (request.message.get(), request.audited.as_deref());
+        let to = self.responder.reply_to(&message, audited);
+        self.responder.refuse(call, &to, error);
     }
 }

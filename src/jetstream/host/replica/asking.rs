@@ -387,11 +387,12 @@ impl Relay<'_> {
         let Some(message) = asked.message() else {
             return;
         };
-        if let Some(call) = Call::of(asked.subject.as_bytes()).filter(|_| is_refusal) {
+        let call = Call::of(asked.subject.as_bytes());
+        if let Some(call) = call.filter(|_| is_refusal) {
             self.responder.count_refusals(&call, 1);
         }
         let to = self.responder.reply_to(&message, asked.audited.as_deref());
-        self.responder.answer(&to, b"", payload);
+        self.responder.answer_call(call.as_ref(), &to, b"", payload);
     }
 
     /// Keeps a pull until its stream has another leader. After a status, some clients wait long.

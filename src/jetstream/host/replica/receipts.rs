@@ -173,7 +173,7 @@ impl Tickets {
                     true => CLUSTER_NOT_AVAILABLE,
                     false => outcome_unknown(),
                 };
-                responder.answer(&open.reply, b"", &refusal(&call, error));
+                responder.answer_call(Some(&call), &open.reply, b"", &refusal(&call, error));
             }
         }
     }

@@ -16,6 +16,7 @@ use crate::api::Call;
 use crate::cluster::messages::{self, ClientRequest, HostEvent, ToReplica};
 use crate::cluster::subjects;
 use crate::consumer::{Interest, ReplySubject, Status, read_ack};
+use crate::failures;
 use crate::host::context::HostContext;
 use crate::host::interests::{InterestKind, Role};
 use crate::host::view::StreamView;
@@ -25,6 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::Outcome;
 use trunkline_base::subject::{Subject, handovers, orphans};
 
 /// The streams of a host that have lately ceased to serve.
@@ -247,6 +249,9 @@ impl HostContext {
             Role::Pulls => self.end_pull_later(Some(key), message.reply.into()),
             Role::Messages if !is_alone => {
                 let error = own.unknown.clone();
+                let failure = failures::of_error(Outcome::RefusedPublish, &outcome_unknown());
+                let failure = failure.of_message(message.subject.as_bytes(), message.reply);
+                self.responder.failures.add(failure);
                 self.refuse_later(message.reply.into(), error);
             }
             _ => self.responder.no_responders(message),

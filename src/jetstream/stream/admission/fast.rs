@@ -11,6 +11,7 @@ use super::{Declined, Target};
 use crate::api::{Server, needs_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
+use crate::failures;
 use crate::json;
 use crate::stream::Publication;
 use crate::stream::headers::PublishHeaders;
@@ -18,6 +19,7 @@ use crate::stream::replies::Replies;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use trunkline_base::failures::Outcome;
 use trunkline_base::subject::is_imported_reply;
 use trunkline_log::{Log, Sequence};
 use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
@@ -325,6 +327,8 @@ impl FastBatches {
             }
             Err(error) if is_strict_first => return Err(error),
             Err(error) => {
+                let failure = failures::of_error(Outcome::RefusedPublish, &error);
+                client.replies.failures.add(failure);
                 let seq = tag.number;
                 client.notify(&Notice::Err { seq, error: &error });
                 if !batch.gaps_are_fine || is_commit {

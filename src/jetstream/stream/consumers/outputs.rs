@@ -189,6 +189,11 @@ impl Outputs {
                     }
                 }
             } else {
+                if let Action::Status { to, status, .. } = &output.action
+                    && let Some(failure) = status.failure()
+                {
+                    outlet.count(failure.of_stream("", consumer).of_message(b"", to));
+                }
                 send_other(&output.action, outlet);
             }
             self.ready.pop_front();

@@ -44,11 +44,13 @@ use crate::config::extensions::{KEEP_LAST_KEY, RENEW_TTL_KEY, is_on};
 use crate::config::{AccountLimits, StreamConfig, consistent_reads, memory_of};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
+use crate::failures;
 use crate::json::Time;
 use atomic::AtomicJobs;
 use std::fmt::Debug;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::Outcome;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::{Dropped, Log, LogState, NewMessage, Sequence};
 
@@ -258,7 +260,11 @@ impl Core {
     pub(super) fn give_up(&mut self, to: &[u8], kind: &'static str, is_change: bool) {
         let error = |error| api::answer(kind, Err::<api::Success, _>(error));
         match is_change {
-            true => self.answer(to, b"", &error(outcome_unknown())),
+            true => {
+                let failure = failures::of_error(Outcome::RefusedRequest, &outcome_unknown());
+                self.replies.failures.add(failure.of_message(b"", to));
+                self.answer(to, b"", &error(outcome_unknown()));
+            }
             false => self.inform(to, b"", &error(errors::CLUSTER_NOT_AVAILABLE)),
         }
     }

@@ -24,7 +24,9 @@ use super::headers::{Name, PublishHeaders};
 use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Rest};
 use crate::errors::{self, ApiError};
+use crate::failures;
 use std::fmt::Debug;
+use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
 use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
 
@@ -68,11 +70,23 @@ impl Intake<'_> {
     /// payload, so the answer has both.
     pub fn refuse_busy(&mut self, message: &Publication<'_>) {
         self.admission.busy_refusals += 1;
+        let error = errors::STREAM_TOO_MANY_REQUESTS;
+        self.count_refusal(message, &error);
         if !message.reply.is_empty() {
-            let error = errors::STREAM_TOO_MANY_REQUESTS;
             let payload = self.admission.acks.refusal(&error);
             self.core.inform(message.reply, TOO_MANY_REQUESTS, &payload);
         }
+    }
+
+    #[cold]
+    fn count_refusal(&mut self, message: &Publication<'_>, error: &ApiError) {
+        self.count_failure(message, failures::of_publish(error, &self.core.config));
+    }
+
+    #[cold]
+    fn count_failure(&mut self, message: &Publication<'_>, failure: Failure) {
+        let failure = failure.of_message(message.subject.as_bytes(), message.reply);
+        self.core.replies.failures.add(failure);
     }
 
     /// How many messages it has refused as too busy since the last call.
@@ -137,14 +151,27 @@ impl Intake<'_> {
             }
             result => result.map_err(Declined::into_error),
         };
-        self.acknowledge(message.reply, &result);
+        self.acknowledge(message, &result);
         true
     }
 
     /// Ends a publish, and tells the client what has become of its message.
     #[inline]
-    pub(super) fn acknowledge(&mut self, reply: &[u8], result: &Result<Accepted, ApiError>) {
+    pub(super) fn acknowledge(
+        &mut self,
+        message: &Publication<'_>,
+        result: &Result<Accepted, ApiError>,
+    ) {
         self.admission.counters.forget_values();
+        match result {
+            Err(error) => self.count_refusal(message, error),
+            Ok(Accepted::Duplicate(_)) => {
+                let text = "the stream has stored a message with the same Nats-Msg-Id";
+                self.count_failure(message, Failure::new(failures::DUPLICATE, text));
+            }
+            Ok(_) => {}
+        }
+        let reply = message.reply;
         if reply.is_empty() || self.core.config.no_ack {
             return;
         }

@@ -57,9 +57,13 @@ impl Intake<'_> {
                 .log
                 .meter
                 .count(3 * fired.payload.len() / price::COPIED);
-            if self.accept(&message, quota, Origin::Schedule) == Err(Declined::Unread) {
-                self.core.timers.schedules.put_back(due);
-                return Err(Unread);
+            match self.accept(&message, quota, Origin::Schedule) {
+                Err(Declined::Unread) => {
+                    self.core.timers.schedules.put_back(due);
+                    return Err(Unread);
+                }
+                Err(Declined::Refused(error)) => self.count_refusal(&message, &error),
+                Ok(_) => {}
             }
         }
         Ok(())

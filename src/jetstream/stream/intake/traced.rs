@@ -54,7 +54,7 @@ impl Intake<'_> {
                 step.has_no_interest = !self.target(quota).has_interest(subject);
             }
         }
-        self.acknowledge(message.reply, &result);
+        self.acknowledge(message, &result);
         step
     }
 

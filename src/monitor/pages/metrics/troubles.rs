@@ -1,11 +1,14 @@
-//! The metrics that say what is wrong, and which rate limits slow clients down.
+//! The metrics that say what is wrong, what has failed, and which limits hold clients back.
 
 use super::family::{Families, Value};
 use super::jetstream::STREAMS_MAX;
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
 use crate::surveyor::ShardCounts;
+use crate::troubles::account_limits;
+use crate::troubles::census::{self, Urgency};
 use crate::troubles::rules::{self, Level};
+use std::collections::BTreeMap;
 
 pub(super) async fn add(
     families: &mut Families,
@@ -13,12 +16,17 @@ pub(super) async fn add(
     shards: &[ShardCounts],
 ) -> Result<(), Refusal> {
     let server = || ("server_name", context.server_state.info.server_name.clone());
-    for trouble in rules::all(context).await?.into_iter().take(STREAMS_MAX) {
+    let census = census::take(context, Urgency::Usual).await?;
+    for trouble in rules::find(context, &census)
+        .await?
+        .into_iter()
+        .take(STREAMS_MAX)
+    {
         let level = match trouble.level {
             Level::Critical => "critical",
             Level::Warning => "warning",
         };
-        let labels = vec![
+        let mut labels = vec![
             server(),
             ("kind", trouble.kind.to_owned()),
             ("level", level.to_owned()),
@@ -27,11 +35,63 @@ pub(super) async fn add(
             ("stream_name", trouble.stream),
             ("consumer_name", trouble.consumer),
         ];
+        labels.extend((!trouble.failure.is_empty()).then_some(("failure", trouble.failure)));
         families.add(
             "trunkline_trouble",
             "Something is wrong, as the console shows it",
             labels,
             Value::Gauge(1.0),
+        );
+    }
+    let history = context.trends.history.borrow();
+    let mut totals: BTreeMap<_, u64> = history.drops.totals().clone();
+    for (reason, count) in shards.iter().flat_map(|shard| &shard.counts.failures) {
+        *totals.entry(*reason).or_default() += count;
+    }
+    // Errors of the API have names in upper case, and a status may have the same in lower case.
+    let mut named: BTreeMap<_, u64> = BTreeMap::new();
+    for (reason, count) in totals {
+        let name = reason.name.to_ascii_lowercase();
+        *named
+            .entry((reason.outcome, name, reason.is_expected))
+            .or_default() += count;
+    }
+    for ((outcome, name, is_expected), count) in named {
+        let labels = vec![
+            server(),
+            ("outcome", outcome.name().to_owned()),
+            ("reason", name),
+            ("expected", is_expected.to_string()),
+        ];
+        let help = "Work that was refused, dropped or given up";
+        families.add("trunkline_failures", help, labels, Value::Count(count));
+    }
+    if context.server_state.store.is_some() {
+        let longest = history.flushes.times().map_or(0.0, |it| it.longest_seconds);
+        let help = "The longest write with its flush in the last five minutes";
+        families.add(
+            "trunkline_store_longest_write_seconds",
+            help,
+            vec![server()],
+            Value::Gauge(longest),
+        );
+    }
+    for (account, limit, percent) in account_limits::percents(context, &census)
+        .into_iter()
+        .take(STREAMS_MAX)
+    {
+        let labels = vec![
+            server(),
+            ("account", account.name.clone()),
+            ("limit", limit.key().to_owned()),
+        ];
+        let ratio = f64::from(u32::try_from(percent).unwrap_or(u32::MAX)) / 100.0;
+        let help = "The part of a limit that an account uses";
+        families.add(
+            "trunkline_account_limit_used_ratio",
+            help,
+            labels,
+            Value::Gauge(ratio),
         );
     }
     for (scope, name, limiter) in shards

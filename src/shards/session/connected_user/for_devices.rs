@@ -3,6 +3,7 @@
 
 use super::ConnectedUser;
 use crate::grants::Attempt;
+use crate::session::failures;
 use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
@@ -175,6 +176,12 @@ impl ConnectedUser {
         let made_at = uplink.time_if_waiting(content.subject, context.status.wall.at(context.now));
         if uplink.is_overloaded() {
             context.router.counters.dropped_no_interest += 1;
+            let failure = failures::dropped(
+                "mqtt_sessions_busy",
+                "too much waits for the stream of MQTT sessions",
+            );
+            self.endpoint
+                .count(failure.of_message(content.subject, b""), context);
             return self
                 .endpoint
                 .log_seldom("The keeper of MQTT sessions takes no message", context);

@@ -11,9 +11,11 @@ use crate::session::settings::Settings;
 use bytes::Bytes;
 use std::sync::Arc;
 use trunkline_base::budget::price;
+use trunkline_base::failures::Outcome;
 use trunkline_base::subject::Mapped;
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
+use trunkline_jetstream::failures;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
@@ -297,6 +299,16 @@ impl ConnectedUser {
         let (subject, is_forbidden) = (attempt.subject, error.code == 403);
         let line = ErrorReply::PublishRefused(subject);
         context.traces.note_refusal(&error.description);
+        let mut failure = failures::of_error(Outcome::RefusedRequest, &error);
+        failure.reason = failure.reason.expected_if(error.code == 404);
+        if is_forbidden {
+            // Its text names the subject.
+            failure.text = "the user lacks a grant".into();
+        }
+        let failure = failure
+            .of_message(subject, b"")
+            .with_detail(&error.description);
+        self.endpoint.count(failure, context);
         // The ack for a consumer that has gone is no violation.
         if is_forbidden || error.code >= 500 {
             let text = format!(
@@ -308,16 +320,16 @@ impl ConnectedUser {
         }
         let is_unavailable = error.code >= 500 && !subject.starts_with(b"$JS.");
         let Some(account) = context.settings.accounts.get(self.account()) else {
-            return self.endpoint.send_error(&line, context);
+            return self.endpoint.write_error(&line, context);
         };
         let refusal = Refusal::new(subject, account, error);
         // A session of the HTTP gateway takes an error behind the answer for its next request's.
         if refusal.needs_error_line {
-            self.endpoint.send_error(&line, context);
+            self.endpoint.write_error(&line, context);
         }
         let is_answered = self.answer(attempt.reply, &refusal.headers, &refusal.body, context);
         if !is_answered && !refusal.needs_error_line && (is_forbidden || is_unavailable) {
-            self.endpoint.send_error(&line, context);
+            self.endpoint.write_error(&line, context);
         }
     }
 

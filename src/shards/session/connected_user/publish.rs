@@ -11,6 +11,8 @@ use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_base::subject::{self, Mapped, user_inbox};
 use trunkline_configuration::config::mqtt::is_copy;
+use trunkline_jetstream::api::Call;
+use trunkline_jetstream::failures;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, UniformBatch, write_tail};
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
@@ -333,6 +335,16 @@ impl ConnectedUser {
         if is_for_streams && self.refuse_without_jetstream(message, context) {
             return;
         }
+        let mut failure = failures::no_responders().of_message(message.subject, b"");
+        if let Some(call) = Call::of(message.subject) {
+            failure = failure.of_stream(call.stream, call.consumer);
+        }
+        // Tools ask which services there are, and what the servers of a system account offer.
+        let is_discovery = [b"$SRV.", b"$SYS."]
+            .iter()
+            .any(|it| message.subject.starts_with(*it));
+        failure.reason = failure.reason.expected_if(is_discovery);
+        self.endpoint.count(failure, context);
         if self.profile.options.no_responders {
             self.send_no_responders(message, context);
         }

@@ -3,9 +3,11 @@
 
 use super::ConnectedUser;
 use crate::session::role::Context;
+use trunkline_base::failures::Outcome;
 use trunkline_jetstream::advisory::AUDIT_SUBJECT;
 use trunkline_jetstream::api::{Call, may_be_audited};
 use trunkline_jetstream::errors::NOT_ENABLED_FOR_ACCOUNT;
+use trunkline_jetstream::failures;
 use trunkline_jetstream::stream::refusal;
 use trunkline_protocols::events::client_info::Detail;
 use trunkline_protocols::protocol::message::Message;
@@ -43,6 +45,9 @@ impl ConnectedUser {
         if call.is_of_asset() || has_streams || context.settings.options.jetstream.is_none() {
             return false;
         }
+        let failure = failures::of_error(Outcome::RefusedRequest, &NOT_ENABLED_FOR_ACCOUNT);
+        self.endpoint
+            .count(failure.of_message(message.subject, b""), context);
         let answer = refusal(&call, NOT_ENABLED_FOR_ACCOUNT);
         let reply = message.reply();
         context

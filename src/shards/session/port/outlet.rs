@@ -4,6 +4,7 @@ use super::{Port, is_for_session_stores, is_reserved};
 use crate::session::client::mqtt::agent::is_for_api_answers;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
+use trunkline_base::failures::Failure;
 use trunkline_jetstream::stream::{Outgoing, Outlet};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::tail::Parts;
@@ -55,6 +56,14 @@ impl Outlet for PortOutlet<'_, '_> {
             Some(is_delivered) => is_delivered,
             None => self.publish(message),
         }
+    }
+
+    #[cold]
+    fn count(&mut self, mut failure: Failure) {
+        let context = &mut *self.context;
+        failure.whom.account = context.settings.accounts.name(self.port.account).to_owned();
+        context.router.charge(price::LOOK_UP);
+        context.requests.failures.add(failure, context.now);
     }
 }
 

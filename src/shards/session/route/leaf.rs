@@ -8,6 +8,7 @@ use crate::session::client::Client;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::{ConnectedUser, needs_no_stamp};
 use crate::session::description::Description;
+use crate::session::failures;
 use crate::session::role::{Context, Ending, Handled};
 use crate::session::settings::Settings;
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::Outcome;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
 use trunkline_base::subject::{Mapped, Pattern};
@@ -278,6 +280,8 @@ impl Route {
             let text = "A leaf node's request for MQTT sessions is dropped: with stamp_sender, its \
                         user needs allowed_connection_types: [LEAFNODE]";
             self.endpoint.log_seldom(text, context);
+            self.endpoint
+                .count(failures::dropped("leaf_node_not_trusted", text), context);
             context.router.counters.dropped_no_interest += 1;
             return 1;
         }
@@ -422,6 +426,10 @@ impl Route {
         let is_told = !granted.may_respond()
             && granted.permissions().written().publish.allow != Some(Vec::new());
         let text = format!("Permissions Violation for Publish to {}", quoted(subject));
+        self.endpoint.count(
+            failures::forbidden(Outcome::RefusedPublish, subject),
+            context,
+        );
         match is_told {
             true => self.failure = Some(self.refuse(&text, context)),
             false => self.endpoint.log_seldom(&text, context),

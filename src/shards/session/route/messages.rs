@@ -2,6 +2,7 @@
 
 use super::delivery_batch::is_small_reply;
 use super::{Route, traces};
+use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_base::budget::price;
@@ -63,6 +64,12 @@ impl Route {
             context.router.counters.dropped_no_interest += count as u64;
             let text = format!("Unknown account {} for a routed message", quoted(account));
             self.endpoint.log_seldom(&text, context);
+            let failure = failures::dropped(
+                "unknown_account",
+                "another server has sent them in an account that this one lacks",
+            );
+            self.endpoint
+                .count(failure.times(count as u64).with_detail(&text), context);
             context.router.charge(price::ERROR);
         }
         context.router.charge(count * price::OPERATION);

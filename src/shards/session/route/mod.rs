@@ -58,6 +58,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::liveness::round_trip;
 use super::role::{Context, Handled};
+use crate::session::failures;
 use bytes::Bytes;
 use leaf::Leaf;
 use listing::Listing;
@@ -409,6 +410,11 @@ impl Route {
             context.router.charge(price::ERROR);
             let text = format!("A subscription of the remote server is ignored: {why}");
             self.endpoint.log_seldom(&text, context);
+            let failure = failures::refused_subscription(
+                "link_limit",
+                "a subscription of another server is ignored",
+            );
+            self.endpoint.count(failure.with_detail(&text), context);
         }
     }
 

@@ -30,12 +30,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 pub use streams::{AccountStreams, StreamCursor};
 pub use subjects::{Below, Branch};
+use trunkline_base::clock::Now;
+use trunkline_base::failures::{Reason, Recent, RowKey};
 use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::limits::SURVEYED_COMPARED_BYTES;
 use trunkline_base::limits::{
-    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES,
-    SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
+    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_FAILURES, SURVEYED_RECORDS,
+    SURVEYED_SUBSCRIPTION_BYTES, SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
 };
 use trunkline_base::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
@@ -84,6 +86,11 @@ pub enum SurveyQuery {
     },
     /// The consumers that were too slow lately.
     SlowConsumers,
+    /// The failures that are recent at `now`, after this row.
+    Failures {
+        after: Option<Box<RowKey>>,
+        now: Now,
+    },
     /// Sums over the streams of each account.
     StreamTotals { from: AccountId },
     /// Streams by account and name.
@@ -180,6 +187,8 @@ pub enum SurveyPage {
     },
     /// The last one at the end.
     SlowConsumers(Vec<SlowConsumer>),
+    /// Fewer than `SURVEYED_FAILURES` are the last ones.
+    Failures(Vec<(RowKey, Recent)>),
     StreamTotals {
         totals: StreamTotals,
         next: Option<AccountId>,
@@ -228,6 +237,8 @@ pub struct Counts {
     pub in_lame_duck: bool,
     /// All shards have the same.
     pub limiters: Arc<Limiters>,
+    /// Since the start.
+    pub failures: BTreeMap<Reason, u64>,
 }
 
 /// One lane, seen from the shard that reads it.
@@ -419,6 +430,15 @@ impl<'a> Survey<'a> {
             SurveyQuery::SlowConsumers => {
                 SurveyPage::SlowConsumers(self.shard.slow_consumers().cloned().collect())
             }
+            SurveyQuery::Failures { after, now } => {
+                let rows = self
+                    .sessions
+                    .requests
+                    .failures
+                    .recent(after.as_deref(), *now);
+                let rows = rows.map(|(key, row)| (key.clone(), row));
+                SurveyPage::Failures(rows.take(SURVEYED_FAILURES).collect())
+            }
             SurveyQuery::StreamTotals { from } => self.stream_totals(*from),
             SurveyQuery::Streams { from } => self.streams(from),
             SurveyQuery::Stream { account, name } => self.stream(*account, name),
@@ -470,6 +490,7 @@ impl<'a> Survey<'a> {
             lane_times: self.shard.lane_times,
             in_lame_duck: self.shard.chores.lame_duck.is_some(),
             limiters: Arc::clone(&self.sessions.settings.limiters),
+            failures: self.sessions.requests.failures.totals().clone(),
         }
     }
 

@@ -3,6 +3,7 @@
 //! Invariant: the filters are sorted by name, and a filter that is removed leaves no subscription.
 
 use crate::session::connected_user::ConnectedUser;
+use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
@@ -94,6 +95,9 @@ impl FilterSet {
         if wanted.pattern.starts_with(RESERVED_PREFIX.as_bytes()) {
             let text = "Topic filters under $MQTT/ are reserved for the server";
             user.endpoint.log_seldom(text, context);
+            let failure = failures::refused_subscription("reserved_subject", text);
+            user.endpoint
+                .count(failure.of_message(wanted.pattern, b""), context);
             return Err(Reason::NOT_AUTHORIZED);
         }
         let group = wanted.group;
@@ -114,8 +118,12 @@ impl FilterSet {
         self.made = self.made.wrapping_add(1);
         let place = self.all.binary_search_by(|own| own.name.cmp(&filter.name));
         if place.is_err() && self.all.len() >= FILTERS_MAX {
-            user.endpoint
-                .log_seldom("maximum subscriptions exceeded", context);
+            let text = "maximum subscriptions exceeded";
+            user.endpoint.log_seldom(text, context);
+            user.endpoint.count(
+                failures::refused_subscription("max_subscriptions", text),
+                context,
+            );
             return Err(Reason::QUOTA_EXCEEDED);
         }
         // The old subscriptions make room for the new ones, and no message comes in between.

@@ -16,6 +16,7 @@ use super::{Device, PENDING_MAX, options_of};
 use crate::grants::Attempt;
 use crate::session::client::Client;
 use crate::session::connected_user::{ConnectedUser, Withheld, is_reserved_reply};
+use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
@@ -71,6 +72,12 @@ fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>
     if is_full {
         let text = "A message of QoS 0 is not retained: the stream of MQTT sessions is away";
         user.endpoint.log_seldom(text, context);
+        let failure = failures::dropped(
+            "mqtt_not_retained",
+            "they cannot be retained while the stream of MQTT sessions is away",
+        );
+        user.endpoint
+            .count(failure.of_message(subject, b""), context);
     }
     is_full
 }

@@ -16,6 +16,7 @@ use super::filters::Filter;
 use super::requests::{Answer, Pending, To};
 use super::{Device, options_of};
 use crate::session::connected_user::ConnectedUser;
+use crate::session::failures;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
 use trunkline_mqtt::layout::Stores;
@@ -258,6 +259,8 @@ impl Device {
                 String::from_utf8_lossy(text)
             );
             user.endpoint.log_seldom(&shown, context);
+            let failure = failures::refused_subscription("invalid_subject", "invalid topic filter");
+            user.endpoint.count(failure.of_message(text, b""), context);
             return self.answer_in_turn(
                 user,
                 Pending::now(Answer::Code, 0, Reason::INVALID_FILTER),

@@ -1,0 +1,246 @@
+//! The failures of the last minutes, with a row for each reason and each party that it has hit.
+//!
+//! Invariants
+//! - Every failure is counted, in a row and in the total of its reason.
+//! - Clients cannot make the table grow beyond its limit. If it has no room for a party, the
+//!   failure goes into a row for the whole account, and at last into one for the whole server.
+//! - Expected failures cannot take all rows from the others.
+
+use super::{Failure, Reason, Whom, kept};
+use crate::clock::Now;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+/// A row counts in so many steps of this length.
+const STEPS: usize = 10;
+const STEP_SECONDS: u64 = 30;
+
+/// Failures count as recent for this long, or for up to one step less.
+pub const WINDOW: Duration = Duration::from_secs(STEPS as u64 * STEP_SECONDS);
+
+/// Rows that name a stream or a client, and further ones that name only an account. A row takes
+/// about 0.5 KiB, and 4 KiB with the longest names.
+const ROWS_MAX: usize = 256;
+const ACCOUNT_ROWS_MAX: usize = 128;
+
+#[derive(Debug, Default)]
+pub struct FailureTable {
+    rows: BTreeMap<RowKey, Counted>,
+    /// Since the start.
+    totals: BTreeMap<Reason, u64>,
+    /// The step in which old rows were last removed.
+    swept_in: u64,
+}
+
+/// What tells two rows apart.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RowKey {
+    reason: Reason,
+    whom: Whom,
+    /// The first token of the subject. So one subject that fails often hides no other.
+    topic: String,
+}
+
+#[derive(Clone, Debug)]
+struct Counted {
+    /// The last failure, without its party.
+    last: Failure,
+    /// By the number of a step, modulo their count.
+    steps: [u64; STEPS],
+    /// The first failure after a whole window without one.
+    first_at: Now,
+    last_at: Now,
+}
+
+/// A row, as far as it lies in the window.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recent {
+    /// The last failure, with the count of all.
+    pub failure: Failure,
+    pub first_at: Now,
+    pub last_at: Now,
+    /// How many of the window's half minutes have had a failure.
+    pub busy_steps: usize,
+}
+
+fn step_of(at: Now) -> u64 {
+    at.since(Now::ZERO).as_secs() / STEP_SECONDS
+}
+
+fn place_of(step: u64) -> usize {
+    usize::try_from(step % STEPS as u64).unwrap_or_default()
+}
+
+/// The first step of the window that ends now.
+fn first_step(now: Now) -> u64 {
+    (step_of(now) + 1).saturating_sub(STEPS as u64)
+}
+
+impl Counted {
+    fn is_recent(&self, now: Now) -> bool {
+        step_of(self.last_at) >= first_step(now)
+    }
+
+    fn add(&mut self, failure: Failure, now: Now) {
+        if !self.is_recent(now) {
+            self.first_at = now;
+        }
+        for step in first_step(now).max(step_of(self.last_at) + 1)..=step_of(now) {
+            self.steps[place_of(step)] = 0;
+        }
+        self.steps[place_of(step_of(now))] += failure.count;
+        (self.last, self.last_at) = (failure, now);
+    }
+
+    fn recent(&self, whom: &Whom, now: Now) -> Recent {
+        let steps = first_step(now)..=step_of(self.last_at);
+        let counts = steps.map(|step| self.steps[place_of(step)]);
+        let window_start = Duration::from_secs(first_step(now) * STEP_SECONDS);
+        Recent {
+            failure: Failure {
+                count: counts.clone().sum(),
+                whom: whom.clone(),
+                ..self.last.clone()
+            },
+            first_at: self.first_at.max(Now::from_duration(window_start)),
+            last_at: self.last_at,
+            busy_steps: counts.filter(|count| *count > 0).count(),
+        }
+    }
+}
+
+impl FailureTable {
+    #[cold]
+    pub fn add(&mut self, mut failure: Failure, now: Now) {
+        *self.totals.entry(failure.reason).or_default() += failure.count;
+        if std::mem::replace(&mut self.swept_in, step_of(now)) != step_of(now) {
+            self.rows.retain(|_, row| row.is_recent(now));
+        }
+        let topic = failure.example.subject.split('.').next();
+        let key = self.with_room(RowKey {
+            reason: failure.reason,
+            topic: kept(topic.unwrap_or_default()),
+            whom: std::mem::take(&mut failure.whom),
+        });
+        let row = self.rows.entry(key).or_insert_with(|| Counted {
+            last: failure.clone(),
+            steps: [0; STEPS],
+            first_at: now,
+            last_at: now,
+        });
+        row.add(failure, now);
+    }
+
+    /// The most exact key that has a row, or room for one.
+    fn with_room(&self, mut key: RowKey) -> RowKey {
+        let share = 1 + usize::from(key.reason.is_expected);
+        let fits =
+            |key: &RowKey, max: usize| self.rows.len() < max / share || self.rows.contains_key(key);
+        if fits(&key, ROWS_MAX) {
+            return key;
+        }
+        key.topic = String::new();
+        key.whom = Whom {
+            account: key.whom.account,
+            ..Whom::default()
+        };
+        if !fits(&key, ROWS_MAX + ACCOUNT_ROWS_MAX) {
+            key.whom = Whom::default();
+        }
+        key
+    }
+
+    /// The failures of each reason since the start.
+    pub fn totals(&self) -> &BTreeMap<Reason, u64> {
+        &self.totals
+    }
+
+    /// The rows with recent failures that follow the one with the key `after`.
+    pub fn recent(
+        &self,
+        after: Option<&RowKey>,
+        now: Now,
+    ) -> impl Iterator<Item = (&RowKey, Recent)> + use<'_> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let rows = self.rows.range((from, Bound::Unbounded));
+        rows.filter(move |(_, row)| row.is_recent(now))
+            .map(move |(key, row)| (key, row.recent(&key.whom, now)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failures::Outcome;
+
+    const FULL: Reason = Reason::new(Outcome::RefusedPublish, "full");
+
+    fn at(seconds: u64) -> Now {
+        Now::from_duration(Duration::from_secs(seconds))
+    }
+
+    fn rows(table: &FailureTable, seconds: u64) -> Vec<Recent> {
+        let rows = table.recent(None, at(seconds));
+        rows.map(|(_, row)| row).collect()
+    }
+
+    #[test]
+    fn a_row_counts_the_last_five_minutes() {
+        let mut table = FailureTable::default();
+        for (seconds, count) in [(10, 1), (20, 2), (100, 4), (310, 8)] {
+            table.add(Failure::new(FULL, "").times(count), at(seconds));
+        }
+        let shown = |table: &FailureTable, seconds| {
+            let row = rows(table, seconds).pop()?;
+            Some((row.failure.count, row.busy_steps, row.first_at))
+        };
+        assert_eq!(shown(&table, 310), Some((12, 2, at(30))));
+        assert_eq!(shown(&table, 400), Some((8, 1, at(120))));
+        assert_eq!(shown(&table, 600), None);
+        table.add(Failure::new(FULL, ""), at(1000));
+        assert_eq!(shown(&table, 1000), Some((1, 1, at(1000))));
+        assert_eq!(table.totals()[&FULL], 16);
+    }
+
+    #[test]
+    fn a_subject_that_fails_often_hides_no_other() {
+        let mut table = FailureTable::default();
+        for subject in ["orders.1", "mail", "orders.2"] {
+            let failure = Failure::new(FULL, "").of_message(subject.as_bytes(), b"");
+            table.add(failure, at(0));
+        }
+        let rows = rows(&table, 0).into_iter().map(|row| row.failure);
+        let rows: Vec<_> = rows.map(|it| (it.example.subject, it.count)).collect();
+        assert_eq!(rows, [("mail".to_owned(), 1), ("orders.2".to_owned(), 2)]);
+    }
+
+    #[test]
+    fn a_flood_of_names_is_counted_within_the_limit() {
+        let mut table = FailureTable::default();
+        let long = "x".repeat(100_000);
+        for number in 0..5000 {
+            let mut failure = Failure::new(FULL, "").of_stream(&format!("{number}{long}"), "");
+            failure.whom.account = (number % 1000).to_string();
+            table.add(failure, at(0));
+        }
+        let all = rows(&table, 0);
+        assert_eq!(all.len(), ROWS_MAX + ACCOUNT_ROWS_MAX + 1);
+        assert_eq!(all.iter().map(|row| row.failure.count).sum::<u64>(), 5000);
+        assert!(all.iter().all(|row| row.failure.whom.stream.len() < 256));
+        table.add(Failure::new(FULL, "").of_stream("LATER", ""), at(300));
+        assert_eq!(rows(&table, 300)[0].failure.whom.stream, "LATER");
+    }
+
+    #[test]
+    fn expected_failures_leave_room_for_the_others() {
+        let mut table = FailureTable::default();
+        for number in 0..5000 {
+            let mut failure = Failure::new(FULL.expected_if(true), "");
+            failure.whom.account = number.to_string();
+            table.add(failure, at(0));
+        }
+        table.add(Failure::new(FULL, "").of_stream("ORDERS", ""), at(0));
+        assert_eq!(rows(&table, 0)[0].failure.whom.stream, "ORDERS");
+    }
+}

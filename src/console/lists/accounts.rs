@@ -1,0 +1,59 @@
+//! This server's part of the list of accounts. The merge adds up the numbers of a row, but not its
+//! `limits`.
+
+use super::listing::{Part, Wanted};
+use super::parts::chooses;
+use serde_json::json;
+use std::collections::BTreeMap;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::troubles::account_limits::{self, Limit};
+use trunkline_monitor::troubles::census::Census;
+
+/// All rows, because their order is known only when the servers' figures are added up.
+pub(super) async fn part(
+    context: &MonitorContext,
+    census: &Census,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let figures = context.surveyor.scan().await?.accounts().await?;
+    let stored = account_limits::stored(census);
+    let all = context.accounts().filter(|(_, one)| {
+        chooses(query, "acc", &one.name)
+            && wanted.finds(&format!("{} {}", one.name, one.tag()).to_lowercase())
+    });
+    let rows = all.map(|(id, account)| {
+        let (own, stored) = (
+            figures.of(id),
+            stored.get(&*account.name).copied().unwrap_or_default(),
+        );
+        let limits = Limit::ALL.into_iter();
+        let limits: BTreeMap<_, _> = limits
+            .filter_map(|it| Some((it.key(), it.of(account)?)))
+            .collect();
+        let row = json!({
+            "account": account.name,
+            "name": account.tag(),
+            "connections": own.sums.connections,
+            "leafnodes": context.server_state.accounts.get(id).map_or(0, |it| it.leafnodes()),
+            "subscriptions": own.subscriptions,
+            "in_msgs": own.received().messages,
+            "out_msgs": own.sent().messages,
+            "slow_consumers": own.ended.slow_consumers,
+            "streams": stored.streams,
+            "bytes": stored.bytes,
+            "file_bytes": stored.file_bytes,
+            "memory_bytes": stored.memory_bytes,
+            "limits": limits,
+        });
+        ((0, format!("{} {}", account.tag(), account.name)), row)
+    });
+    let rows: Vec<_> = rows.collect();
+    Ok(Part {
+        total: rows.len(),
+        rows,
+        age: 0,
+    })
+}

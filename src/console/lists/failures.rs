@@ -1,0 +1,46 @@
+//! This server's part of the list of failures.
+//!
+//! `acc`, `stream`, `consumer` and `failure` choose rows by their exact names. Failures that
+//! applications expect are listed only with `expected`.
+
+use super::listing::{Part, Wanted, largest_first};
+use super::parts::chooses;
+use serde_json::json;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::troubles::failures::{self, Listed};
+
+pub(super) async fn part(
+    context: &MonitorContext,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let (recent, with_expected) = (failures::recent(context).await?, query.boolean("expected")?);
+    let rows = recent.iter().map(|row| Listed::new(context, row));
+    let rows = rows.filter(|one| {
+        let names = [
+            ("acc", one.account),
+            ("stream", one.stream),
+            ("consumer", one.consumer),
+            ("failure", &one.failure),
+        ];
+        (with_expected || !one.expected)
+            && names
+                .iter()
+                .all(|(argument, name)| chooses(query, argument, name))
+    });
+    let keyed: Vec<_> = rows.map(|one| (one.words(), one)).collect();
+    let found = keyed
+        .iter()
+        .filter(|(key, _)| wanted.finds(&key.to_lowercase()));
+    let figure = |one: &Listed<'_>| match wanted.sort {
+        "last" => one.quiet_millis,
+        _ => largest_first(one.count),
+    };
+    Ok(
+        wanted.part(found.map(|(key, one)| (figure(one), &**key, one)), |one| {
+            json!(one)
+        }),
+    )
+}

@@ -1,0 +1,142 @@
+//! The limits of accounts, each with its use, and the troubles of those that are nearly reached.
+//!
+//! Connections and leaf nodes are counted on all servers. Of streams, a server in a cluster sees
+//! only those that it counts, so the console adds up these figures.
+
+use super::census::Census;
+use super::rules::{Trouble, near, percent};
+use crate::context::MonitorContext;
+use std::collections::BTreeMap;
+use trunkline_base::ids::AccountId;
+use trunkline_configuration::model::Account;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    Connections,
+    LeafNodes,
+    Subscriptions,
+    Payload,
+    Streams,
+    Consumers,
+    Files,
+    Memory,
+}
+
+impl Limit {
+    pub const ALL: [Limit; 8] = [
+        Limit::Connections,
+        Limit::LeafNodes,
+        Limit::Subscriptions,
+        Limit::Payload,
+        Limit::Streams,
+        Limit::Consumers,
+        Limit::Files,
+        Limit::Memory,
+    ];
+
+    /// Its key in the configuration file.
+    pub fn key(self) -> &'static str {
+        match self {
+            Limit::Connections => "max_connections",
+            Limit::LeafNodes => "max_leafnodes",
+            Limit::Subscriptions => "max_subscriptions",
+            Limit::Payload => "max_payload",
+            Limit::Streams => "max_streams",
+            Limit::Consumers => "max_consumers",
+            Limit::Files => "max_file",
+            Limit::Memory => "max_memory",
+        }
+    }
+
+    /// The limit of an account, if it has one.
+    pub fn of(self, account: &Account) -> Option<u64> {
+        let (own, jetstream) = (&account.limits, account.jetstream.as_ref());
+        let most = match self {
+            Limit::Connections => own.connections_max?.into(),
+            Limit::LeafNodes => own.leafnodes_max?.into(),
+            Limit::Subscriptions => own.subscriptions_max?.into(),
+            Limit::Payload => own.payload_max?.into(),
+            Limit::Streams => Some(jetstream?.max_streams).filter(|most| *most > 0)?,
+            Limit::Consumers => Some(jetstream?.max_consumers).filter(|most| *most > 0)?,
+            Limit::Files => jetstream?.max_storage,
+            Limit::Memory => jetstream?.max_memory,
+        };
+        u64::try_from(most).ok()
+    }
+}
+
+/// What the streams of an account use.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Stored {
+    pub streams: u64,
+    /// Of the stream with the most, because the limit applies to each stream.
+    pub consumers: u64,
+    /// Each replica counts.
+    pub file_bytes: u64,
+    pub memory_bytes: u64,
+    /// Each stream counts once.
+    pub bytes: u64,
+}
+
+pub fn stored(census: &Census) -> BTreeMap<&str, Stored> {
+    let mut all: BTreeMap<&str, Stored> = BTreeMap::new();
+    for stream in census.streams.iter().map(|row| &row.shown) {
+        let own = all.entry(&stream.account).or_default();
+        own.streams += 1;
+        own.consumers = own.consumers.max(stream.consumers as u64);
+        own.bytes += stream.bytes;
+        let bytes = stream.bytes.saturating_mul(stream.replicas.unsigned_abs());
+        match stream.is_in_memory() {
+            true => own.memory_bytes += bytes,
+            false => own.file_bytes += bytes,
+        }
+    }
+    all
+}
+
+/// The clients and the leaf nodes of an account on all servers.
+fn peers(context: &MonitorContext, id: AccountId) -> [u64; 2] {
+    let account = context.server_state.accounts.get(id);
+    account.map_or([0; 2], |it| it.peers_everywhere().map(u64::from))
+}
+
+/// Each limit of each account that has a use, with the part that is used.
+pub(crate) fn percents<'a>(
+    context: &'a MonitorContext,
+    census: &Census,
+) -> Vec<(&'a Account, Limit, u64)> {
+    let (stored, mut all) = (stored(census), Vec::new());
+    for (id, account) in context.accounts() {
+        let own = stored.get(&*account.name).copied().unwrap_or_default();
+        let [connections, leaf_nodes] = peers(context, id);
+        for (limit, used) in [
+            (Limit::Connections, connections),
+            (Limit::LeafNodes, leaf_nodes),
+            (Limit::Streams, own.streams),
+            (Limit::Consumers, own.consumers),
+            (Limit::Files, own.file_bytes),
+            (Limit::Memory, own.memory_bytes),
+        ] {
+            let used = limit.of(account).and_then(|most| percent(used, most));
+            all.extend(used.map(|used| (account, limit, used)));
+        }
+    }
+    all
+}
+
+/// An account may well have exactly as many streams, consumers or leaf nodes as it was given. There
+/// the trouble is the refusal of one more.
+pub(super) fn troubles(context: &MonitorContext, census: &Census) -> Vec<Trouble> {
+    let troubles = percents(context, census).into_iter();
+    let troubles = troubles.filter_map(|(account, limit, used)| {
+        let (trouble, what) = match limit {
+            Limit::Connections => (near("max_connections", Some(used))?, "max_connections"),
+            Limit::Files => (near("account_full", Some(used))?, "The file storage"),
+            Limit::Memory => (near("account_full", Some(used))?, "The memory storage"),
+            _ => return None,
+        };
+        let about = format!("{what} of account {}", account.tag());
+        Some(trouble.about(about).of(&account.name, "", ""))
+    });
+    troubles.collect()
+}

@@ -1,0 +1,109 @@
+//! When the backlog of a consumer grows steadily, and when it will reach a limit of its stream.
+//! Pure.
+
+use super::rules::Trouble;
+use crate::go_json::uptime;
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+
+/// A backlog must have grown from point to point so often, and by so many messages in all.
+const RISES_MIN: usize = 3;
+const GROWTH_MIN: u32 = 100;
+/// Bursts are ordinary. So it must also have grown for this long, unless its limit is near.
+const PATIENCE_SECONDS: u32 = 300;
+const NEAR: Duration = Duration::from_secs(3600);
+
+/// How much the backlog of a consumer may still grow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Room {
+    /// The messages until the nearest limit of a size, with its key.
+    messages: Option<(u64, &'static str)>,
+    /// The time until its oldest message reaches `max_age`.
+    time: Option<Duration>,
+}
+
+impl Room {
+    /// `None` for a consumer that may fall behind without harm.
+    pub(super) fn of(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Room> {
+        let (config, state) = (&stream.config, &stream.state);
+        let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
+        let size = state.bytes.checked_div(state.messages).unwrap_or(0);
+        let fitting = limit(config.max_bytes).and_then(|bytes| bytes.checked_div(size));
+        let limits = [(limit(config.max_msgs), "max_msgs"), (fitting, "max_bytes")];
+        let lag = consumer.num_pending + consumer.num_ack_pending as u64;
+        let left = |(most, key): (Option<u64>, _)| Some((most?.saturating_sub(lag), key));
+        consumer.config.is_durable().then(|| Room {
+            messages: limits.into_iter().filter_map(left).min(),
+            time: (consumer.backlog_age).map(|age| config.max_age.duration().saturating_sub(age)),
+        })
+    }
+}
+
+/// `trend` has seconds since the Unix epoch, each with the backlog at that time.
+pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Room) -> Option<Trouble> {
+    let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
+    let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
+    let rises = rises.count();
+    let ([began, was], [ended, is]) = (trend.iter().rev().nth(rises)?, trend.back()?);
+    let (seconds, growth) = (ended - began, is - was);
+    if rises < RISES_MIN || growth < GROWTH_MIN {
+        return None;
+    }
+    let by_size = room.messages.map(|(left, key)| {
+        let seconds = left.saturating_mul(seconds.into()) / u64::from(growth);
+        (Duration::from_secs(seconds), key)
+    });
+    // A consumer that works at all makes its oldest message newer, so this is the earliest time.
+    let by_age = room.time.map(|left| (left, "max_age"));
+    let end = by_size.into_iter().chain(by_age).min();
+    if seconds < PATIENCE_SECONDS && by_size.is_none_or(|(left, _)| left > NEAR) {
+        return None;
+    }
+    let outlook = match end {
+        Some((left, key)) => format!("may reach the stream's {key} in {}", uptime(left)),
+        None => "only the account and the store limit it".to_owned(),
+    };
+    let text = format!(
+        "falls behind: its backlog of {is} messages has grown by {growth} in {}, and {outlook}",
+        uptime(Duration::from_secs(seconds.into()))
+    );
+    Some(Trouble::warning("backlog_growing", text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text for backlogs that are 30 s apart.
+    fn text(backlogs: impl IntoIterator<Item = u32>, left: Option<u64>) -> Option<String> {
+        let trend = (0..).zip(backlogs).map(|(step, lag)| [step * 30, lag]);
+        let messages = left.map(|left| (left, "max_msgs"));
+        let room = Room {
+            messages,
+            time: None,
+        };
+        growing(&trend.collect(), room).map(|trouble| trouble.text)
+    }
+
+    #[test]
+    fn a_backlog_that_nears_its_limit_says_when() {
+        assert_eq!(
+            text([900, 0, 300, 600, 900], Some(6000)).as_deref(),
+            Some(
+                "falls behind: its backlog of 900 messages has grown by 900 in 1m30s, and may \
+                 reach the stream's max_msgs in 10m0s"
+            )
+        );
+    }
+
+    #[test]
+    fn bursts_and_small_backlogs_are_quiet() {
+        assert_eq!(text([], Some(6000)), None);
+        assert_eq!(text([0, 300, 600, 900], None), None);
+        assert_eq!(text([0, 300, 600, 900], Some(1_000_000)), None);
+        assert_eq!(text([0, 300, 600, 900, 800], Some(6000)), None);
+        assert_eq!(text(0..60, Some(10)), None);
+        assert!(text((0..=10).map(|step| step * 100), None).is_some());
+    }
+}

@@ -1,0 +1,265 @@
+//! The failures that the shards have counted lately, and the troubles that those make which go on.
+//!
+//! These rules know no single reason. So a failure that nobody has foreseen becomes a trouble too.
+
+use super::history::RECENT_MINUTES;
+use super::rules::Trouble;
+use crate::context::MonitorContext;
+use crate::go_json::{Time, uptime};
+use crate::reply::Refusal;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::failures::{Outcome, Reason, Recent, RowKey};
+
+/// A failure goes on if it has happened so often, or in so many different half minutes. One
+/// mistake at a command line, with the retries of its library, stays below both.
+const COUNT_TO_GO_ON: u64 = 10;
+const STEPS_TO_GO_ON: usize = 3;
+/// A refusal is over after this time without one, because its client was told. Lost work stays a
+/// trouble for the whole window, but is critical only for this time.
+const OVER_AFTER: Duration = Duration::from_secs(60);
+
+/// The recent failures of this server, with one row for each reason and party.
+pub async fn recent(context: &MonitorContext) -> Result<Vec<Recent>, Refusal> {
+    let now = context.clock();
+    let mut rows = context.surveyor.scan().await?.failures(now).await?;
+    rows.extend(context.trends.history.borrow().recent_drops(now));
+    let mut merged: BTreeMap<RowKey, Recent> = BTreeMap::new();
+    for (key, row) in rows {
+        match merged.get_mut(&key) {
+            Some(sum) => add(sum, row),
+            None => _ = merged.insert(key, row),
+        }
+    }
+    Ok(merged.into_values().collect())
+}
+
+/// Adds a row to a sum, which keeps the later example.
+fn add(sum: &mut Recent, mut row: Recent) {
+    if row.last_at > sum.last_at {
+        std::mem::swap(sum, &mut row);
+    }
+    sum.failure.count += row.failure.count;
+    sum.first_at = sum.first_at.min(row.first_at);
+    sum.busy_steps = sum.busy_steps.max(row.busy_steps);
+}
+
+fn goes_on(row: &Recent) -> bool {
+    row.failure.count >= COUNT_TO_GO_ON || row.busy_steps >= STEPS_TO_GO_ON
+}
+
+/// Failures in a second, since the first of them.
+fn rate(row: &Recent, now: Now) -> f64 {
+    let count = u32::try_from(row.failure.count).unwrap_or(u32::MAX);
+    f64::from(count) / now.since(row.first_at).as_secs_f64().max(1.0)
+}
+
+/// Among many clients, each loses its connection now and then. So only a client that does so again
+/// and again is a trouble. Other failures count together for a stream, a consumer or an account.
+fn is_judged_by_client(outcome: Outcome) -> bool {
+    matches!(outcome, Outcome::RefusedConnection | Outcome::Disconnected)
+}
+
+/// The troubles of the server called `own`. They name no client and no subject, because they are
+/// shown without a login.
+pub(super) fn troubles(rows: &[Recent], own: &str, now: Now) -> Vec<Trouble> {
+    let mut groups: BTreeMap<(Reason, [&str; 3]), Recent> = BTreeMap::new();
+    for row in rows {
+        let (reason, whom) = (row.failure.reason, &row.failure.whom);
+        if reason.is_expected || is_judged_by_client(reason.outcome) && !goes_on(row) {
+            continue;
+        }
+        groups
+            .entry((reason, [&whom.account, &whom.stream, &whom.consumer]))
+            .and_modify(|sum| add(sum, row.clone()))
+            .or_insert_with(|| row.clone());
+    }
+    let lasting = groups.values().filter(|sum| goes_on(sum));
+    lasting.filter_map(|sum| trouble(sum, own, now)).collect()
+}
+
+fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
+    let (failure, whom, quiet_for) = (&sum.failure, &sum.failure.whom, now.since(sum.last_at));
+    let (outcome, is_over) = (failure.reason.outcome, quiet_for >= OVER_AFTER);
+    let (verb, things) = match outcome {
+        Outcome::RefusedPublish => ("refused", "publishes"),
+        Outcome::RefusedRequest => ("refused", "requests"),
+        Outcome::RefusedSubscription => ("refused", "subscriptions"),
+        Outcome::RefusedConnection => ("refused", "connections"),
+        Outcome::Disconnected => ("closed", "connections"),
+        Outcome::Dropped => ("dropped", "messages"),
+        Outcome::GivenUp => ("given up", "messages"),
+    };
+    let pace = match rate(sum, now) {
+        _ if is_over => format!("the last {} ago", uptime(quiet_for)),
+        rate @ 1.0.. => format!("{rate:.0} a second"),
+        rate => format!("{:.0} a minute", (rate * 60.0).max(1.0)),
+    };
+    let (count, why) = (failure.count, &failure.text);
+    let text =
+        format!("has {verb} {count} {things} in the last {RECENT_MINUTES} minutes, {pace}: {why}");
+    let trouble = match outcome {
+        Outcome::Dropped if is_over => Trouble::warning("dropped", text),
+        Outcome::Dropped => Trouble::critical("dropped", text),
+        Outcome::GivenUp if is_over => Trouble::warning("given_up", text),
+        Outcome::GivenUp => Trouble::critical("given_up", text),
+        _ if is_over => return None,
+        Outcome::Disconnected => Trouble::warning("disconnected", text),
+        Outcome::RefusedPublish if !whom.stream.is_empty() => Trouble::critical("refused", text),
+        _ => Trouble::warning("refused", text),
+    };
+    let trouble = Trouble {
+        failure: name_of(failure.reason),
+        server: own.to_owned(),
+        sequence: failure.example.sequence,
+        ..trouble.about(format!("Server {own}"))
+    };
+    Some(trouble.of(&whom.account, &whom.stream, &whom.consumer))
+}
+
+/// Names a reason with its outcome, as in `refused_publish.max_bytes`.
+fn name_of(reason: Reason) -> String {
+    format!("{}.{}", reason.outcome.name(), reason.name).to_ascii_lowercase()
+}
+
+/// A row as the console lists it after a login.
+#[derive(Debug, Serialize)]
+pub struct Listed<'a> {
+    /// Tells the rows of a table apart, while their examples change.
+    key: String,
+    /// As in the trouble that it makes.
+    pub failure: String,
+    outcome: &'static str,
+    pub expected: bool,
+    text: &'a str,
+    pub count: u64,
+    rate: f64,
+    last: Time,
+    #[serde(skip)]
+    pub quiet_millis: u64,
+    server: &'a str,
+    pub account: &'a str,
+    pub stream: &'a str,
+    pub consumer: &'a str,
+    user: &'a str,
+    client: &'a str,
+    subject: &'a str,
+    inbox: &'a str,
+    detail: &'a str,
+    cid: Option<u64>,
+    sequence: Option<u64>,
+}
+
+impl<'a> Listed<'a> {
+    pub fn new(context: &'a MonitorContext, row: &'a Recent) -> Listed<'a> {
+        let (failure, whom, example) = (&row.failure, &row.failure.whom, &row.failure.example);
+        let topic = example.subject.split('.').next().unwrap_or_default();
+        Listed {
+            key: format!(
+                "{} {} {} {topic}",
+                name_of(failure.reason),
+                whom.user,
+                whom.client
+            ),
+            failure: name_of(failure.reason),
+            outcome: failure.reason.outcome.name(),
+            expected: failure.reason.is_expected,
+            text: &failure.text,
+            count: failure.count,
+            rate: rate(row, context.clock()),
+            last: Time(context.time_of_day(row.last_at)),
+            quiet_millis: u64::try_from(context.clock().since(row.last_at).as_millis())
+                .unwrap_or(u64::MAX),
+            server: &context.server_state.info.server_name,
+            account: &whom.account,
+            stream: &whom.stream,
+            consumer: &whom.consumer,
+            user: &whom.user,
+            client: &whom.client,
+            subject: &example.subject,
+            inbox: &example.inbox,
+            detail: &example.detail,
+            cid: example.connection.map(|number| number.0),
+            sequence: example.sequence,
+        }
+    }
+
+    /// The text that a search looks through. No other row of the cluster has it.
+    pub fn words(&self) -> String {
+        let Listed {
+            failure,
+            account,
+            stream,
+            consumer,
+            user,
+            client,
+            subject,
+            server,
+            text,
+            ..
+        } = self;
+        format!("{failure} {account} {stream} {consumer} {user} {client} {subject} {server} {text}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::troubles::rules::Level;
+    use trunkline_base::failures::{Failure, FailureTable};
+
+    fn at(seconds: u64) -> Now {
+        Now::from_duration(Duration::from_secs(seconds))
+    }
+
+    /// The troubles at the second `now`, after failures of these clients at these seconds.
+    fn after(reason: Reason, cases: &[(&str, u64, u64)], now: u64) -> Vec<(Level, String)> {
+        let mut table = FailureTable::default();
+        for (client, second, count) in cases {
+            let mut failure = Failure::new(reason, "why").of_stream("S", "").times(*count);
+            failure.whom.client = (*client).to_owned();
+            table.add(failure, at(*second));
+        }
+        let rows: Vec<Recent> = table.recent(None, at(now)).map(|(_, row)| row).collect();
+        let found = troubles(&rows, "n1", at(now)).into_iter();
+        found.map(|one| (one.level, one.text)).collect()
+    }
+
+    #[test]
+    fn a_refusal_is_a_trouble_while_it_goes_on() {
+        let full = Reason::new(Outcome::RefusedPublish, "full");
+        assert_eq!(after(full, &[("a", 0, 3), ("a", 40, 3)], 41), []);
+        let text = "has refused 80 publishes in the last 5 minutes, 7 a second: why";
+        let burst = [("a", 0, 40), ("b", 10, 40)];
+        assert_eq!(
+            after(full, &burst, 11),
+            [(Level::Critical, text.to_owned())]
+        );
+        assert_eq!(after(full, &burst, 70), []);
+        assert_eq!(after(full.expected_if(true), &burst, 11), []);
+        let trickle = after(full, &[("a", 0, 1), ("a", 45, 1), ("a", 90, 1)], 91);
+        assert!(trickle[0].1.contains("2 a minute"), "{trickle:?}");
+    }
+
+    #[test]
+    fn lost_work_stays_a_trouble_for_five_minutes() {
+        let lost = Reason::new(Outcome::GivenUp, "max_deliver");
+        let text = "has given up 126 messages in the last 5 minutes, the last 2m0s ago: why";
+        assert_eq!(
+            after(lost, &[("", 0, 126)], 120),
+            [(Level::Warning, text.to_owned())]
+        );
+        assert_eq!(after(lost, &[("", 0, 126)], 300), []);
+    }
+
+    #[test]
+    fn a_fleet_may_lose_connections_but_one_client_may_not_again_and_again() {
+        let closed = Reason::new(Outcome::Disconnected, "duplicate_client_id");
+        let names: Vec<String> = (0..100).map(|number| number.to_string()).collect();
+        let fleet: Vec<_> = names.iter().map(|name| (&**name, 0, 1)).collect();
+        assert_eq!(after(closed, &fleet, 1), []);
+        assert_eq!(after(closed, &[("a", 0, 10)], 1).len(), 1);
+    }
+}

@@ -1,0 +1,165 @@
+//! The errors that sessions send, and the reasons for which they end, as failures for the monitor.
+//! *Control path.*
+//!
+//! Both tables name each variant, so a new error does not compile until it has its row here.
+
+use super::close::CloseReason;
+use super::description::Description;
+use super::endpoint::Endpoint;
+use super::role::Context;
+use trunkline_base::budget::price;
+use trunkline_base::failures::{Failure, Outcome, Reason, kept};
+use trunkline_protocols::protocol::reply::ErrorReply;
+use trunkline_routing::account::Accounts;
+
+/// A client's permissions forbid a publish, or a subscription.
+pub(super) fn forbidden(outcome: Outcome, subject: &[u8]) -> Failure {
+    let reason = Reason::new(outcome, "permissions_violation");
+    Failure::new(reason, "permissions violation").of_message(subject, b"")
+}
+
+/// A subscription that is refused for a reason other than permissions.
+pub(super) fn refused_subscription(name: &'static str, text: &'static str) -> Failure {
+    Failure::new(Reason::new(Outcome::RefusedSubscription, name), text)
+}
+
+/// A message that is dropped without an error for its publisher.
+pub(super) fn dropped(name: &'static str, text: &'static str) -> Failure {
+    Failure::new(Reason::new(Outcome::Dropped, name), text)
+}
+
+/// `None` for an error that ends the connection, which [`of_close`] counts.
+pub(super) fn of_error(error: &ErrorReply<'_>) -> Option<Failure> {
+    use ErrorReply as E;
+    use Outcome::{RefusedPublish, RefusedSubscription};
+    let named = |outcome, name| Failure::new(Reason::new(outcome, name), error.text());
+    Some(match error {
+        E::PublishRefused(subject) => forbidden(RefusedPublish, subject),
+        E::ReplyReserved(reply) => {
+            let reason = Reason::new(RefusedPublish, "reserved_reply");
+            Failure::new(reason, "the reply subject is reserved").of_message(reply, b"")
+        }
+        E::SubscriptionRefused { subject, .. } | E::SubscriptionRevoked { subject, .. } => {
+            forbidden(RefusedSubscription, subject)
+        }
+        E::SubscriptionTooDeep(subject) => {
+            refused_subscription("max_sub_tokens", "too many tokens").of_message(subject, b"")
+        }
+        E::InvalidPublishSubject => named(RefusedPublish, "invalid_subject"),
+        E::InvalidSubject => named(RefusedSubscription, "invalid_subject"),
+        E::SubscriptionsExceeded => named(RefusedSubscription, "max_subscriptions"),
+        E::QueueGroupsExceeded => named(RefusedSubscription, "max_queue_groups"),
+        E::TwinsExceeded => named(RefusedSubscription, "max_equal_subscriptions"),
+        E::WildcardsExceeded | E::WildcardTokensExceeded => {
+            named(RefusedSubscription, "max_wildcards")
+        }
+        E::AuthorizationViolation
+        | E::AuthenticationTimeout
+        | E::UserExpired
+        | E::AccountExpired
+        | E::UserRevoked
+        | E::ControlLineExceeded
+        | E::ConnectionsExceeded
+        | E::ConnectionThrottled
+        | E::AccountConnectionsExceeded
+        | E::PayloadViolation
+        | E::UnknownOperation
+        | E::InvalidClientProtocol
+        | E::NoRespondersRequiresHeaders
+        | E::StaleConnection => return None,
+    })
+}
+
+/// `None` if the end of a connection is no failure, or is counted elsewhere.
+fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
+    use CloseReason as C;
+    let (is_link, is_stranger) = (!peer.is_client(), !peer.is_known());
+    let (name, is_expected) = match reason {
+        C::ClientClosed | C::ReadError | C::WriteError | C::ServerShutdown | C::Kicked => {
+            return None;
+        }
+        C::DuplicateRoute | C::RouteRemoved => return None,
+        // The runtime counts it, which can tell a health probe from a client.
+        C::TlsHandshakeFailure => return None,
+        // Slow clients have troubles of their own.
+        C::SlowConsumerPendingBytes | C::SlowConsumerWriteDeadline => ("slow_consumer", !is_link),
+        // Phones and laptops vanish.
+        C::StaleConnection => ("stale_connection", !is_link),
+        // Probes and port scanners speak other protocols.
+        C::ParseError | C::ProtocolViolation => ("protocol_violation", is_stranger),
+        // A client with a token of a short life fetches the next one.
+        C::UserExpired => ("user_expired", !is_stranger),
+        C::AccountExpired => ("account_expired", false),
+        C::AuthenticationTimeout => ("authentication_timeout", false),
+        C::AuthenticationFailure | C::SignerGone => ("authentication_failure", false),
+        C::CredentialsRevoked => ("credentials_revoked", false),
+        C::ProxyNotTrusted | C::ProxyRequired => ("proxy", false),
+        C::BadClientProtocolVersion | C::NoRespondersRequiresHeaders => ("bad_connect", false),
+        C::MaximumConnectionsExceeded => ("max_connections", false),
+        C::ConnectionThrottled => ("connection_rate_limit", false),
+        C::MaximumAccountConnectionsExceeded => ("account_max_connections", false),
+        C::MaximumSubscriptionsExceeded => ("max_subscriptions", false),
+        C::MaximumPayloadExceeded => ("max_payload", false),
+        C::MaximumControlLineExceeded => ("max_control_line", false),
+        C::ClusterNameConflict | C::ClusterNamesIdentical => ("cluster_name", false),
+        C::DuplicateLeafnode => ("duplicate_leaf_node", false),
+        C::WrongPort => ("wrong_port", false),
+        C::MinimumVersionRequired => ("min_version", false),
+        C::MissingAccount => ("missing_account", false),
+        C::DuplicateClientId => ("duplicate_client_id", false),
+        C::SessionUnavailable => ("mqtt_session_unavailable", false),
+    };
+    let outcome = match is_stranger {
+        true => Outcome::RefusedConnection,
+        false => Outcome::Disconnected,
+    };
+    let text = match reason {
+        C::ConnectionThrottled => "too many TLS handshakes in a second".to_owned(),
+        _ => reason.to_string().to_lowercase(),
+    };
+    let reason = Reason::new(outcome, name).expected_if(is_expected);
+    Some(Failure::new(reason, text))
+}
+
+impl Endpoint {
+    /// The failure with this peer as the party that it has hit.
+    pub fn hit_by(&self, mut failure: Failure) -> Failure {
+        let whom = &mut failure.whom;
+        if let Some(party) = &self.party {
+            whom.account = party.account().to_owned();
+            (whom.user, whom.client) = (kept(party.user()), kept(party.program()));
+        }
+        if whom.client.is_empty() {
+            whom.client = self.address.host();
+        }
+        // Routes and gateways are not among the connections that the monitor lists.
+        failure.example.connection =
+            (self.link.is_none() || self.party.is_some()).then_some(self.number);
+        failure
+    }
+
+    /// Counts a failure that has hit this peer.
+    #[cold]
+    pub(super) fn count(&self, failure: Failure, context: &mut Context<'_>) {
+        context.router.charge(price::LOOK_UP);
+        let failures = &mut context.requests.failures;
+        failures.add(self.hit_by(failure), context.now);
+    }
+
+    /// The failure that the end of its connection is, if it is one. `client` describes the peer.
+    pub fn failure_of_close(
+        &self,
+        reason: CloseReason,
+        client: Option<Description<'_>>,
+        accounts: &Accounts,
+    ) -> Option<Failure> {
+        let mut failure = self.hit_by(of_close(reason, self)?);
+        if let Some(client) = client.filter(|_| !self.is_known()) {
+            failure.whom.user = kept(client.user());
+            if reason == CloseReason::MaximumAccountConnectionsExceeded {
+                failure.whom.account = accounts.name(client.account()).to_owned();
+            }
+        }
+        Some(failure)
+    }
+}
