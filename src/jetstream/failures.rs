@@ -3,6 +3,7 @@
 //! Answers are read here in the form in which they leave. So each error counts, wherever it was
 //! made, and it becomes a trouble unless this file says that applications expect it.
 
+use crate::api::Call;
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
 use serde::Deserialize;
@@ -27,9 +28,27 @@ const EXPECTED: &[ApiError] = &[
 /// These are expected where a client looks for a stream or a consumer, or deletes or updates it.
 const ABSENT: &[ApiError] = &[errors::CONSUMER_NOT_FOUND, errors::STREAM_NOT_FOUND];
 
+const NO_RESPONDERS: Reason = Reason::new(Outcome::RefusedRequest, "no_responders");
+
 /// A message whose id the stream has stored before. Publishers that retry cause it.
-pub(crate) const DUPLICATE: Reason =
-    Reason::new(Outcome::Dropped, "duplicate_id").expected_if(true);
+#[cold]
+pub(crate) fn duplicate() -> Failure {
+    let reason = Reason::new(Outcome::Dropped, "duplicate_id").expected_if(true);
+    Failure::new(
+        reason,
+        "the stream has stored a message with the same Nats-Msg-Id",
+    )
+}
+
+/// A message that a stream with interest retention acknowledges and does not keep.
+#[cold]
+pub(crate) fn unwanted() -> Failure {
+    let reason = Reason::new(Outcome::Dropped, "no_interest").expected_if(true);
+    Failure::new(
+        reason,
+        "the stream has interest retention, and no consumer wants the subject",
+    )
+}
 
 /// Work that has ended with an error of the API.
 pub fn of_error(outcome: Outcome, error: &ApiError) -> Failure {
@@ -105,10 +124,18 @@ fn of_status(headers: &[u8]) -> Option<Failure> {
 
 /// A request, or a publish that waits for its acknowledgement, has reached no subscriber.
 pub fn no_responders() -> Failure {
-    Failure::new(
-        Reason::new(Outcome::RefusedRequest, "no_responders"),
-        "no responders (no stream, consumer or subscriber takes the subject)",
-    )
+    let text = "no responders (no stream or subscriber within reach takes the subject)";
+    Failure::new(NO_RESPONDERS, text)
+}
+
+/// The failure of a request to the API, with the stream and the consumer that this names.
+pub fn of_call(mut failure: Failure, call: &Call<'_>) -> Failure {
+    if failure.reason == NO_RESPONDERS && !call.consumer.is_empty() {
+        let text = "no responders (the consumer is deleted, perhaps for its inactive_threshold, or \
+                    its stream has no leader)";
+        failure.text = text.into();
+    }
+    failure.of_stream(call.stream, call.consumer)
 }
 
 /// The failures of a stream or an account, until its shard takes them.
@@ -140,13 +167,13 @@ impl Failures {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::Call;
-    use crate::stream::refusal;
+    use crate::api::{Success, answer};
     use std::collections::BTreeSet;
 
     fn refused(subject: &str, error: &ApiError) -> Failure {
         let call = Call::of(subject.as_bytes()).expect("a request");
-        of_answer(b"inbox", b"", &refusal(&call, error.clone())).expect("it is counted")
+        let refusal = answer(call.answer, Err::<Success, _>(error.clone()));
+        of_answer(b"inbox", b"", &refusal).expect("it is counted")
     }
 
     #[test]

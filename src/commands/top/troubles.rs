@@ -30,6 +30,8 @@ pub(super) struct Trouble {
     stream: String,
     #[serde(deserialize_with = "text")]
     consumer: String,
+    #[serde(deserialize_with = "text")]
+    failure: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -57,9 +59,19 @@ impl Trouble {
 /// The troubles that no row of the table shows. Empty if there are none.
 pub(super) fn line(troubles: &[Trouble]) -> String {
     let shown = troubles.iter().map(|one| {
-        let names = [&*one.stream, &one.consumer, &one.about].into_iter();
+        let account = if one.account == "$G" {
+            ""
+        } else {
+            &one.account
+        };
+        let names = [account, &one.stream, &one.consumer, &one.about].into_iter();
+        let what = if one.failure.is_empty() {
+            &one.kind
+        } else {
+            &one.failure
+        };
         let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
-        format!("{} ({})", one.kind, names.join(", "))
+        format!("{what} ({})", names.join(", "))
     });
     match troubles {
         [] => String::new(),

@@ -42,7 +42,7 @@ function subjectOf({ kind, about, account, stream, consumer, server, failure }) 
   if (kind.startsWith("slow_") && server) return link(about, "connections", { server });
   const within = account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
   if (consumer) return html`Consumer ${consumerLink(account, stream, consumer)} of ${plain(stream)}${within}`;
-  if (stream) return html`Stream ${streamLink(account, stream)}${within}${about && ` on ${plain(about)}`}`;
+  if (stream) return html`Stream ${streamLink(account, stream)}${within}${about && !failure && ` on ${plain(about)}`}`;
   if (failure) return html`${plain(about)}${account && within}`;
   return account ? link(about, "account", { acc: account }) : link(about, "topology", {});
 }

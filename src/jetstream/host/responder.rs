@@ -94,8 +94,10 @@ impl Responder {
         payload: &[u8],
     ) {
         if let Some(failure) = failures::of_answer(audit::reply_in(to), headers, payload) {
-            let (stream, consumer) = call.map_or(("", ""), |it| (it.stream, it.consumer));
-            self.failures.add(failure.of_stream(stream, consumer));
+            self.failures.add(match call {
+                Some(call) => failures::of_call(failure, call),
+                None => failure,
+            });
         }
         self.send(to, headers, payload);
     }

@@ -4,14 +4,15 @@
 //! stream is counted by its leader, or without one by the first of its servers that is up.
 
 use super::backlog::{self, Room};
+use super::failures;
 use super::letters::{self, Letters};
-use super::rules::{self, Trouble};
+use super::rules::{Trouble, some};
 use super::stream_rules::{self, fullness};
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
 use serde::Serialize;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -209,7 +210,10 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
     if is_due && context.server_state.options.jetstream.is_some() {
         let mut census = count(context).await?;
         census.follow(&last, context);
-        census.show_in_rows(rules::of_failures(context).await?);
+        let (failed, now) = (failures::recent(context).await?, context.clock());
+        census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
+        let own = &context.server_state.info.server_name;
+        census.show_in_rows(failures::troubles(&failed, own, now));
         *last = Rc::new(census);
     }
     Ok(Rc::clone(&last))
@@ -331,6 +335,25 @@ impl Census {
             Urgency::Background => BACKGROUND_EVERY + 2 * for_all,
             Urgency::Usual => KEPT + for_all,
             Urgency::Fresh => for_all / 64,
+        }
+    }
+
+    /// A consumer without a waiting pull may well have clients, whose pulls it refuses.
+    fn explain_lack_of_pulls(&mut self, refused: &BTreeMap<[&str; 3], &str>) {
+        for one in self.consumers.iter_mut().map(|row| &mut row.shown) {
+            if one
+                .trouble
+                .as_ref()
+                .is_some_and(|it| it.kind == "no_client")
+                && let Some(why) = refused.get(&[&*one.name, &one.stream, &one.account])
+            {
+                let text = format!(
+                    "refuses the pulls of its clients, with {} left: {why}",
+                    some(one.lag(), "message")
+                );
+                let trouble = Trouble::critical("pulls_refused", text);
+                one.trouble = Some(trouble.of(&one.account, &one.stream, &one.name));
+            }
         }
     }
 

@@ -21,6 +21,9 @@ const STEPS_TO_GO_ON: usize = 3;
 /// trouble for the whole window, but is critical only for this time.
 const OVER_AFTER: Duration = Duration::from_secs(60);
 
+/// A client whose pull is refused sends the next one within this time.
+const PULLS_WITHIN: Duration = Duration::from_secs(35);
+
 /// The recent failures of this server, with one row for each reason and party.
 pub async fn recent(context: &MonitorContext) -> Result<Vec<Recent>, Refusal> {
     let now = context.clock();
@@ -46,8 +49,15 @@ fn add(sum: &mut Recent, mut row: Recent) {
     sum.busy_steps = sum.busy_steps.max(row.busy_steps);
 }
 
+/// A client subscribes once, and most libraries hide the refusal. So it stays without its messages.
+fn is_lasting(outcome: Outcome) -> bool {
+    outcome == Outcome::RefusedSubscription
+}
+
 fn goes_on(row: &Recent) -> bool {
-    row.failure.count >= COUNT_TO_GO_ON || row.busy_steps >= STEPS_TO_GO_ON
+    is_lasting(row.failure.reason.outcome)
+        || row.failure.count >= COUNT_TO_GO_ON
+        || row.busy_steps >= STEPS_TO_GO_ON
 }
 
 /// Failures in a second, since the first of them.
@@ -86,6 +96,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
     let (verb, things) = match outcome {
         Outcome::RefusedPublish => ("refused", "publishes"),
         Outcome::RefusedRequest => ("refused", "requests"),
+        Outcome::RefusedSubscription if failure.count == 1 => ("refused", "subscription"),
         Outcome::RefusedSubscription => ("refused", "subscriptions"),
         Outcome::RefusedConnection => ("refused", "connections"),
         Outcome::Disconnected => ("closed", "connections"),
@@ -93,7 +104,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         Outcome::GivenUp => ("given up", "messages"),
     };
     let pace = match rate(sum, now) {
-        _ if is_over => format!("the last {} ago", uptime(quiet_for)),
+        _ if is_over || is_lasting(outcome) => format!("the last {} ago", uptime(quiet_for)),
         rate @ 1.0.. => format!("{rate:.0} a second"),
         rate => format!("{:.0} a minute", (rate * 60.0).max(1.0)),
     };
@@ -105,7 +116,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         Outcome::Dropped => Trouble::critical("dropped", text),
         Outcome::GivenUp if is_over => Trouble::warning("given_up", text),
         Outcome::GivenUp => Trouble::critical("given_up", text),
-        _ if is_over => return None,
+        _ if is_over && !is_lasting(outcome) => return None,
         Outcome::Disconnected => Trouble::warning("disconnected", text),
         Outcome::RefusedPublish if !whom.stream.is_empty() => Trouble::critical("refused", text),
         _ => Trouble::warning("refused", text),
@@ -117,6 +128,24 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         ..trouble.about(format!("Server {own}"))
     };
     Some(trouble.of(&whom.account, &whom.stream, &whom.consumer))
+}
+
+/// Why the pulls of each consumer are refused at present, by its name, its stream and its account.
+pub(super) fn refused_pulls(rows: &[Recent], now: Now) -> BTreeMap<[&str; 3], &str> {
+    let of_pulls = rows.iter().filter(|row| {
+        let failure = &row.failure;
+        failure.reason.outcome == Outcome::RefusedRequest
+            && !failure.whom.consumer.is_empty()
+            && now.since(row.last_at) < PULLS_WITHIN
+    });
+    let named = of_pulls.map(|Recent { failure, .. }| {
+        let whom = &failure.whom;
+        (
+            [&*whom.consumer, &whom.stream, &whom.account],
+            &*failure.text,
+        )
+    });
+    named.collect()
 }
 
 /// Names a reason with its outcome, as in `refused_publish.max_bytes`.
@@ -241,6 +270,16 @@ mod tests {
         assert_eq!(after(full.expected_if(true), &burst, 11), []);
         let trickle = after(full, &[("a", 0, 1), ("a", 45, 1), ("a", 90, 1)], 91);
         assert!(trickle[0].1.contains("2 a minute"), "{trickle:?}");
+    }
+
+    #[test]
+    fn one_refused_subscription_is_a_trouble() {
+        let denied = Reason::new(Outcome::RefusedSubscription, "permissions_violation");
+        let text = "has refused 1 subscription in the last 5 minutes, the last 2m0s ago: why";
+        assert_eq!(
+            after(denied, &[("a", 0, 1)], 120),
+            [(Level::Warning, text.to_owned())]
+        );
     }
 
     #[test]

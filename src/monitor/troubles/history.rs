@@ -109,12 +109,13 @@ fn slow(shards: &[ShardCounts]) -> [u64; 2] {
 }
 
 /// The counters of a router that are failures, each with its name and its text.
-fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 3] {
+fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 2] {
     // No `..`, so that a new counter must be judged here.
     let Counters {
         dropped_link_full,
-        dropped_link_payload,
         dropped_unfit,
+        // The link counts these, with their subjects.
+        dropped_link_payload: _,
         // Messages without a subscriber are ordinary, also if it has only just left.
         dropped_no_interest: _,
         dropped_interest_gone: _,
@@ -134,11 +135,6 @@ fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 3] {
             dropped_link_full,
             "link_full",
             "a link to another server had no room for them",
-        ),
-        (
-            dropped_link_payload,
-            "link_max_payload",
-            "they exceed the max_payload of a leaf node or a hub",
         ),
         (
             dropped_unfit,

@@ -150,7 +150,11 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     all.extend(of_ends(context));
     all.extend(of_archive(context));
     all.extend(account_limits::troubles(context, census));
-    all.extend(of_failures(context).await?);
+    let (failed, own) = (
+        failures::recent(context).await?,
+        &context.server_state.info.server_name,
+    );
+    all.extend(failures::troubles(&failed, own, context.clock()));
     all.extend(census.troubles.iter().cloned());
     let of_streams = census
         .streams
@@ -176,14 +180,6 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
         one.cause.clear();
     }
     Ok(all)
-}
-
-pub(super) async fn of_failures(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
-    let (rows, own) = (
-        failures::recent(context).await?,
-        &context.server_state.info.server_name,
-    );
-    Ok(failures::troubles(&rows, own, context.clock()))
 }
 
 async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {

@@ -275,11 +275,13 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
             Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
         }
         Stall::Forbidden(why) => Trouble::warning("paused", format!("is stopped: {why}")),
+        // Libraries leave such consumers behind, and the server deletes them.
+        Stall::NoClient if !info.config.is_durable() => return None,
         Stall::NoClient => {
-            let lack = if info.config.is_push() {
-                "subscribes"
-            } else {
-                "pulls"
+            let lack = match (info.config.is_push(), &*info.config.deliver_group) {
+                (false, _) => "pulls".to_owned(),
+                (true, "") => "subscribes".to_owned(),
+                (true, group) => format!("subscribes in the queue group {group}"),
             };
             Trouble::warning(
                 "no_client",

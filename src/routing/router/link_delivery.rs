@@ -483,7 +483,9 @@ impl<W: Watch> Delivering<'_, W> {
         if let Some(limit) = limit.filter(|limit| !limit.admits(&whole.first)) {
             let (id, has_headers, message) = (link.id, link.has_headers, &whole.first);
             self.counters.dropped_link_payload += whole.count as u64;
+            let earlier = self.links.oversized.as_ref().map_or(0, |it| it.count);
             self.links.oversized = Some(Box::new(Oversized {
+                count: earlier + whole.count as u64,
                 link: id,
                 subject: message.subject.into(),
                 size: message.size(),

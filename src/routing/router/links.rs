@@ -57,6 +57,8 @@ pub struct Links {
 /// A message that was too large for the other end of a link.
 #[derive(Debug)]
 pub struct Oversized {
+    /// It stands for so many, since the last one that was reported.
+    pub count: u64,
     pub link: ConnectionId,
     pub subject: Box<[u8]>,
     pub size: usize,

@@ -276,10 +276,9 @@ impl ShardIo {
                 };
                 let text = format!("TLS handshake error: {}", failure.text);
                 self.shard.note(id, level, &text);
-                if !failure.is_probe {
-                    self.shard
-                        .count_failure(id, failed_handshake(&failure.text));
-                }
+                let mut counted = failed_handshake(&failure.text);
+                counted.reason = counted.reason.expected_if(failure.is_probe);
+                self.shard.count_failure(id, counted);
                 CloseReason::TlsHandshakeFailure
             }
         };

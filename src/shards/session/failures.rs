@@ -85,6 +85,8 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         C::SlowConsumerPendingBytes | C::SlowConsumerWriteDeadline => ("slow_consumer", !is_link),
         // Phones and laptops vanish.
         C::StaleConnection => ("stale_connection", !is_link),
+        // `of_mqtt_fault` counts it, with its cause.
+        C::ProtocolViolation if peer.kind.is_mqtt() => return None,
         // Probes and port scanners speak other protocols.
         C::ParseError | C::ProtocolViolation => ("protocol_violation", is_stranger),
         // A client with a token of a short life fetches the next one.
@@ -109,16 +111,25 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         C::DuplicateClientId => ("duplicate_client_id", false),
         C::SessionUnavailable => ("mqtt_session_unavailable", false),
     };
-    let outcome = match is_stranger {
-        true => Outcome::RefusedConnection,
-        false => Outcome::Disconnected,
-    };
     let text = match reason {
         C::ConnectionThrottled => "too many TLS handshakes in a second".to_owned(),
         _ => reason.to_string().to_lowercase(),
     };
-    let reason = Reason::new(outcome, name).expected_if(is_expected);
+    let reason = Reason::new(outcome_of_close(peer), name).expected_if(is_expected);
     Some(Failure::new(reason, text))
+}
+
+/// An MQTT client is closed for a packet that the server cannot take.
+pub(super) fn of_mqtt_fault(peer: &Endpoint, why: &'static str) -> Failure {
+    let reason = Reason::new(outcome_of_close(peer), "mqtt_protocol");
+    Failure::new(reason, format!("MQTT: {why}"))
+}
+
+fn outcome_of_close(peer: &Endpoint) -> Outcome {
+    match peer.is_known() {
+        true => Outcome::Disconnected,
+        false => Outcome::RefusedConnection,
+    }
 }
 
 impl Endpoint {

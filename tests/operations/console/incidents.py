@@ -115,7 +115,7 @@ async def of_clients(stage):
 
     await shows(
         page, r"crasher of JOBS.* has given up 126 messages in the last 5 minutes, .*its max_deliver is 2",
-        r"SCANS.* on Server b has refused \d\d+ publishes .* a second: maximum bytes exceeded \(its max_bytes is 100000\)",
+        r"SCANS.* has refused \d\d+ publishes .* a second: maximum bytes exceeded \(its max_bytes is 100000\)",
         r"Server b \(SHOP\) has refused \d+ publishes .*: permissions violation",
         r"Server c \(SHOP\) has refused \d+ requests .*: no responders",
         "typo of JOBS.* has the filter job, which no subject of its stream can match",

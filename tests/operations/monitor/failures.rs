@@ -101,6 +101,31 @@ fn any_refusal_that_goes_on_is_a_trouble() {
 }
 
 #[test]
+fn a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemeral_one_is_quiet() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    let ephemeral = r#"{"stream_name":"S","config":{"inactive_threshold":300000000000}}"#;
+    client.must("CONSUMER.CREATE.S", ephemeral);
+    client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
+    client.store("s", &[0; 1000]);
+    let mut troubles = Vec::new();
+    wait_until(TEST_TIMEOUT * 2, || {
+        client.request(
+            "$JS.API.CONSUMER.MSG.NEXT.S.C",
+            &[],
+            br#"{"max_bytes":200}"#,
+        );
+        troubles = rows(&server, "troubles");
+        troubles.iter().any(|it| it["kind"] == "pulls_refused")
+    });
+    assert_eq!(troubles.len(), 1, "{troubles:?}");
+    let text =
+        "refuses the pulls of its clients, with 1 message left: 409 Message Size Exceeds MaxBytes";
+    assert_eq!(troubles[0]["text"], text);
+}
+
+#[test]
 fn expected_refusals_are_counted_and_stay_quiet() {
     let server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
@@ -110,7 +135,9 @@ fn expected_refusals_are_counted_and_stay_quiet() {
         "idle",
         r#""ack_policy":"explicit","filter_subject":"a.none""#,
     );
+    client.add_stream("UNREAD", r#""subjects":["unread"],"retention":"interest""#);
     for _ in 0..=TIMES {
+        client.store("unread", b"");
         client.request("a.lock", &["Nats-Expected-Last-Subject-Sequence: 0"], b"");
         client.request("a.once", &["Nats-Msg-Id: 1"], b"");
         client.request("$JS.API.DIRECT.GET.KV_a.a.none", &[], b"");
@@ -130,6 +157,7 @@ fn expected_refusals_are_counted_and_stay_quiet() {
     }
     let wanted = [
         "dropped.duplicate_id",
+        "dropped.no_interest",
         "refused_connection.protocol_violation",
         "refused_publish.stream_wrong_last_sequence",
         "refused_request.consumer_not_found",

@@ -13,6 +13,7 @@
 use super::{Intake, pass_over};
 use crate::config::Retention;
 use crate::consumer::Moment;
+use crate::failures::{self, Failures};
 use crate::stream::admission::{Accepted, Headroom, Plain, Quota};
 use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::{Mark, Meter, price};
@@ -107,6 +108,7 @@ impl Intake<'_> {
         let (ceiling, config, now) = (core.ceiling(), &core.config, core.time.wall);
         let keeps_all = config.retention != Retention::Interest || core.damage.needs_user();
         let (mut added, mut last_added, mut last_id) = (0, None, None);
+        let mut unstored: Option<Unstored<'m>> = None;
         let goes_on = {
             let log = &mut core.log;
             let mut arrivals = core.consumers.arrivals(log.next_sequence());
@@ -123,6 +125,10 @@ impl Intake<'_> {
                     original = admission.ids.claim(id, window, now, sequence, new.time);
                 }
                 if let Some(original) = original {
+                    unstored
+                        .get_or_insert_default()
+                        .duplicates
+                        .add(new.subject, reply);
                     if is_answered {
                         acks.write_other(log.end(), reply, |bytes| {
                             admission.acks.write(&Accepted::Duplicate(original), bytes);
@@ -133,6 +139,10 @@ impl Intake<'_> {
                         last_added = Some(log.append(&new));
                         added += 1;
                     } else {
+                        unstored
+                            .get_or_insert_default()
+                            .unwanted
+                            .add(new.subject, reply);
                         pass_over(log, &new, !id.is_empty());
                     }
                     last_id = Some(id);
@@ -153,6 +163,9 @@ impl Intake<'_> {
             acks.finish(log.end());
             goes_on
         };
+        if let Some(unstored) = &unstored {
+            unstored.count(&mut core.replies.failures);
+        }
         if let Some(id) = last_id {
             id.clone_into(&mut admission.last_id);
         }
@@ -160,6 +173,37 @@ impl Intake<'_> {
             core.make_room(sequence);
         }
         goes_on
+    }
+}
+
+/// The messages of a message batch that were acknowledged and not stored.
+#[derive(Default)]
+struct Unstored<'m> {
+    duplicates: Tally<'m>,
+    unwanted: Tally<'m>,
+}
+
+/// A count of messages, with the subject and the reply subject of the last one.
+#[derive(Default)]
+struct Tally<'m>(u64, &'m [u8], &'m [u8]);
+
+impl<'m> Tally<'m> {
+    fn add(&mut self, subject: Subject<'m>, reply: &'m [u8]) {
+        *self = Tally(self.0 + 1, subject.as_bytes(), reply);
+    }
+}
+
+impl Unstored<'_> {
+    #[cold]
+    fn count(&self, all: &mut Failures) {
+        for (&Tally(count, subject, reply), failure) in [
+            (&self.duplicates, failures::duplicate()),
+            (&self.unwanted, failures::unwanted()),
+        ] {
+            if count > 0 {
+                all.add(failure.times(count).of_message(subject, reply));
+            }
+        }
     }
 }
 

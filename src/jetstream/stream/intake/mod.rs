@@ -165,10 +165,7 @@ impl Intake<'_> {
         self.admission.counters.forget_values();
         match result {
             Err(error) => self.count_refusal(message, error),
-            Ok(Accepted::Duplicate(_)) => {
-                let text = "the stream has stored a message with the same Nats-Msg-Id";
-                self.count_failure(message, Failure::new(failures::DUPLICATE, text));
-            }
+            Ok(Accepted::Duplicate(_)) => self.count_failure(message, failures::duplicate()),
             Ok(_) => {}
         }
         let reply = message.reply;
@@ -311,6 +308,8 @@ impl Intake<'_> {
                 (copy, self.core.append(&new, checked.lifetime))
             }
             false => {
+                let failure = failures::unwanted().of_message(subject, b"");
+                self.core.replies.failures.add(failure);
                 let has_id = publish_headers.has(Name::Id);
                 (None, pass_over(&mut self.core.log, &new, has_id))
             }

@@ -337,7 +337,7 @@ impl ConnectedUser {
         }
         let mut failure = failures::no_responders().of_message(message.subject, b"");
         if let Some(call) = Call::of(message.subject) {
-            failure = failure.of_stream(call.stream, call.consumer);
+            failure = failures::of_call(failure, &call);
         }
         // Tools ask which services there are, and what the servers of a system account offer.
         let is_discovery = [b"$SRV.", b"$SYS."]

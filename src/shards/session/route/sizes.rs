@@ -7,6 +7,7 @@
 //! Invariant: this server sends no message for which the other one is known to close the link.
 
 use super::Route;
+use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use trunkline_base::budget::price;
@@ -66,6 +67,16 @@ impl Route {
             quoted(&oversized.subject),
             oversized.payload_max
         );
+        let why = "they exceed the max_payload of a leaf node or a hub";
+        let detail = format!(
+            "It has {} bytes, and {} takes {}",
+            oversized.size, self.facts.server_name, oversized.payload_max
+        );
+        let failure = failures::dropped("link_max_payload", why).times(oversized.count);
+        let failure = failure
+            .of_message(&oversized.subject, b"")
+            .with_detail(&detail);
+        self.endpoint.count(failure, context);
         let (key, line) = (
             "Dropped a message for max_payload",
             self.endpoint.line(&text),

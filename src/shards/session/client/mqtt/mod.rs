@@ -40,6 +40,7 @@ pub(crate) mod uplink;
 use super::Client;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::ConnectedUser;
+use crate::session::failures;
 use crate::session::role::{Context, Handled};
 use filters::FilterSet;
 use output::send_packet;
@@ -558,6 +559,10 @@ impl Device {
                 None => fault.1.to_owned(),
             };
         user.endpoint.log_seldom(&text, context);
+        if reason == CloseReason::ProtocolViolation {
+            let failure = failures::of_mqtt_fault(&user.endpoint, fault.1);
+            user.endpoint.count(failure, context);
+        }
         reason
     }
 
