@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;
 use trunkline_jetstream::json::Time;
@@ -71,6 +71,9 @@ pub struct Stream {
     /// Those that are not shown.
     #[serde(skip)]
     further_subjects: Vec<String>,
+    /// The names of its [`local_origins`].
+    #[serde(skip)]
+    pub origins: Vec<String>,
     storage: Storage,
     retention: Retention,
     pub messages: u64,
@@ -114,6 +117,12 @@ pub fn is_store(stream: &str) -> bool {
     stream.starts_with("KV_") || stream.starts_with("OBJ_")
 }
 
+/// The origins of a mirror or a stream with sources that are in its own account and domain.
+pub fn local_origins(info: &StreamInfo) -> impl Iterator<Item = &SourceInfo> {
+    let all = info.mirror.as_deref().into_iter().chain(&info.sources);
+    all.filter(|one| one.external.is_none())
+}
+
 impl Stream {
     pub fn is_store(&self) -> bool {
         is_store(&self.name)
@@ -149,6 +158,7 @@ impl Stream {
                     .skip(SUBJECTS_SHOWN)
                     .cloned()
                     .collect(),
+                origins: local_origins(info).map(|one| one.name.clone()).collect(),
                 storage: config.storage,
                 retention: config.retention,
                 messages: state.messages,
