@@ -159,7 +159,7 @@ impl Reader {
         })
     }
 
-    /// The rows of a list of the console. Without it, `/jsz` has the troubles that this server sees.
+    /// The rows of a list of the console. Without them, `/jsz` has this server's own troubles.
     fn console_list<T: DeserializeOwned>(&self, of: &str) -> Vec<T> {
         let list = self.page::<Listed<T>>(&format!("/dashboard/list?of={of}&limit=1000"));
         list.map(|list| list.rows).unwrap_or_default()

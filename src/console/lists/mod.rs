@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `listing` | the order of rows, parts, and their merge |
 //! | `parts` | this server's part of each list |
-//! | `accounts`, `failures` | its accounts with their limits; what it has refused, dropped or given up |
+//! | `accounts`, `failures` | its accounts with their limits; its refused and lost work |
 //! | `pairs` | its links, added up for each other server |
 //! | `flow`, `copies` | what reads from one stream: its consumers in sum, its mirrors and sources |
 //! | `peers` | the parts of the other servers |

@@ -27,7 +27,7 @@ const MISSED_FOR: Duration = Duration::from_secs(3600);
 pub struct History {
     samples: VecDeque<Sample>,
     pub flushes: Flushes,
-    /// The drops that the routers count without their subjects, because they happen amid a delivery.
+    /// The drops that routers count without their subjects, because they happen amid a delivery.
     pub(crate) drops: FailureTable,
     /// The ids and the names of the other servers, and the names of those that have left.
     ids: BTreeSet<String>,

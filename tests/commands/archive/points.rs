@@ -228,7 +228,7 @@ fn a_deletion_and_its_last_erasure_outlast_an_outage_and_a_restart() {
     mock.state().refusal = None;
     server.start_again();
     await_end(&archive);
-    archive.expect("archive export S out", 2, "no stream");
+    archive.expect("archive export S out", 2, "no point");
     archive.expect(
         &format!("archive export --at {time} S out"),
         0,
