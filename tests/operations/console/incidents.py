@@ -12,7 +12,17 @@ import sys
 import nats
 from causes import cluster, region, work
 from playwright.async_api import expect
-from stage import BROKER, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, go, must, until
+from stage import (
+    BROKER,
+    SCRIPT,
+    WEBSOCKET,
+    act,
+    add_consumer,
+    add_stream,
+    go,
+    must,
+    until,
+)
 from troubles import inspect_both, kinds_in_metrics, monitored, shows, trouble
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3]))
@@ -78,7 +88,7 @@ async def of_a_healthy_system(stage, brokers, client):
 
 
 async def of_clients(stage):
-    brokers, _ = await cluster(stage, "abc", "\n".join([WEBSOCKET, STORE, ACCOUNTS]))
+    brokers, _ = await cluster(stage, "abc", f"{WEBSOCKET}\n{STORE}\n{ACCOUNTS}")
     client = await stage.client(brokers[0], user="shop", password="p")
     page = await of_a_healthy_system(stage, brokers, client)
     on_b = {"placement": {"tags": ["b"]}}
@@ -164,7 +174,7 @@ async def of_a_disk(stage):
     disks.hide_mounts()
     disk = disks.Disk(stage.folder / "disk", 512)
     stage.callback(disk.close)
-    brokers, _ = await cluster(stage, "abc", "\n".join([STORE, ACCOUNTS]), f"jetstream {{ store_dir: {json.dumps(str(disk.folder))} }}")
+    brokers, _ = await cluster(stage, "abc", f"{STORE}\n{ACCOUNTS}", f"jetstream {{ store_dir: {json.dumps(str(disk.folder))} }}")
     client = await stage.client(brokers[0], user="shop", password="p")
     await add_stream(client, "LOG", "log", 1, num_replicas=3)
     keep_doing(stage, lambda: client.request("log", b"x"), 0.1)
@@ -191,15 +201,8 @@ async def of_a_disk(stage):
         await shows(page, r"LOG.* on Server c is not current: it lacks \d+ entries")
 
     # A new replica knows that it is behind, and how far it has come.
-    await add_stream(client, "FILMS", "films", placement={"tags": ["a"]})
-    for _ in range(100):
-        await client.request("films", bytes(1_000_000))
-    await must(client, "STREAM.UPDATE.FILMS", {"name": "FILMS", "subjects": ["films"], "num_replicas": 3})
-
-    async def has_begun():
-        return "FILMS" in await monitored(brokers[2], "jsz?streams=1")
-
-    await until("server c has a replica", has_begun)
+    await add_stream(client, "FILMS", "films", 100, placement={"tags": ["a"]})
     async with disks.frozen(disk):
+        await must(client, "STREAM.UPDATE.FILMS", {"name": "FILMS", "subjects": ["films"], "num_replicas": 3})
         await shows(page, r"FILMS.* on Server c is not current: .*It has reached message \d+ of 100 \(\d+\s%\)")
         await stage.inspect(page, "replica-behind")
