@@ -1,7 +1,7 @@
 //! The list of the program's commands, and the way from a name to its command. *Control path*, in
 //! a process that is no broker.
 //!
-//! A new command needs an entry in [`COMMANDS`]. The help, the suggestions and the completions then
+//! A new command needs an entry in `COMMANDS`. The help, the suggestions and the completions then
 //! have it, and a test asks for its paragraph in the manual page.
 //!
 //! | file | what it does |

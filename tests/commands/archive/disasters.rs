@@ -139,8 +139,11 @@ fn all_disks_are_lost(archive: &Archive) {
         client.must(&format!("STREAM.PURGE.{name}"), "");
         await_point(&mut client, name);
     }
-    // The clone has an archive of its own.
-    archive.expect("archive list", 0, &old);
+    // The clone has an archive of its own. A slow list also prints its progress, which varies.
+    let both = archive.expect("archive list", 0, "$G/LOG");
+    for row in old.lines().filter(|line| !line.starts_with("Read ")) {
+        assert!(both.contains(row), "{row} is not in {both}");
+    }
     archive.expect("archive restore x", 2, "has 2 deployments");
 }
 
