@@ -12,7 +12,7 @@ use std::borrow::Cow;
 
 pub use table::{FailureTable, Recent, RowKey, WINDOW};
 
-/// What has become of the work.
+/// The way in which work has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     RefusedPublish,

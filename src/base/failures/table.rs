@@ -33,7 +33,7 @@ pub struct FailureTable {
     swept_in: u64,
 }
 
-/// What tells two rows apart.
+/// The key of a row. Failures with the same key are counted together.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowKey {
     reason: Reason,

@@ -1,4 +1,4 @@
-//! What the help says about `trunkline archive` and its commands. `arguments` reads their words.
+//! The help texts of `trunkline archive` and its commands. `arguments` reads their words.
 
 use crate::description::{Description, config, operand, option};
 use clap::{Arg, ArgAction};

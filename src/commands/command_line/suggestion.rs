@@ -1,4 +1,4 @@
-//! What a word that is no command may have meant: a command, a file, a signal or a flag.
+//! Suggests a command, a file, a signal or a flag for a word that is no command.
 //!
 //! The text begins as nats-server's does. Under the name `nats-server`, it is the same unless there
 //! is something to suggest.

@@ -75,7 +75,7 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     }
 }
 
-/// What to do if one of these flushes has stalled.
+/// The advice for the user, if one of these flushes has stalled.
 fn stall(flushes: &[Duration]) -> Option<String> {
     let longest = flushes.iter().max().filter(|it| **it >= FLUSH_STALL)?;
     Some(format!(

@@ -1,4 +1,4 @@
-//! What the help says about `trunkline store` and its commands.
+//! The help texts of `trunkline store` and its commands.
 
 use crate::description::{Description, config, operand, option, switch};
 use clap::{Arg, ArgAction};

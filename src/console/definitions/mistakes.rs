@@ -80,7 +80,7 @@ fn find_refused<T: DeserializeOwned>(
     }
 }
 
-/// What the reader takes in a place.
+/// Describes the values that the reader takes at `path`.
 fn wanted_at<T: DeserializeOwned>(path: &[Step<'_>]) -> String {
     let refusal = |sample: Value| refusal::<T>(&sample, path, UnknownFields::Ignore);
     if refusal(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {

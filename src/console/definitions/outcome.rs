@@ -17,8 +17,8 @@ use trunkline_jetstream::json::Nanos;
 
 /// The configuration of a stream or of a consumer.
 pub(super) trait Definition: DeserializeOwned + Serialize {
-    /// What the server would store in place of `existing`. `limits` are those of a consumer's
-    /// stream.
+    /// The configuration that the server would store in place of `existing`. `limits` are those of
+    /// a consumer's stream.
     fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError>;
 
     /// A sentence about metadata that probably does not do what was meant.

@@ -1,6 +1,6 @@
 //! The failures that the shards have counted lately, and the troubles that those make which go on.
 //!
-//! These rules know no single reason. So a failure that nobody has foreseen becomes a trouble too.
+//! `troubles` judges a failure by its outcome and its count, so a new reason needs no rule.
 
 use super::history::RECENT_MINUTES;
 use super::rules::Trouble;
