@@ -93,6 +93,13 @@ pub struct Example {
     pub sequence: Option<u64>,
 }
 
+impl Example {
+    /// The first token of the subject.
+    pub fn topic(&self) -> &str {
+        self.subject.split('.').next().unwrap_or_default()
+    }
+}
+
 /// Work that has failed `count` times in the same way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {

@@ -117,10 +117,9 @@ impl FailureTable {
         if std::mem::replace(&mut self.swept_in, step_of(now)) != step_of(now) {
             self.rows.retain(|_, row| row.is_recent(now));
         }
-        let topic = failure.example.subject.split('.').next();
         let key = self.with_room(RowKey {
             reason: failure.reason,
-            topic: kept(topic.unwrap_or_default()),
+            topic: kept(failure.example.topic()),
             whom: std::mem::take(&mut failure.whom),
         });
         let row = self.rows.entry(key).or_insert_with(|| Counted {

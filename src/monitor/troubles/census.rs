@@ -112,6 +112,14 @@ pub struct Consumer {
     pub trouble: Option<Trouble>,
 }
 
+/// The key of a consumer's row, or of its stream's if `consumer` is empty.
+fn row_key(account: &str, stream: &str, consumer: &str) -> String {
+    match consumer {
+        "" => format!("{stream} {account}"),
+        _ => format!("{consumer} {stream} {account}"),
+    }
+}
+
 /// Whether a stream of this name is a bucket or an object store.
 pub fn is_store(stream: &str) -> bool {
     stream.starts_with("KV_") || stream.starts_with("OBJ_")
@@ -145,7 +153,7 @@ impl Stream {
             .cloned()
             .collect();
         Row {
-            key: format!("{} {account}", config.name),
+            key: row_key(account, &config.name, ""),
             text: format!("{} {account} {}", config.name, subjects.join(" ")).to_lowercase(),
             shown: Stream {
                 account: account.to_owned(),
@@ -187,7 +195,7 @@ impl Consumer {
     }
 
     fn row(account: &str, stream: &StreamInfo, info: &ConsumerInfo) -> Row<Consumer> {
-        let key = format!("{} {} {account}", info.name, info.stream);
+        let key = row_key(account, &info.stream, &info.name);
         let shown = Consumer {
             account: account.to_owned(),
             stream: info.stream.clone(),
@@ -371,11 +379,7 @@ impl Census {
     /// its consumers, or else that of its dead letters.
     fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
         failures.sort_by_key(|one| Reverse(one.level));
-        let key = |one: &Trouble| {
-            format!("{} {} {}", one.consumer, one.stream, one.account)
-                .trim_start()
-                .to_owned()
-        };
+        let key = |one: &Trouble| row_key(&one.account, &one.stream, &one.consumer);
         let mut failures: HashMap<_, _> =
             failures.into_iter().map(|one| (key(&one), one)).collect();
         for Row { key, shown, .. } in &mut self.consumers {

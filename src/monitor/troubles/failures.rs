@@ -184,15 +184,10 @@ pub struct Listed<'a> {
 impl<'a> Listed<'a> {
     pub fn new(context: &'a MonitorContext, row: &'a Recent) -> Listed<'a> {
         let (failure, whom, example) = (&row.failure, &row.failure.whom, &row.failure.example);
-        let topic = example.subject.split('.').next().unwrap_or_default();
+        let name = name_of(failure.reason);
         Listed {
-            key: format!(
-                "{} {} {} {topic}",
-                name_of(failure.reason),
-                whom.user,
-                whom.client
-            ),
-            failure: name_of(failure.reason),
+            key: format!("{name} {} {} {}", whom.user, whom.client, example.topic()),
+            failure: name,
             outcome: failure.reason.outcome.name(),
             expected: failure.reason.is_expected,
             text: &failure.text,
