@@ -4,10 +4,11 @@
 //! shells' completions are all made from it. It runs nothing.
 
 use clap::builder::PossibleValuesParser;
-use clap::{Arg, ArgAction, Command, ValueHint};
+use clap::{Arg, Command, ValueHint};
 use std::fmt::Write;
 use trunkline_base::go_text::go_quote;
 use trunkline_configuration::config::SignalCommand;
+pub(crate) use trunkline_configuration::config::arguments::{operand, option, switch};
 use trunkline_configuration::config::help::{dashed, nearest};
 use trunkline_configuration::config::table::{OptionKind, Request, Row};
 
@@ -142,26 +143,6 @@ pub(crate) fn examples(program: &str, examples: &[Example]) -> String {
     text
 }
 
-/// A flag without a value. A name of one letter gets one dash.
-pub(crate) fn switch(name: &'static str, help: &'static str) -> Arg {
-    named(name).help(help).action(ArgAction::SetTrue)
-}
-
-/// A flag with a value. The shells complete a `FILE` and a `DIR`.
-pub(crate) fn option(name: &'static str, value: &str, help: impl Into<String>) -> Arg {
-    with_value(named(name).help(help.into()), value)
-}
-
-/// An argument without a flag, which the help shows as `value`.
-pub(crate) fn operand(name: &'static str, value: &str, help: &'static str) -> Arg {
-    let operand = with_value(Arg::new(name).help(help), value);
-    match operand.get_value_hint() {
-        // While zsh waits for such a value, it lists the flags but inserts none.
-        ValueHint::Other => operand.value_hint(ValueHint::Unknown),
-        _ => operand,
-    }
-}
-
 /// `-c FILE` and `--config FILE`.
 pub(crate) fn config(help: &'static str) -> Arg {
     option("config", "FILE", help).short('c')
@@ -204,22 +185,6 @@ const CHOICES: &[(&str, &[&str])] = &[
     ("log_format", &["text", "json"]),
     ("store", &["memory", "file"]),
 ];
-
-fn named(name: &'static str) -> Arg {
-    match name.len() {
-        1 => Arg::new(name).short(name.chars().next()),
-        _ => Arg::new(name).long(name),
-    }
-}
-
-fn with_value(argument: Arg, value: &str) -> Arg {
-    let hint = match value {
-        "FILE" | "PATH" | "FILE|TOKEN" => ValueHint::FilePath,
-        "DIR" | "FROM" | "TO" => ValueHint::DirPath,
-        _ => ValueHint::Other,
-    };
-    argument.value_name(value.to_owned()).value_hint(hint)
-}
 
 #[cfg(test)]
 mod tests {

@@ -3,9 +3,10 @@
 use crate::client::{Endpoint, Settings};
 use crate::failure::{Failure, Result};
 use clap::error::{ContextKind, ErrorKind};
-use clap::{Arg, ArgAction, ArgMatches, Command, ValueHint};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use trunkline_configuration::config::arguments::{option, switch};
 use trunkline_configuration::config::duration::parse_duration;
 use trunkline_configuration::config::size::parse_size;
 use trunkline_jetstream::config::is_asset_name;
@@ -139,18 +140,6 @@ fn endpoint(matches: &ArgMatches, side: &str) -> Result<Option<Endpoint>> {
 
 /// The flags of a live migration. The help of `migrate` shows them.
 pub fn flags() -> Vec<Arg> {
-    let valued = |name: &str, value: &'static str, help: &'static str| {
-        let flag = Arg::new(name.to_owned()).long(name.to_owned());
-        let hint = match value {
-            "FILE" => ValueHint::FilePath,
-            _ => ValueHint::Other,
-        };
-        flag.value_name(value).value_hint(hint).help(help)
-    };
-    let switch = |name: &str, help: &'static str| {
-        let flag = Arg::new(name.to_owned()).long(name.to_owned());
-        flag.action(ArgAction::SetTrue).help(help)
-    };
     let name = |text: &str| match is_asset_name(text) {
         true => Ok(text.to_owned()),
         false => Err("that is no name of a stream"),
@@ -165,12 +154,12 @@ pub fn flags() -> Vec<Arg> {
         bytes.filter(|it| *it > 0).ok_or("give a size such as 20MB")
     };
     let mut flags = vec![
-        valued(
+        option(
             "from",
             "URL",
             "The old servers, with USER:PASSWORD@ or TOKEN@ if needed",
         ),
-        valued("to", "URL", "The Trunkline servers"),
+        option("to", "URL", "The Trunkline servers"),
         switch("dry-run", "Say what would move, and what stands in the way").group("step"),
         switch("cut-over", "Fence the old streams, and open the new ones").group("step"),
         switch(
@@ -178,24 +167,24 @@ pub fn flags() -> Vec<Arg> {
             "Give the old side its subjects back, and delete the copies",
         )
         .group("step"),
-        names(valued("stream", "NAME", "Move only these streams")),
-        names(valued("skip", "NAME", "Leave these streams out")),
-        valued("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
+        names(option("stream", "NAME", "Move only these streams")),
+        names(option("skip", "NAME", "Leave these streams out")),
+        option("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
         switch("no-placement", "Drop the placement of streams"),
-        valued(
+        option(
             "ack-wait",
             "DURATION",
             "How long the cut-over waits for outstanding acks",
         )
         .value_parser(duration)
         .default_value("2s"),
-        valued(
+        option(
             "switch",
             "COMMAND",
             "A shell command that sends the clients to the new side",
         )
         .requires("cut-over"),
-        valued(
+        option(
             "watch",
             "DURATION",
             "How long the old streams are watched afterwards",
@@ -206,7 +195,7 @@ pub fn flags() -> Vec<Arg> {
     ];
     for (side, heading) in [("from", "The old side"), ("to", "The new side")] {
         let login =
-            LOGIN_FLAGS.map(|(flag, value, help)| valued(&format!("{side}-{flag}"), value, help));
+            LOGIN_FLAGS.map(|(flag, value, help)| option(&format!("{side}-{flag}"), value, help));
         let tls_first = switch(&format!("{side}-tlsfirst"), "Begin with the TLS handshake");
         let of_side = login.into_iter().chain([tls_first]);
         flags.extend(of_side.map(|flag| flag.help_heading(heading)));

@@ -40,10 +40,12 @@
 //! | texts for people | |
 //! |---|---|
 //! | `help`, `reference` | the help text and the manual's tables of options, made from `table` |
+//! | `arguments` | flags and operands for the help of the other commands |
 //! | `identity` | the name that the program was started by, which decides its texts |
 //! | `quoting` | how error messages show the texts of a configuration |
 
 pub mod archive;
+pub mod arguments;
 pub mod cluster;
 pub mod command_line;
 pub mod console;
