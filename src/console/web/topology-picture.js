@@ -89,12 +89,17 @@ function edgesOf(server, pairs, isSearched) {
   return [...[...own("hub"), ...single].map(edge), group(server, leaves.slice(single.length), single.length > 0)];
 }
 
-/** One line for each two servers that have a route, or should have one. @type {(servers: Row[], routes: Pair[]) => Line[]} */
-function routeLines(servers, routes) {
+/**
+ * One line for each two servers that have a route, or should have one. A route counts as missing
+ * only if one of its ends has listed its links. The `silent` servers have not.
+ * @type {(servers: Row[], routes: Pair[], silent: string[]) => Line[]}
+ */
+function routeLines(servers, routes, silent) {
+  const hasListed = (/** @type {Row} */ server) => server.samples && !silent.includes(server.name);
   return servers.flatMap((one, first) => servers.slice(first + 1).flatMap((other, between) => {
     const sides = [[one, other], [other, one]].flatMap(([from, to]) => routes.filter(pair => pair.server === from.name && pair.name === to.name));
     const up = sides.filter(pair => pair.state !== "down");
-    const isExpected = !one.isAddress && !other.isAddress && (one.samples || other.samples);
+    const isExpected = !one.isAddress && !other.isAddress && (hasListed(one) || hasListed(other));
     if (!sides.length && !isExpected) return [];
     // Both ends count the same messages.
     const [state, rate] = [up.length ? worstOf(up) : "down", rateOf(up.slice(0, 1))];
@@ -126,15 +131,15 @@ function membersOf(servers, routes) {
   return all.sort((one, other) => Number(Boolean(one.isAddress)) - Number(Boolean(other.isAddress)) || NAMES.compare(one.name, other.name));
 }
 
-/** `servers` are the rows of the table of servers. @type {(props: {servers: Row[], pairs: Pair[], isSearched: boolean}) => View} */
-export function TopologyPicture({ servers, pairs, isSearched }) {
+/** `servers` are the rows of the table of servers. @type {(props: {servers: Row[], pairs: Pair[], silent: string[], isSearched: boolean}) => View} */
+export function TopologyPicture({ servers, pairs, silent, isSearched }) {
   const [routes, remote] = ["route", "gateway"].map(kind => pairs.filter(pair => pair.kind === kind));
   const members = membersOf(servers, routes);
   const clusters = [...new Set(remote.map(pair => pair.cluster))].sort(NAMES.compare);
   const gateways = clusters.map(cluster => gateway(cluster, remote.filter(pair => pair.cluster === cluster)));
   const edges = members.map(({ name }) => edgesOf(name, pairs, isSearched));
   const cluster = servers.find(server => server.cluster)?.cluster;
-  const lines = [...routeLines(members, routes), ...[...gateways, ...edges.flat()].map(part => part.line)];
+  const lines = [...routeLines(members, routes, silent), ...[...gateways, ...edges.flat()].map(part => part.line)];
   return html`<${Picture} kind="topology" lines=${lines}>
     ${gateways.length > 0 && html`<div class="gateways">${gateways.map(part => part.view)}</div>`}
     <div class="members" style=${{ "--servers": String(members.length) }}>

@@ -83,8 +83,9 @@ function Drawing({ servers, place }) {
         <span class="quiet" role="status">${search && `${leaves.length - pairs.length + found.length} of `}${some(leaves.length, "leaf node")}</span>`}
     </div>
     <${Pending} answer=${answer} />
+    ${answer.data?.silent > 0 && html`<p class="warning">${noAnswer(answer.data ?? {})}, whose own links are missing.</p>`}
     ${answer.data?.total > PAIRS_MAX && html`<p class="warning">${some(answer.data?.total - PAIRS_MAX, "leaf node")} did not fit into the picture. The list of all links has them.</p>`}
-    ${answer.data && servers.length > 0 && html`<${TopologyPicture} servers=${servers} pairs=${found} isSearched=${Boolean(search)} />`}
+    ${answer.data && servers.length > 0 && html`<${TopologyPicture} servers=${servers} pairs=${found} silent=${answer.data.silent_servers ?? []} isSearched=${Boolean(search)} />`}
     ${pairs.length > 0 && html`<p class="quiet legend">A line has the messages per second in both directions. Choose a box, or the figure on a route, to see its links.</p>`}
     ${answer.data && place.show && html`<${Details} choice=${place} pairs=${found} />`}
   </section>`;

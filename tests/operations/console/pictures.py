@@ -153,6 +153,23 @@ async def picture_of_seven_servers(stage):
     await expect(page.get_by_role("dialog").locator("tbody tr")).to_have_count(6)
 
 
+async def picture_of_servers_that_list_no_links(stage):
+    """As in a rolling upgrade. The list without the parts of b and c is a mock."""
+    (a, _, _), _ = await cluster(stage, "abc", "")
+    page = await stage.page(f"{a.console}#/topology")
+    await expect(lines(page, "fine")).to_have_count(3)
+
+    async def only_of_a(route):
+        rows = [row for row in (await (await route.fetch()).json())["rows"] if row["server"] == "a"]
+        await route.fulfill(json={"rows": rows, "total": len(rows), "silent": 2, "silent_servers": ["b", "c"]})
+
+    await page.route(lambda url: "of=pairs" in url, only_of_a)
+    await expect(lines(page, "fine")).to_have_count(2)
+    await expect(lines(page, "down")).to_have_count(0)
+    await expect(region(page, "Topology")).to_contain_text("No answer from 2 servers (b, c), whose own links are missing.")
+    await page.unroute_all(behavior="wait")
+
+
 async def picture_of_500_leaf_nodes(stage):
     (a, _, _), leafs = await east(stage, lambda _: "")
     for number in range(500):
