@@ -2,10 +2,10 @@
 
 import { html } from "./vendor/views.js";
 import { href } from "./address.js";
-import { bytes, count, noAnswer, plain, some } from "./format.js";
+import { bytes, count, plain, some } from "./format.js";
 import { Box, Note, perSecond, Picture } from "./picture.js";
 import { useList } from "./polling.js";
-import { Pending } from "./table.js";
+import { Pending, Unanswered } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./picture.js").Line} Line */
@@ -156,7 +156,7 @@ export function Flow({ stream }) {
   return html`<section aria-label="Flow">
     <h2>Flow</h2>
     <${Pending} answer=${answer.error ? answer : copies} />
-    ${copies.data?.silent > 0 && html`<p class="warning">${noAnswer(copies.data ?? {})}, whose copies are missing.</p>`}
+    <${Unanswered} answer=${copies} missing="copies" />
     <${Picture} kind="flow" lines=${lines}>
       ${column("inputs", inputs)}${column("centre", [own])}${column("outputs", outputs)}${column("letters", flow ? lettersOf(acc, flow, letters) : [])}
     <//>

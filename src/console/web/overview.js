@@ -4,9 +4,9 @@ import { html, useState } from "./vendor/views.js";
 import { change, consumerLink, link, streamLink } from "./address.js";
 import { Chart } from "./charts.js";
 import { FirstSteps } from "./first-steps.js";
-import { bytes, count, noAnswer, percent, plain, time } from "./format.js";
+import { bytes, count, percent, plain, time } from "./format.js";
 import { accountName, useList } from "./polling.js";
-import { Facts, keyOf, List, Pending } from "./table.js";
+import { Facts, keyOf, List, Pending, Unanswered } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -140,7 +140,7 @@ export function Overview({ place, troubles }) {
     <section aria-label="Troubles">
       ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
       <${Pending} answer=${troubles} />
-      ${silent > 0 && html`<p class="warning">${noAnswer(troubles.data ?? {})}, whose troubles are not shown.</p>`}
+      <${Unanswered} answer=${troubles} missing="troubles" />
       <${TroubleList} troubles=${rows} />
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>

@@ -55,6 +55,11 @@ export function Pending({ answer }) {
   return answer.data ? null : html`<p class="quiet">Loading…</p>`;
 }
 
+/** Warns of the servers that have not answered, and says what the page lacks. @type {(props: {answer: import("./polling.js").Answer, missing: string}) => View} */
+export function Unanswered({ answer: { data }, missing }) {
+  return data?.silent ? html`<p class="warning">${noAnswer(data)}, whose ${missing} are missing.</p>` : null;
+}
+
 /** The text of a view, without that of its components. @type {(view: any) => string} */
 const textOf = view => typeof view === "string" ? view : Array.isArray(view) ? view.map(textOf).join(" ") : view?.props ? textOf(view.props.children) : "";
 
@@ -131,7 +136,7 @@ export function List({ of, title, columns, sort, place, only = {}, tools, empty 
       <div class="row end">${tools}</div>
     </div>
     <${Pending} answer=${answer} />
-    ${silent > 0 && html`<p class="warning">${noAnswer(answer.data ?? {})}, whose rows are missing.</p>`}
+    <${Unanswered} answer=${answer} missing="rows" />
     ${answer.data && !total && !silent && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
     <${Table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />

@@ -1,11 +1,11 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
 import { html, useState } from "./vendor/views.js";
-import { bytes, count, noAnswer, percent, plain, some, span, time } from "./format.js";
+import { bytes, count, percent, plain, some, span, time } from "./format.js";
 import { FIGURES, figureOf, TroubleList } from "./overview.js";
 import { PAIRS_MAX, usePairs } from "./pairs.js";
 import { useList } from "./polling.js";
-import { List, Measure, Pending, Search, Table, text } from "./table.js";
+import { List, Measure, Pending, Search, Table, text, Unanswered } from "./table.js";
 import { Details, LINKS } from "./topology-details.js";
 import { TopologyPicture } from "./topology-picture.js";
 
@@ -83,7 +83,7 @@ function Drawing({ servers, place }) {
         <span class="quiet" role="status">${search && `${leaves.length - pairs.length + found.length} of `}${some(leaves.length, "leaf node")}</span>`}
     </div>
     <${Pending} answer=${answer} />
-    ${answer.data?.silent > 0 && html`<p class="warning">${noAnswer(answer.data ?? {})}, whose own links are missing.</p>`}
+    <${Unanswered} answer=${answer} missing="own links" />
     ${answer.data?.total > PAIRS_MAX && html`<p class="warning">${some(answer.data?.total - PAIRS_MAX, "leaf node")} did not fit into the picture. The list of all links has them.</p>`}
     ${answer.data && servers.length > 0 && html`<${TopologyPicture} servers=${servers} pairs=${found} silent=${answer.data.silent_servers ?? []} isSearched=${Boolean(search)} />`}
     ${pairs.length > 0 && html`<p class="quiet legend">A line has the messages per second in both directions. Choose a box, or the figure on a route, to see its links.</p>`}
@@ -112,7 +112,7 @@ export function Topology({ place }) {
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
       <${TroubleList} troubles=${troubles} />
-      ${servers.data?.silent > 0 && html`<p class="warning">${noAnswer(servers.data ?? {})}.</p>`}
+      <${Unanswered} answer=${servers} missing="figures" />
       <${Table} columns=${SERVERS} rows=${rows} />
     </section>
     <${AllLinks} place=${place} />`;
