@@ -140,10 +140,12 @@ fn all_disks_are_lost(archive: &Archive) {
         await_point(&mut client, name);
     }
     // The clone has an archive of its own. A slow list also prints its progress, which varies.
-    let both = archive.expect("archive list", 0, "$G/LOG");
-    for row in old.lines().filter(|line| !line.starts_with("Read ")) {
-        assert!(both.contains(row), "{row} is not in {both}");
-    }
+    let rows = |list: &str| -> String {
+        let lines = list.split_inclusive('\n');
+        lines.filter(|line| !line.starts_with("Read ")).collect()
+    };
+    let both = rows(&archive.expect("archive list", 0, "$G/LOG"));
+    assert!(both.contains(&rows(&old)), "{old} is not in {both}");
     archive.expect("archive restore x", 2, "has 2 deployments");
 }
 
