@@ -15,8 +15,8 @@ use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file};
 
 // Outboxes and payloads are often allocated on one core and freed on another. mimalloc is fast at
-// that. AddressSanitizer can only watch the system's allocator, so `scripts/sanitize` builds without
-// mimalloc.
+// that. AddressSanitizer can only watch the system's allocator, so `scripts/sanitize` builds
+// without mimalloc.
 #[cfg(not(system_allocator))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
