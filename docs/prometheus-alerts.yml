@@ -1,6 +1,6 @@
 # Alert rules for Prometheus: name this file in `rule_files`. The server decides what a trouble is,
 # and gives it a `level` of warning or critical.
-# docs/operating/console.md says what to do about each `kind`.
+# docs/reference/troubles.md says what to do about each `kind`.
 #
 # Prometheus begins the time in `for` anew when a label changes. So these rules leave out the labels
 # that can change while a trouble lasts: its level, the server that leads a stream, and the way in

@@ -193,7 +193,7 @@ fn fixed_seeds_cover_all_pairs_of_settings() {
 #[test]
 fn intended_differences_are_those_of_the_documents() {
     let page =
-        fs::read_to_string(in_repository("docs/reference/compatibility.md")).expect("the page");
+        fs::read_to_string(in_repository("docs/internals/differences.md")).expect("the page");
     let marked = page
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split_once(" <!-- compared --> |"));

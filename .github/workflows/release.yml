@@ -1,6 +1,6 @@
 # Builds the programs, Debian packages and images for x86-64 and aarch64, each on a machine of its
 # architecture. A tag `vVERSION` also pushes the images and drafts a release; a manual run on a
-# branch only builds. docs/operating/releases.md names the variables and the secret.
+# branch only builds. CONTRIBUTING.md names the variables and the secret.
 name: release
 
 on:

@@ -1,4 +1,4 @@
-# Values for the official Helm chart of NATS. See docs/operating/helm.md.
+# Values for the official Helm chart of NATS. See docs/operating/containers.md.
 container:
   image:
     # Where you have pushed the image.

@@ -1,5 +1,5 @@
 //! Tests for the published security advisories of NATS, named after them.
-//! `docs/operating/security.md` has a table. Where the protocol shows the fault, `nats-server` is
+//! `docs/reference/security.md` has a table. Where the protocol shows the fault, `nats-server` is
 //! tested too.
 
 /// Makes tests with one and two shards from functions that take a launch.

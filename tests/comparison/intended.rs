@@ -1,5 +1,5 @@
 //! The differences from nats-server that are intended. Each is a row of
-//! `docs/reference/compatibility.md` whose first cell ends with `<!-- compared -->`.
+//! `docs/internals/differences.md` whose first cell ends with `<!-- compared -->`.
 //!
 //! A difference belongs here only if a user is better off with it. Its condition is as narrow as
 //! the observations allow, because it hides every fault that meets it.

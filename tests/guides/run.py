@@ -25,7 +25,7 @@ from processes import PATIENCE_S, Broker, Failure
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
     "README.md",
-    "docs/getting-started/secured-system.md",
+    "docs/getting-started/secured-server.md",
     "docs/concepts/subjects.md",
     "docs/concepts/queue-groups.md",
     "docs/concepts/streams.md",
@@ -37,7 +37,6 @@ PAGES = [
     "docs/building/order-by-key.md",
     "docs/building/testing.md",
     "docs/building/key-value.md",
-    "docs/building/consistent-reads.md",
     "docs/building/exactly-once.md",
     "docs/operating/production.md",
 ]

@@ -77,7 +77,7 @@ impl ApiServer {
 
     /// A broker with the example, which trusts this `authority`.
     fn broker(&self, authority: &Certificates) -> Node {
-        let page = include_str!("../../docs/operating/oidc.md");
+        let page = include_str!("../../docs/operating/logins.md");
         let (_, section) = page.split_once("## Kubernetes").expect("the section");
         let (_, example) = section.split_once("```conf\n").expect("an example");
         let mut config = example.split_once("```").expect("its end").0.to_owned();

@@ -70,8 +70,9 @@ def use_browser(broker):
         browser = playwright.chromium.launch(executable_path=BROWSER, args=flags)
 
         def listen(name, before=None):
-            """Opens the example of a page of the documentation, and waits until it shows a message."""
-            html = re.search(r"```html\n(.*?)```", (ROOT / "docs" / name).read_text(), re.S)[1]
+            """Opens the example in a section of the manual, and waits until it shows a message."""
+            section = (ROOT / "docs/building/connecting.md").read_text().split(f"\n## {name}\n")[1]
+            html = re.search(r"```html\n(.*?)```", section, re.S)[1]
             html = html.replace("wss://broker.example.com:8443", broker.websocket)
             html = html.replace("https://broker.example.com:8080", broker.gateway)
             page = browser.new_page()
@@ -92,11 +93,11 @@ def use_browser(broker):
             assert page.locator("li").first.text_content() == f"prices.tea: {price}"
             return page, statuses[-1:]
 
-        assert listen("building/websocket.md")[1] == [101]
+        assert listen("WebSocket")[1] == [101]
         # Chromium uses HTTP/2 for a WebSocket if it has such a connection to the port already.
         port = broker.websocket.replace("wss:", "https:")
-        assert listen("building/websocket.md", f'fetch("{port}", {{mode: "no-cors", credentials: "include"}}).catch(() => 0)')[1] == [200]
-        page, _ = listen("building/http-gateway.md")
+        assert listen("WebSocket", f'fetch("{port}", {{mode: "no-cors", credentials: "include"}}).catch(() => 0)')[1] == [200]
+        page, _ = listen("HTTP gateway")
         put = '{method: "PUT", body: "x", headers: {"If-None-Match": "*", Authorization: "Bearer any"}}'
         assert page.evaluate(f'fetch("{broker.gateway}/v1/kv/settings/new", {put}).then(r => r.headers.get("ETag"))') == '"3"'
 

@@ -1,5 +1,5 @@
 // An auth callout service that lets the user ann into the account APP. See
-// docs/operating/auth-callout.md.
+// docs/operating/logins.md.
 package main
 
 import (

@@ -1,4 +1,4 @@
-# Three servers with JetStream, each with a volume of its own. See docs/operating/replication.md.
+# Three servers with JetStream, each with a volume of its own. See docs/operating/cluster.md.
 #
 #     docker compose -f scripts/packaging/cluster/compose.yaml up --detach --wait
 #

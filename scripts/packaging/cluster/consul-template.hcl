@@ -1,5 +1,5 @@
 # Starts the broker, and reloads it when the servers in Consul's catalog change. The paths are
-# relative to the working directory. See docs/operating/cluster-deployment.md#with-consul-template.
+# relative to the working directory. See docs/operating/deploy.md#with-consul-template.
 
 template {
   source      = "trunkline.conf.ctmpl"

@@ -1,5 +1,5 @@
 # Three servers with JetStream. Give this file to Helm after ../helm-values.yaml. See
-# docs/operating/helm.md.
+# docs/operating/containers.md.
 config:
   cluster:
     enabled: true

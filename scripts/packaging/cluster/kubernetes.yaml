@@ -1,5 +1,5 @@
 # Three servers in one cluster. Replace the image and the password.
-# See docs/operating/cluster-deployment.md#in-kubernetes.
+# See docs/operating/containers.md#a-plain-statefulset.
 
 # A Secret, because the file contains the password of the routes.
 apiVersion: v1

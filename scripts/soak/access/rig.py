@@ -112,7 +112,7 @@ def play(oracle: Oracle, user: str, dice: random.Random, counts: Counter[str]) -
     moves = Moves(user, system.connect(user), inboxes, dice)
     for number in range(3):
         rights = system.rights[user]
-        # In another domain, a source outlasts its grant (docs/operating/grants.md).
+        # In another domain, a source outlasts its grant (docs/reference/security.md).
         moves.has_sources = number == 2 or not system.is_remote
         oracle.add_markers()
         moves.play(MOVES_A_ROUND)

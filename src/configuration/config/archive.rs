@@ -1,6 +1,6 @@
 //! The block `archive` of `jetstream`: where the continuous archive is, and how much it keeps.
 //!
-//! *Control path.* Pure. `docs/operating/archive.md` is the guide.
+//! *Control path.* Pure. `docs/operating/backups.md` is the guide.
 
 use crate::model::Secret;
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! How the server runs JetStream.
 //!
-//! *Control path.* Pure. `config::file` reads the block; `docs/building/jetstream.md` says what
+//! *Control path.* Pure. `config::file` reads the block; `docs/operating/sizing.md` says what
 //! each option costs.
 
 use super::StoreKeys;

@@ -1,6 +1,6 @@
 //! The memory that the server may take (`memory_limit`), and its parts.
 //!
-//! *Control path.* Pure. `docs/operating/limits.md` has the table.
+//! *Control path.* Pure. `docs/reference/limits.md` has the table.
 //!
 //! Invariant: the parts and the reserve add up to no more than the limit.
 

@@ -1,5 +1,5 @@
 //! What is wrong with this server. The console, the metric `trunkline_trouble` and `trunkline top`
-//! all use these rules. docs/operating/console.md lists them.
+//! all use these rules. docs/reference/troubles.md lists them.
 
 use super::archive_rules::of_archive;
 use super::census::Census;

@@ -74,7 +74,7 @@ impl Form {
         block.push_str(&printable(ended(text)));
     }
 
-    /// The keys are documented in docs/operating/logging.md. They must not change.
+    /// The keys are documented in docs/reference/endpoints.md. They must not change.
     fn object(&self, entry: &Entry) -> String {
         let Entry {
             when,

@@ -5,7 +5,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The least `RLIMIT_MEMLOCK` that glommio accepts, however little is locked.
 pub const MIN: u64 = 512 * 1024;
-/// What is enough for each shard beyond that. Some shards need less (docs/operating/limits.md,
+/// What is enough for each shard beyond that. Some shards need less (docs/reference/limits.md,
 /// sizing).
 const OF_SHARD: u64 = 768 * 1024;
 

@@ -184,7 +184,7 @@ fn the_documentation_lists_the_metrics_of_a_cluster() {
     let is_of_cluster =
         |name: &&str| name.starts_with("trunkline_cluster_") || name.starts_with("trunkline_link_");
     let names = metrics.lines().filter_map(|line| line.split('{').next());
-    let page = include_str!("../../../docs/operating/cluster.md");
+    let page = include_str!("../../../docs/reference/endpoints.md");
     let listed: BTreeSet<_> = page.split('`').filter(is_of_cluster).collect();
     assert_eq!(listed, names.filter(is_of_cluster).collect());
 }

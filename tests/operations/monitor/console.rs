@@ -132,7 +132,7 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
         .map(|file| read(&file.expect("a file").path().to_string_lossy()))
         .collect();
     let (guide, rules) = (
-        read("docs/operating/console.md"),
+        read("docs/reference/troubles.md"),
         read("docs/prometheus-alerts.yml"),
     );
     let patterns = rules
