@@ -3,7 +3,7 @@
 //! is limited. Afterwards everything must be as before.
 //!
 //! `HOSTILE_SECONDS=30` sets the duration of each attack. `scripts/hostile-table` also runs the
-//! attacks on nats-server, for the table in `docs/reference/security.md`.
+//! attacks on nats-server, and prints a table of both.
 
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

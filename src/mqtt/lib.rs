@@ -2,7 +2,7 @@
 //!
 //! The *session store* of an account's MQTT clients: it says who has a client id, and keeps
 //! persistent sessions, their messages, retained messages and wills. It is a part of the stream
-//! [`STREAM`], and runs where that stream leads (docs/decisions/0027). The topics of an account can
+//! [`STREAM`], and runs where that stream leads (docs/decisions/0042). The topics of an account can
 //! be spread over further stores, each with a stream of its own (docs/decisions/0042).
 //!
 //! On each shard with clients, an *agent* speaks for them, over a *channel* of NATS messages.

@@ -1,6 +1,6 @@
 //! Tests for the published security advisories of NATS, named after them.
-//! `docs/reference/security.md` has a table. Where the protocol shows the fault, `nats-server` is
-//! tested too.
+//! `docs/internals/access-rules.md` has a table. Where the protocol shows the fault,
+//! `nats-server` is tested too.
 
 /// Makes tests with one and two shards from functions that take a launch.
 macro_rules! here {

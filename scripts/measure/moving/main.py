@@ -14,7 +14,7 @@
   restore  `archive restore`, beside a download of the same objects
 
 Rivals take turns. Each figure is a median with its range, followed by the median and range of the
-rounds' ratios to the first rival. docs/reference/performance.md has the method.
+rounds' ratios to the first rival. docs/internals/measuring.md has the method.
 
 Needs `nats` and GNU `time` in the PATH. Files lie below TMPDIR, which must hold twice --store.
 """

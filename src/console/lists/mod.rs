@@ -2,7 +2,7 @@
 //! *Control path.*
 //!
 //! Each server makes its *part* of a list: its first rows in the wanted order. The server that was
-//! asked merges the parts (docs/decisions/0031).
+//! asked merges the parts (docs/decisions/0045).
 //!
 //! Invariant: nothing here changes the server or reads a payload.
 //!

@@ -5,8 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The least `RLIMIT_MEMLOCK` that glommio accepts, however little is locked.
 pub const MIN: u64 = 512 * 1024;
-/// What is enough for each shard beyond that. Some shards need less (docs/reference/limits.md,
-/// sizing).
+/// What is enough for each shard beyond that. Some shards need less
+/// (docs/internals/server-rules.md).
 const OF_SHARD: u64 = 768 * 1024;
 
 /// Raises the limit of locked memory: to the hard limit, and above it if the process may do that,

@@ -1,5 +1,5 @@
 //! The second use of the attacks: `scripts/hostile-table` runs them on Trunkline and on
-//! nats-server, and makes a row of the table in `docs/reference/security.md` from each. With
+//! nats-server, and makes a row of its table from each. With
 //! `HOSTILE_ALONE`, the cells of nats-server stay empty.
 
 use super::figures::{Figures, Wait, Waits};

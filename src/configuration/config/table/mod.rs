@@ -740,7 +740,7 @@ const CONTROL_LINE_MAX: i64 = SUBJECT_BYTES_MAX as i64;
 const CLOSED_MAX: i64 = 1_000_000;
 /// A shard that spins longer keeps its core busy for nothing.
 const SPIN_US_MAX: i64 = 10_000;
-/// Measured, like [`LINGER_US_DEFAULT`]: see `docs/reference/performance.md`.
+/// Measured, like [`LINGER_US_DEFAULT`]: see `docs/internals/server-rules.md`.
 const SPIN_US_DEFAULT: &str = "40";
 const LINGER_US_DEFAULT: &str = "400";
 /// With a longer time, messages fill the receive buffers.
