@@ -1,10 +1,10 @@
 """Runs the programs of the README and the manual, and compares their output with the pages.
 
-A program is a block marked `python`, and its output is the next block, which is marked `text`. Each
-program gets a new broker in an empty folder. That broker has the flags of the README's run command,
-or the page's last `conf` block above the program, or else just JetStream. A `bash` block above
-the program runs in that folder first. Only the ports differ from what is printed.
-`scripts/docs/guides-check` starts this file with nats-py installed.
+A program is a block marked `python`, `js` or `go`, and its output is the next block, which is marked
+`text`. Each program gets a new broker in an empty folder. That broker has the flags of the README's
+run command, or the page's last `conf` block above the program, or else just JetStream. A `bash` block
+above the program runs in that folder first. Only the ports differ from what is printed.
+`scripts/docs/guides-check` starts this file with the client libraries of tests/clients installed.
 """
 
 import argparse
@@ -25,6 +25,7 @@ from processes import PATIENCE_S, Broker, Failure
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
     "README.md",
+    "docs/getting-started/tour.md",
     "docs/getting-started/secured-server.md",
     "docs/concepts/subjects.md",
     "docs/concepts/queue-groups.md",
@@ -40,6 +41,7 @@ PAGES = [
     "docs/building/exactly-once.md",
     "docs/operating/production.md",
 ]
+GO = [str(ROOT / "scripts/go"), "-C", str(ROOT / "tests/clients/go")]
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 RUN_COMMAND = re.compile(r"^ *cargo run .*? -- ([^#\n]*)", re.MULTILINE)
@@ -57,6 +59,7 @@ ONLY_TRUNKLINE_SETTING = "stamp_sender"
 @dataclass(frozen=True)
 class Program:
     place: str
+    language: str
     code: str
     output: str
     flags: list[str]
@@ -79,17 +82,39 @@ def programs_of(page: str) -> list[Program]:
             flags, settings = [], block[2]
         elif block[1] == "bash":
             preparation = block[2]
-        elif block[1] == "python":
+        elif block[1] in ("python", "js", "go"):
             line = text.count("\n", 0, block.start()) + 1
             if not following or following[1] != "text":
                 raise Failure(f"no `text` block with the output follows the program in line {line}")
             # It would reach the library's default address, and not the broker of this test.
             if PRINTED_ADDRESS not in block[2] and OWN_BROKER not in block[2]:
                 raise Failure(f"the program in line {line} does not connect to {PRINTED_ADDRESS}")
-            programs.append(Program(f"{page}:{line}", block[2], following[2], flags, settings, preparation))
+            place = f"{page}:{line}"
+            programs.append(Program(place, block[1], block[2], following[2], flags, settings, preparation))
     if not programs:
         raise Failure("there is no program")
     return programs
+
+
+def command_for(language: str, code: str, folder: Path) -> list[str]:
+    """Saves a program in the folder, builds it if it needs that, and returns the command that runs it."""
+    source = folder / {"python": "program.py", "js": "program.mjs", "go": "main.go"}[language]
+    source.write_text(code, encoding="utf-8")
+    if language == "python":
+        return [sys.executable, "-I", source.name]
+    if language == "js":
+        (folder / "node_modules").symlink_to(ROOT / "tests/clients/node/node_modules")
+        # The client needs the global `crypto`, which Debian 12's Node has only with a flag.
+        has_crypto = subprocess.check_output(["node", "--print", "typeof globalThis.crypto"]) == b"object\n"
+        return ["node", *([] if has_crypto else ["--experimental-global-webcrypto"]), source.name]
+    # With the flags of tests/clients/run.sh, Go has the libraries in its cache.
+    flags = ["-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w"]
+    subprocess.run([*GO, "build", *flags, "-o", folder / "program", source], check=True)
+    return [str(folder / "program")]
+
+
+def has_go() -> bool:
+    return subprocess.run([*GO, "mod", "download"], capture_output=True, check=False).returncode == 0
 
 
 def faults_of(program: Program, binary: str) -> list[str]:
@@ -107,9 +132,8 @@ def faults_of(program: Program, binary: str) -> list[str]:
             subprocess.run(["bash", "-ec", program.preparation], cwd=broker.folder, check=True)
             broker.start()
             code = program.code.replace(PRINTED_ADDRESS, f"nats://127.0.0.1:{broker.port}")
-            (broker.folder / "program.py").write_text(code, encoding="utf-8")
             result = subprocess.run(
-                [sys.executable, "-I", "program.py"],
+                command_for(program.language, code, broker.folder),
                 env={**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"},
                 cwd=broker.folder,
                 capture_output=True,
@@ -157,6 +181,8 @@ def main() -> int:
             is_own = ONLY_TRUNKLINE in program.code or ONLY_TRUNKLINE_SETTING in program.settings
             if binary.name.startswith("nats-server") and (is_own or OWN_BROKER in program.code):
                 print(f"skip {program.place}: nats-server lacks what it shows")
+            elif program.language == "go" and not has_go():
+                print(f"skip {program.place}: this machine lacks Go or its modules")
             else:
                 results.append(report(program.place, faults_of(program, str(binary))))
     if not arguments.pages:
