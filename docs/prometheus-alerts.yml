@@ -130,7 +130,7 @@ groups:
         annotations:
           summary: "{{ $labels.stream_name }} has waited a week for its cut-over"
       - alert: TrunklineNoLeader
-        expr: trunkline_trouble{kind=~"no_leader"}
+        expr: trunkline_trouble{kind=~"no_leader|stream_waits"}
         for: 1m
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }} has no leader"

@@ -61,6 +61,7 @@ mod cases {
     mod left_out;
     mod limits;
     mod links;
+    mod losses;
     mod machines;
     mod memory;
     mod mistakes;
@@ -72,6 +73,7 @@ mod cases {
     mod planned_changes;
     mod publish_batches;
     mod publisher;
+    mod repairs;
     mod repeats;
     mod replica_links;
     mod requests;

@@ -35,8 +35,8 @@ pub(super) struct Digest {
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     pub(super) hard: HardState,
-    /// See `votes_after_power_cut`. It is stored with the vote.
-    pub(super) is_suspect: bool,
+    /// See `suspects`. It is stored with the vote.
+    pub(super) suspicion: trunkline_wal::Suspicion,
     /// The index and the term of the entry before the first one, and the members then.
     pub(super) base: (u64, u64),
     pub(super) members: Members,
@@ -107,6 +107,12 @@ pub(super) fn read_entries_with(
     Some(entries)
 }
 
+/// Whether damage to the write-ahead log has destroyed this entry.
+#[inline]
+pub(super) fn is_hole(entry: &Entry) -> bool {
+    entry.data == trunkline_wal::Entry::HOLE
+}
+
 impl EntryCache {
     pub(super) fn last(&self) -> (u64, u64) {
         self.entries
@@ -141,6 +147,9 @@ impl EntryCache {
         assert!(index >= self.base.0, "entries stay until they are stored");
         let mut term = None;
         for entry in self.after(index).take_while(|entry| entry.index <= end) {
+            if is_hole(entry) {
+                break;
+            }
             if *term.get_or_insert(entry.term) != entry.term {
                 return Next::Entry(entry.index - 1, Proposal::default());
             }
@@ -158,6 +167,21 @@ impl EntryCache {
             }
         }
         Next::None
+    }
+
+    /// The index of the first hole behind `index`, which is not before the base.
+    pub(super) fn hole_after(&self, index: u64) -> Option<u64> {
+        self.after(index).find(|it| is_hole(it)).map(|it| it.index)
+    }
+
+    /// The term and the index of the last entry before the first hole behind `applied`. If a log is
+    /// ahead of all entries, that is the last term with its own index.
+    pub(super) fn reach(&self, applied: u64) -> (u64, u64) {
+        let last = self.last().0;
+        let index = self
+            .hole_after(applied.min(last))
+            .map_or(last, |hole| hole - 1);
+        (self.at(index).0, index.max(applied))
     }
 
     /// The term and the members at an index that is not before the base.

@@ -82,7 +82,7 @@ impl Group {
             .copied();
         let message = match &frame.body {
             Body::Raft(message) | Body::Quiesce(message) if message.term >= self.term() => message,
-            Body::Snapshot(_, SnapshotStep::Offer { term }) => {
+            Body::Snapshot(_, SnapshotStep::Offer { term, .. }) => {
                 return rejected.is_some_and(|it| it.leader.1 == *term);
             }
             _ => return false,
@@ -94,6 +94,10 @@ impl Group {
                 .raft
                 .become_follower(message.term + 1, raft::INVALID_ID);
             self.wake(now);
+            return true;
+        }
+        if self.has_more_than_survivor(message) {
+            self.set_forked();
             return true;
         }
         match (message.msg_type, rejected) {

@@ -29,11 +29,16 @@ pub enum Body {
     /// A heartbeat after which no further ones come.
     Quiesce(Message),
     /// The sender knows no leader, and may be no member.
-    Join,
+    Join {
+        /// Its server has nothing of the log. Releases before 0.6 do not say so.
+        is_empty: bool,
+    },
     /// The sender has just begun to lead, and lacks members.
     Invite,
     /// A step of the snapshot with this number.
     Snapshot(u64, SnapshotStep),
+    /// A step in the repair of the message with this sequence. Releases before 0.6 drop it.
+    Repair(u64, RepairStep),
     /// The sender is in this term, and asks its leader for the read index.
     ReadQuestion {
         round: u64,
@@ -54,7 +59,12 @@ pub enum Body {
 #[derive(Clone, Debug)]
 pub enum SnapshotStep {
     /// The leader of this term has a snapshot for the member.
-    Offer { term: u64 },
+    Offer {
+        term: u64,
+        /// The first and the last sequence of each gap that a loss has left in the leader's log.
+        /// Releases before 0.6 do not send this.
+        gaps: Vec<(u64, u64)>,
+    },
     /// The member wants the messages from this one on. It has the entries up to `applied`.
     Accept {
         next: u64,
@@ -70,6 +80,31 @@ pub enum SnapshotStep {
     },
     /// The member has applied so many pieces.
     Taken(u64),
+}
+
+#[derive(Clone, Debug)]
+pub enum RepairStep {
+    /// The sender's files are of this group, and lack the message. It has `offset` bytes of it.
+    Ask {
+        group: u64,
+        offset: u64,
+        /// It has waited for long, and wants an answer also from a replica that is behind.
+        is_urgent: bool,
+    },
+    /// A piece of the change that stores the message, which has `length` bytes.
+    Piece {
+        offset: u64,
+        length: u64,
+        bytes: Bytes,
+    },
+    /// The message and the following ones before `end` are removed.
+    Removed { end: u64 },
+    /// The sender cannot tell of the message and the following ones before `end`.
+    Lacks { end: u64 },
+    /// The sender's history has forked from its leader's. It ends with this message, of this time.
+    Fork { time: u64 },
+    /// The leader has listed what that fork has cost.
+    ForkNoted,
 }
 
 /// The library's messages that may cross the network, by the kind of their frames.
@@ -94,6 +129,7 @@ const TAKEN: u8 = 22;
 const READ_QUESTION: u8 = 23;
 const READ_ANSWER: u8 = 24;
 const WRITTEN: u8 = 25;
+const REPAIR: u8 = 26;
 
 /// Bytes of the context of a message: the number of a read, or the library's word for a transfer.
 const CONTEXT_BYTES_MAX: usize = 32;
@@ -121,7 +157,8 @@ impl Frame {
                 u8::try_from(MESSAGES.iter().position(|kind| *kind == it.msg_type)?).ok()?
             }
             Body::Quiesce(_) => QUIESCE,
-            Body::Join => JOIN,
+            Body::Join { .. } => JOIN,
+            Body::Repair(..) => REPAIR,
             Body::Invite => INVITE,
             Body::Snapshot(_, SnapshotStep::Offer { .. }) => OFFER,
             Body::Snapshot(_, SnapshotStep::Accept { .. }) => ACCEPT,
@@ -143,9 +180,18 @@ impl Frame {
                     put(out, &entry.data);
                 }
             }
-            Body::Join | Body::Invite => {}
-            Body::Snapshot(snapshot, SnapshotStep::Offer { term }) => {
-                out.numbers(&[snapshot, term])
+            Body::Join { is_empty } => out.extend(is_empty.then_some(1)),
+            Body::Invite => {}
+            Body::Repair(sequence, ref step) => {
+                out.number(sequence);
+                out.numbers(&step.numbers());
+                if let RepairStep::Piece { bytes, .. } = step {
+                    put(out, bytes);
+                }
+            }
+            Body::Snapshot(snapshot, SnapshotStep::Offer { term, ref gaps }) => {
+                out.numbers(&[snapshot, term]);
+                gaps.iter().for_each(|gap| out.numbers(&[gap.0, gap.1]));
             }
             Body::Snapshot(
                 snapshot,
@@ -183,7 +229,9 @@ impl Frame {
     pub fn size_max(&self) -> usize {
         let payload = match &self.body {
             Body::Raft(it) => it.entries.iter().map(|entry| entry.data.len() + 20).sum(),
-            Body::Snapshot(_, SnapshotStep::Piece { bytes, .. }) => bytes.len(),
+            Body::Snapshot(_, SnapshotStep::Piece { bytes, .. })
+            | Body::Repair(_, RepairStep::Piece { bytes, .. }) => bytes.len(),
+            Body::Snapshot(_, SnapshotStep::Offer { gaps, .. }) => 20 * gaps.len(),
             _ => 0,
         };
         HEAD_BYTES_MAX + payload
@@ -205,12 +253,22 @@ impl Frame {
         let [group, peer, from, to] = rest.numbers()?;
         let body = match kind {
             QUIESCE => Body::Quiesce(message(MessageType::MsgHeartbeat, [from, to], rest, keep)?),
-            JOIN => Body::Join,
+            JOIN => Body::Join {
+                is_empty: rest.number() == Some(1),
+            },
+            REPAIR => {
+                let sequence = rest.number().filter(|it| *it < u64::MAX)?;
+                Body::Repair(sequence, RepairStep::read(rest, keep)?)
+            }
             INVITE => Body::Invite,
             OFFER => {
                 let [snapshot, term] = rest.numbers()?;
                 (1..NUMBER_MAX).contains(&term).then_some(())?;
-                Body::Snapshot(snapshot, SnapshotStep::Offer { term })
+                let mut gaps = Vec::new();
+                while !rest.is_empty() {
+                    gaps.push(rest.numbers::<2>()?.into());
+                }
+                Body::Snapshot(snapshot, SnapshotStep::Offer { term, gaps })
             }
             ACCEPT => {
                 let [snapshot, next, applied] = rest.numbers()?;
@@ -267,6 +325,44 @@ impl Frame {
             from,
             to,
             body,
+        })
+    }
+}
+
+impl RepairStep {
+    /// Its kind and its fields.
+    fn numbers(&self) -> [u64; 4] {
+        match *self {
+            RepairStep::Ask {
+                group,
+                offset,
+                is_urgent,
+            } => [1, group, offset, is_urgent.into()],
+            RepairStep::Piece { offset, length, .. } => [2, offset, length, 0],
+            RepairStep::Removed { end } => [3, end, 0, 0],
+            RepairStep::Lacks { end } => [4, end, 0, 0],
+            RepairStep::Fork { time } => [5, time, 0, 0],
+            RepairStep::ForkNoted => [6, 0, 0, 0],
+        }
+    }
+
+    fn read(mut rest: &[u8], keep: impl Fn(&[u8]) -> Bytes) -> Option<RepairStep> {
+        Some(match rest.numbers()? {
+            [1, group, offset, is_urgent] => RepairStep::Ask {
+                group,
+                offset,
+                is_urgent: is_urgent != 0,
+            },
+            [2, offset, length, _] => RepairStep::Piece {
+                offset,
+                length,
+                bytes: keep(rest),
+            },
+            [3, end, ..] => RepairStep::Removed { end },
+            [4, end, ..] => RepairStep::Lacks { end },
+            [5, time, ..] => RepairStep::Fork { time },
+            [6, ..] => RepairStep::ForkNoted,
+            _ => return None,
         })
     }
 }

@@ -13,7 +13,7 @@
 //! | `forks` | notices a member whose committed entries are not its leader's |
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `written_index` | the entries that a majority has written, and may not have flushed |
-//! | `votes_after_power_cut` | elections among members that may have lost such entries |
+//! | `suspects` | elections among members whose logs may lack their ends |
 //! | `read_index` | how far a member must have applied before it answers a read |
 //! | `membership_change` | the leader's steps towards other members |
 //! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
@@ -53,12 +53,12 @@ mod raft_node;
 mod read_index;
 pub mod replica;
 mod stall_detection;
+mod suspects;
 mod timeouts;
 mod timers;
-mod votes_after_power_cut;
 mod written_index;
 
-pub use frames::{Body, Frame, SnapshotStep, VERSION};
+pub use frames::{Body, Frame, RepairStep, SnapshotStep, VERSION};
 pub use liveness::{Liveness, PeerLiveness};
 pub use members::{Member, Members};
 pub use membership_change::{MembershipChange, voters_needed};
@@ -68,6 +68,8 @@ pub use proposal_parts::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use raft_node::{Group, Identity, Next, Progress};
 pub use read_index::ReadIndex;
+pub use suspects::ABSENT_WAIT;
+pub use trunkline_wal::Suspicion;
 
 // Another path to the module, for code outside this repository.
 #[doc(hidden)]

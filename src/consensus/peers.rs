@@ -24,6 +24,8 @@ pub struct Peers {
     pub servers: BTreeMap<Peer, Presence>,
     /// A server that says nothing for so long is down.
     pub peer_timeout: Duration,
+    /// `on_lost_majority: continue`: a stream goes on from the best copy that is left.
+    pub continues_without_majority: bool,
     /// The time of day that most servers agree on. `None` until the clocks have been compared.
     pub clock: Option<WallClock>,
 }
@@ -42,6 +44,9 @@ pub struct Presence {
     pub is_leaving: bool,
     /// Its last beat was that of a release without order by key and consistent reads.
     pub is_earlier_release: bool,
+    /// Its last beat was that of a release before 0.6, which repairs no single messages, and lists
+    /// no losses.
+    pub lacks_repairs: bool,
     pub signs: PeerLiveness,
 }
 
@@ -101,6 +106,19 @@ impl Peers {
     pub fn name(&self, peer: Peer) -> String {
         let known = self.servers.get(&peer);
         known.map_or_else(|| peer.to_string(), |server| server.name.clone())
+    }
+
+    /// Names servers in a sentence, as in `the servers "n1" and "n2"`.
+    pub fn names(&self, peers: &[Peer]) -> String {
+        let names: Vec<String> = peers
+            .iter()
+            .map(|it| format!("{:?}", self.name(*it)))
+            .collect();
+        match &names[..] {
+            [] => "no server".to_owned(),
+            [only] => format!("server {only}"),
+            [others @ .., last] => format!("the servers {} and {last}", others.join(", ")),
+        }
     }
 
     /// The name of the cluster in which these servers are. Those that are up know best.

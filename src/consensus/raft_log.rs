@@ -13,7 +13,7 @@
 //! - The first update for the WAL of another shard has everything. So a log that is idle can go to
 //!   any shard.
 
-use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, members_in};
+use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, is_hole, members_in};
 use super::{Identity, Members, Next};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -90,14 +90,14 @@ impl Saved {
                 data: data.clone(),
                 ..Entry::default()
             };
-            if !matches!(data.first(), None | Some(&(LAST_PART | PART))) {
+            if !matches!(data.first(), None | Some(&(LAST_PART | PART))) && !is_hole(&entry) {
                 entry.entry_type = members_in(&entry).map(|_| EntryType::EntryConfChangeV2)?;
             }
             entries.push(entry);
         }
         cache.append(entries);
         (cache.hard.term, cache.hard.vote) = (state.term, state.vote);
-        cache.is_suspect = state.is_suspect;
+        cache.suspicion = state.suspicion;
         cache.hard.commit = state.commit.clamp(base.0, cache.last().0);
         let identity = Identity {
             cluster,
@@ -114,9 +114,20 @@ impl Saved {
         log.member(self.identity, &self.cache)
     }
 
-    /// Whether it may have lost entries that were acknowledged before their flush.
-    pub fn is_suspect(&self) -> bool {
-        self.cache.is_suspect
+    /// Why its log may lack its end, although it can go on under its id.
+    pub fn suspicion(&self) -> wal::Suspicion {
+        self.cache.suspicion
+    }
+
+    /// Whether damage has destroyed some of its entries, or may have.
+    pub fn has_holes(&self) -> bool {
+        self.cache.hole_after(self.base()).is_some()
+    }
+
+    /// The term and the index of the last entry that a log with the entries up to `applied` can get
+    /// from it. `applied` is not before the base.
+    pub fn reach(&self, applied: u64) -> (u64, u64) {
+        self.cache.reach(applied)
     }
 
     /// The index before its first entry.
@@ -358,7 +369,7 @@ impl RaftLog {
             term: cache.hard.term,
             vote: cache.hard.vote,
             commit: cache.hard.commit,
-            is_suspect: cache.is_suspect,
+            suspicion: cache.suspicion,
             base: self.base,
             head: self.head.clone(),
         }

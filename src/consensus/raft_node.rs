@@ -13,8 +13,8 @@ use super::forks::Rejected;
 use super::memory_budget::BudgetShare;
 use super::proposal_parts::entries_of;
 use super::read_index::Rounds;
+use super::suspects::Ballot;
 use super::timers::Timers;
-use super::votes_after_power_cut::Ballot;
 use super::written_index::WrittenIndex;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
@@ -70,6 +70,8 @@ pub struct Group {
     pub(super) rejected: Vec<Rejected>,
     /// The highest commit index that a leader has named since the start.
     leaders_commit: Option<u64>,
+    /// It asks to join in place of a member whose files are still here.
+    pub has_earlier_files: bool,
     /// The last term whose leader has asked this member to take over.
     pub handover_term: u64,
     /// Frames to send, each with the server of its receiver.
@@ -176,6 +178,7 @@ impl Group {
             has_forked: false,
             rejected: Vec::new(),
             leaders_commit: None,
+            has_earlier_files: false,
             handover_term: 0,
             outbox: Vec::new(),
             commit_notice: CommitNotice::default(),
@@ -284,6 +287,16 @@ impl Group {
         self.is_broken = true;
     }
 
+    /// As [`Saved::reach`].
+    pub fn reach(&self, applied: u64) -> (u64, u64) {
+        self.node.store().reach(applied)
+    }
+
+    /// The index of the first hole behind an index that is not before the entries in memory.
+    pub fn hole_after(&self, index: u64) -> Option<u64> {
+        self.node.store().hole_after(index)
+    }
+
     /// Whether its log may be the only one with some acknowledged changes.
     pub fn has_forked(&self) -> bool {
         self.has_forked
@@ -326,7 +339,8 @@ impl Group {
         }
     }
 
-    pub(super) fn send_to(&mut self, server: Peer, to: u64, body: Body) {
+    /// The same for a member that it may not know. With 0, any member on that server takes it.
+    pub fn send_to(&mut self, server: Peer, to: u64, body: Body) {
         let Identity {
             group,
             member: from,
@@ -355,10 +369,11 @@ impl Group {
         }
     }
 
-    /// Takes a frame. Returns it if it is a step of a snapshot, which is for the owner.
+    /// Takes a frame. Returns it if it is a step of a snapshot, which is for the owner. So are the
+    /// steps of a repair, which the group never sees.
     pub fn take(&mut self, frame: Frame, now: Now) -> Option<Frame> {
         let own = self.identity;
-        let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join | Body::Invite);
+        let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join { .. } | Body::Invite);
         let is_meant = frame.group == own.group && (frame.to == own.member || is_for_any);
         if !is_meant
             || frame.from == own.member
@@ -380,15 +395,23 @@ impl Group {
                 self.step(message, now);
                 self.quiesce_with_leader(frame.from, now);
             }
-            Body::Join => self.hear_join(frame.peer, frame.from, now),
-            Body::Invite if self.leader().is_none() => self.send_to(frame.peer, 0, Body::Join),
-            Body::Invite => {}
+            Body::Join { is_empty } => {
+                self.ballot.note_join(frame.peer, frame.from, is_empty);
+                self.hear_join(frame.peer, frame.from, now);
+            }
+            Body::Invite if self.leader().is_none() => self.ask_to_join(frame.peer),
+            Body::Invite | Body::Repair(..) => {}
             Body::ReadQuestion { round, term } => self.take_question(frame.from, term, round),
             Body::ReadAnswer { answer, term } => self.take_answer(frame.from, answer, term),
             Body::Written { term, index } => self.take_report(frame.from, term, index),
             Body::Snapshot(..) => return Some(frame),
         }
         None
+    }
+
+    pub(super) fn ask_to_join(&mut self, server: Peer) {
+        let is_empty = self.members.0.is_empty() && !self.has_earlier_files;
+        self.send_to(server, 0, Body::Join { is_empty });
     }
 
     fn note_heard(&mut self, id: u64, peer: Peer, now: Now) {

@@ -16,7 +16,7 @@
 
 use super::election_priority::Election;
 use super::timeouts::{DiskLag, WaitTime};
-use super::{Body, Group, Peer, Peers};
+use super::{Group, Peer, Peers};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
@@ -245,7 +245,7 @@ impl Group {
                 .iter()
                 .filter(|peer| **peer != me && known_peers.is_up(**peer))
             {
-                self.send_to(*peer, 0, Body::Join);
+                self.ask_to_join(*peer);
             }
         }
     }

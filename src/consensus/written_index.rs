@@ -7,7 +7,7 @@
 //! when it has flushed.
 //!
 //! Invariant: each later leader has the entries up to the written index, unless
-//! `votes_after_power_cut` reports a loss.
+//! `suspects` reports a loss.
 
 use super::raft_node::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};

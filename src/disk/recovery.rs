@@ -483,11 +483,15 @@ pub(super) fn read(
 /// Logs what is damaged.
 pub(super) fn tell(opened: &Opened, log: impl Fn(Level, &str)) {
     let report = &opened.report;
+    let fate = match opened.states.contains_key(trunkline_log::MARK_STATE) {
+        true => "on this replica",
+        false => "and lost",
+    };
     for range in &report.lost {
         let (first, last) = (range.start(), range.end());
         log(
             Level::Error,
-            &format!("messages {first} to {last} are damaged and lost"),
+            &format!("messages {first} to {last} are damaged {fate}"),
         );
     }
     for (file, bytes) in &report.damaged {

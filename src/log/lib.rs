@@ -17,6 +17,7 @@
 //! | `entry_parts` | has the changes of a leader's next entry: [`EntryParts`] |
 //! | `messages` | indexes the messages by sequence and subject, and searches: [`Messages`] |
 //! | `states` | keeps the values of the states |
+//! | `losses` | lists what the stream has lost: [`Losses`] |
 //! | `report` | describes damage: [`Report`] |
 //! | `format` | encodes records, checkpoints, changes, and work on files |
 //! | [`buffers`] | says when buffers give memory back |
@@ -67,6 +68,7 @@ mod entry_parts;
 mod files;
 mod format;
 mod log;
+mod losses;
 mod messages;
 mod recovery;
 mod replication;
@@ -97,6 +99,7 @@ pub use log::cursor::Cursor;
 pub use log::dropping::Forgotten;
 pub use log::rest::Rest;
 pub use log::rollback::Rollback;
+pub use losses::{LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses};
 pub use messages::Messages;
 pub use messages::content::Shortage;
 pub use messages::filter::Filter;
@@ -106,9 +109,7 @@ pub use messages::search::{Count, Verdicts};
 pub use messages::subjects::{SubjectId, SubjectState};
 pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;
-pub use replication::{
-    Applied, EARLY_SEQUENCES_MAX, LOSS_STATE, MARK_STATE, Replication, Replicator,
-};
+pub use replication::{Applied, EARLY_SEQUENCES_MAX, MARK_STATE, Replication, Replicator};
 pub use report::{Doubt, FileOffset, Report};
 pub use states::CONFIG_STATE;
 
@@ -180,7 +181,7 @@ pub enum Lookup<'a> {
     /// answer until one succeeds. A caller that cannot wait asks [`FileStatus::is_unreadable`].
     Reading,
     /// Its bytes were read, and are not what was written. It is kept, so that an operator can look
-    /// at the file. [`Log::damage`] names it.
+    /// at the file. [`Log::damage`] names it. A replica that repairs itself says `Reading` instead.
     Damaged,
     /// It was never stored, or it is removed.
     Gone,

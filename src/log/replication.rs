@@ -23,9 +23,6 @@ use trunkline_base::codec::{Put, Take};
 /// The name of the state with the [`Applied`] of the files. It is not replicated.
 pub const MARK_STATE: &[u8] = b".mark";
 
-/// The name of a state which says that released entries may be lost. The next leader deals with it.
-pub const LOSS_STATE: &[u8] = b".loss";
-
 /// Released entries have at most so many sequences beyond the committed ones.
 pub const EARLY_SEQUENCES_MAX: u64 = 1 << 16;
 
@@ -52,6 +49,8 @@ pub struct Replication {
     pub(crate) lead: Option<Box<Lead>>,
     /// The orders of a batch whose last entry is not committed.
     held: Vec<FileOp>,
+    /// When the last complete pass of the scrub began, in seconds since 1970. 0 if none has.
+    pub(crate) scrubbed_at: u64,
     /// A follower has applied a part of an entry.
     is_amid_entry: bool,
     /// The states of a log in memory.
@@ -142,6 +141,7 @@ impl Replication {
             position,
             lead: None,
             held: Vec::new(),
+            scrubbed_at: before.as_ref().map_or(0, |own| own.scrubbed_at),
             is_amid_entry: false,
             states: before.map(|own| own.states).unwrap_or_default(),
         }
@@ -283,7 +283,7 @@ impl Replication {
             erased_at,
         } = self.applied;
         let mut value = Vec::new();
-        value.numbers(&[group, index, erased_at]);
+        value.numbers(&[group, index, erased_at, self.scrubbed_at]);
         value
     }
 

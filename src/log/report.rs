@@ -52,9 +52,23 @@ impl Report {
 
     /// Whether a message or a state may be missing. A torn erasure damages only what is gone.
     pub fn has_losses(&self) -> bool {
+        !self.lost.is_empty() || self.has_lost_structure()
+    }
+
+    /// Whether a file or a record of a state may be missing.
+    pub(crate) fn has_lost_structure(&self) -> bool {
         let has_files = !self.missing.is_empty() || !self.unexpected.is_empty();
-        let has_holes = !self.lost.is_empty() || !self.gaps.is_empty() || !self.doubts.is_empty();
-        has_files || has_holes || self.misplaced > 0
+        has_files || !self.gaps.is_empty() || !self.doubts.is_empty() || self.misplaced > 0
+    }
+
+    /// So many damaged bytes of a file are records again.
+    pub(crate) fn remove_damaged(&mut self, file: FileNumber, mut bytes: u64) {
+        self.damaged.retain_mut(|(own, sum)| {
+            let mended = if *own == file { bytes.min(*sum) } else { 0 };
+            bytes -= mended;
+            *sum -= mended;
+            *sum > 0
+        });
     }
 
     /// Whether the next start would find something of it again. Files in quarantine are out of its

@@ -118,15 +118,16 @@ impl File {
         1 << self.name.slot
     }
 
+    /// The bytes that batches may take. The last block is for the end block of the last one.
     fn room(&self) -> u64 {
-        self.name.bytes() - self.end
+        self.name.bytes() - BLOCK_BYTES - self.end
     }
 }
 
 impl FileRing {
     pub(crate) fn new(settings: &Settings) -> FileRing {
         let file_bytes_min = settings.file_bytes_min.next_multiple_of(BLOCK_BYTES);
-        let file_bytes_min = file_bytes_min.max(4 * BLOCK_BYTES);
+        let file_bytes_min = file_bytes_min.max(5 * BLOCK_BYTES);
         FileRing {
             name: FileName {
                 run: settings.run,
@@ -211,12 +212,9 @@ impl FileRing {
     }
 
     /// The room that the waiting record needs in a file: for itself, for the head of its batch,
-    /// and for the last block.
+    /// for the batch that names a spare, and for an end block.
     fn needed(&self) -> u64 {
-        match self.unfit {
-            0 => 2 * BLOCK_BYTES,
-            unfit => unfit.next_multiple_of(BLOCK_BYTES) + 2 * BLOCK_BYTES,
-        }
+        self.unfit.next_multiple_of(BLOCK_BYTES) + 3 * BLOCK_BYTES
     }
 
     /// The best spare that can take so many bytes now.
@@ -252,7 +250,7 @@ impl FileRing {
     /// Lets the batch with this number begin a new file, if that is due and possible.
     pub(crate) fn rotate(&mut self, number: u64, live: u64, now: Now) {
         let (needed, head) = (self.needed(), self.used.back());
-        let is_filled = head.is_none_or(|head| head.room() < needed);
+        let is_filled = head.is_none_or(|head| head.room() + BLOCK_BYTES < needed);
         let is_tainted = head.is_some_and(|head| head.is_tainted);
         let is_oversize = head.is_some_and(|head| self.is_oversize(head, live));
         if !(is_filled || is_tainted || is_oversize) {
@@ -299,10 +297,11 @@ impl FileRing {
         self.leaving.iter().any(is_named)
     }
 
-    /// The place of a batch, which names these spares.
+    /// The place of a batch that names these spares. `bytes` include its end block.
     pub(crate) fn place(&mut self, bytes: u64, spares: u64) -> (FileName, u64) {
         let head = self.used.back_mut().expect("a batch has had room");
         let offset = head.end;
+        let bytes = bytes - BLOCK_BYTES;
         assert!(bytes <= head.room(), "a batch stays within its file");
         assert!(
             bytes.is_multiple_of(BLOCK_BYTES),
@@ -310,7 +309,7 @@ impl FileRing {
         );
         head.end += bytes;
         self.batch_bytes = (3 * self.batch_bytes + bytes) / 4;
-        head.written = head.written.max(head.end);
+        head.written = head.written.max(head.end + BLOCK_BYTES);
         self.announcing = spares;
         (head.name, offset)
     }

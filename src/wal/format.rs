@@ -11,6 +11,11 @@
 //! A batch begins at a block, and zeros fill its last one. Nothing in it depends on its place.
 //! Only the body is encrypted, and its first bytes show a wrong key.
 //!
+//! Each write ends with an *end block*, which the next batch overwrites. So a replay that finds the
+//! end block of the newest batch knows that no later one was written there. It has the form of a
+//! batch without records, with an id of its own, and with the number, the stamp and the keys of the
+//! batch before it. In place of the spare slots it names the page cache.
+//!
 //! The batches of the early log follow each other without zeros. They have the inverted WAL id and
 //! their own numbers, and their stamp is the number of the WAL's next batch.
 //!
@@ -20,12 +25,15 @@
 
 use crate::file_name::MARKS_KIB;
 use crate::outputs::BLOCK;
-use crate::raft_update::State;
-use crate::settings::Cipher;
+use crate::raft_update::{State, Suspicion};
+use crate::settings::{Cipher, Settings};
 use bytes::Bytes;
 use trunkline_base::codec::{Put, Take};
 
 const MAGIC: [u8; 8] = *b"TRKLWAL\x01";
+/// The first bytes of a file that has no batch yet. Every file begins with them, so a replay can
+/// tell a new file from one that damage has overwritten.
+pub const BLANK_FILE_HEAD: [u8; 8] = MAGIC;
 const HEAD_BYTES: usize = 64;
 const CHECKED_FROM: usize = 20;
 const KEY_CHECK: [u8; 8] = [0; 8];
@@ -36,12 +44,13 @@ pub(crate) const EMPTY_BATCH_BYTES: usize = HEAD_BYTES + KEY_CHECK.len() + 2;
 const KEYS_MAX: usize = (BLOCK - EMPTY_BATCH_BYTES) / KEY_BYTES;
 
 /// No record has more bytes beside its strings and entries.
-pub(crate) const RECORD_BYTES_MAX: usize = 112;
+pub(crate) const RECORD_BYTES_MAX: usize = 128;
 /// No entry has more bytes beside its data.
 pub(crate) const ENTRY_BYTES_MAX: usize = 16;
 
 const ENCRYPTED: u64 = 1;
 const SUPERSEDES: u64 = 2;
+const HAS_END_BLOCK: u64 = 4;
 
 const ENTRIES: u8 = 1;
 const STATE: u8 = 2;
@@ -49,10 +58,17 @@ const END: u8 = 3;
 const COMMITS: u8 = 4;
 const FORGET: u8 = 5;
 const SUSPECT_STATE: u8 = 6;
+/// No member has this id. Entries with it say that the state behind them is [`Suspicion::Torn`].
+const TORN_MEMBER: u64 = 0;
 
 /// The id in the batches of a WAL's early log. It gives them a key of their own.
 pub(crate) fn early_id(wal: u64) -> u64 {
     !wal
+}
+
+/// The id in the end blocks of a WAL. Releases before 0.6 pass over such blocks.
+fn end_id(wal: u64) -> u64 {
+    wal ^ 1
 }
 
 /// The streams that use an early log, and the page cache that has its batches.
@@ -93,6 +109,19 @@ pub(crate) struct Head {
     pub(crate) stamp: u64,
     /// The members of all earlier runs count no more.
     pub(crate) supersedes: bool,
+    /// Releases before 0.6 write none, and the early log has none.
+    pub(crate) has_end_block: bool,
+}
+
+/// The block behind the last batch of a write.
+#[derive(Debug)]
+pub(crate) struct EndBlock {
+    /// The number, the stamp and the keys of that batch.
+    pub(crate) number: u64,
+    pub(crate) stamp: u64,
+    pub(crate) keys: Vec<Key>,
+    /// The [page cache](crate::Settings::page_cache) of the run that has written it.
+    pub(crate) page_cache: u64,
 }
 
 /// Names a stream or a member that has records in a batch.
@@ -156,15 +185,10 @@ impl Batch {
     pub(crate) fn new(number: u64, room: usize, previous: &[Key], mut buffer: Vec<u8>) -> Batch {
         buffer.clear();
         // The buffer never grows afterwards, so the batch stays aligned.
-        buffer.reserve_exact(room.max(BLOCK) + BLOCK);
+        buffer.reserve_exact(room.max(BLOCK) + 2 * BLOCK);
         let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
-        buffer.resize(start + HEAD_BYTES + KEY_CHECK.len(), 0);
-        let count = u16::try_from(previous.len()).expect("a batch has few keys");
-        buffer.extend(count.to_le_bytes());
-        for key in previous {
-            buffer.extend(key.stream.to_le_bytes());
-            buffer.push(key.is_member.into());
-        }
+        buffer.resize(start, 0);
+        begin_body(&mut buffer, previous);
         Batch {
             number,
             keys: Vec::new(),
@@ -218,14 +242,15 @@ impl Batch {
     }
 
     pub(crate) fn state(&mut self, stream: u64, stamp: u64, state: &State, last: (u64, u64)) {
-        self.begin(
-            if state.is_suspect {
-                SUSPECT_STATE
-            } else {
-                STATE
-            },
-            stream,
-        );
+        // Release 0.5 passes over this record, and takes the member for one that was not flushed.
+        if state.suspicion == Suspicion::Torn {
+            self.entries((stream, TORN_MEMBER), (0, 0), std::iter::empty());
+        }
+        let kind = match state.suspicion {
+            Suspicion::None => STATE,
+            Suspicion::Torn | Suspicion::Unflushed => SUSPECT_STATE,
+        };
+        self.begin(kind, stream);
         let buffer = &mut self.buffer;
         buffer.numbers(&[stamp, state.member, state.term, state.vote, state.commit]);
         buffer.numbers(&[state.base.0, state.base.1, last.0, last.1]);
@@ -253,15 +278,21 @@ impl Batch {
         self.buffer
     }
 
-    /// Returns the buffer, and where the batch begins in it.
-    pub(crate) fn finish(
-        self,
-        wal: u64,
-        head: Head,
-        cipher: Option<&dyn Cipher>,
-    ) -> (Vec<u8>, usize) {
-        let (mut buffer, start) = self.finish_unpadded(wal, head, cipher);
-        buffer.resize(start + (buffer.len() - start).next_multiple_of(BLOCK), 0);
+    /// Returns the buffer with the batch and its end block, and where the batch begins in it.
+    pub(crate) fn finish(mut self, head: Head, settings: &Settings) -> (Vec<u8>, usize) {
+        assert!(head.has_end_block);
+        let keys = std::mem::take(&mut self.keys);
+        let cipher = settings.cipher.as_deref();
+        let (mut buffer, start) = self.finish_unpadded(settings.id, head, cipher);
+        let end = start + (buffer.len() - start).next_multiple_of(BLOCK);
+        buffer.resize(end, 0);
+        begin_body(&mut buffer, &keys);
+        let end_head = Head {
+            spares: settings.page_cache,
+            ..head
+        };
+        seal(&mut buffer[end..], end_id(settings.id), end_head, None);
+        buffer.resize(end + BLOCK, 0);
         (buffer, start)
     }
 
@@ -273,24 +304,63 @@ impl Batch {
     ) -> (Vec<u8>, usize) {
         let end = self.limit.max(self.start + BLOCK);
         assert!(self.buffer.len() <= end, "a batch stays within its room");
-        let bytes = &mut self.buffer[self.start..];
-        let body = &mut bytes[HEAD_BYTES..];
-        let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
-        let mut flags = if head.supersedes { SUPERSEDES } else { 0 };
-        if let Some(cipher) = cipher {
-            cipher.apply(wal, head.number, body);
-            flags |= ENCRYPTED;
-        }
-        bytes[..8].copy_from_slice(&MAGIC);
-        bytes[8..16].copy_from_slice(&wal.to_le_bytes());
-        bytes[CHECKED_FROM..24].copy_from_slice(&length.to_le_bytes());
-        let numbers = [head.number, head.oldest, head.spares, head.stamp, flags];
-        for (place, number) in bytes[24..].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
-        }
-        let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
-        bytes[16..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
+        seal(&mut self.buffer[self.start..], wal, head, cipher);
         (self.buffer, self.start)
+    }
+}
+
+/// Appends room for a head, and what stands before the records.
+fn begin_body(buffer: &mut Vec<u8>, keys: &[Key]) {
+    buffer.resize(buffer.len() + HEAD_BYTES + KEY_CHECK.len(), 0);
+    let count = u16::try_from(keys.len()).expect("a batch has few keys");
+    buffer.extend(count.to_le_bytes());
+    for key in keys {
+        buffer.extend(key.stream.to_le_bytes());
+        buffer.push(key.is_member.into());
+    }
+}
+
+/// Encrypts the body of a batch, and fills in its head.
+fn seal(bytes: &mut [u8], wal: u64, head: Head, cipher: Option<&dyn Cipher>) {
+    let body = &mut bytes[HEAD_BYTES..];
+    let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
+    let mut flags = if head.supersedes { SUPERSEDES } else { 0 };
+    if head.has_end_block {
+        flags |= HAS_END_BLOCK;
+    }
+    if let Some(cipher) = cipher {
+        cipher.apply(wal, head.number, body);
+        flags |= ENCRYPTED;
+    }
+    bytes[..8].copy_from_slice(&MAGIC);
+    bytes[8..16].copy_from_slice(&wal.to_le_bytes());
+    bytes[CHECKED_FROM..24].copy_from_slice(&length.to_le_bytes());
+    let numbers = [head.number, head.oldest, head.spares, head.stamp, flags];
+    for (place, number) in bytes[24..].chunks_exact_mut(8).zip(numbers) {
+        place.copy_from_slice(&number.to_le_bytes());
+    }
+    let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
+    bytes[16..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// The number in the head of a batch at the front of `bytes`, which may be incomplete.
+pub(crate) fn number_at(bytes: &[u8], wal: u64) -> Option<u64> {
+    let rest = bytes
+        .strip_prefix(&MAGIC)?
+        .strip_prefix(&wal.to_le_bytes())?;
+    fixed(&mut rest.get(8..)?).map(u64::from_le_bytes)
+}
+
+impl EndBlock {
+    /// The end block of this WAL at the front of `bytes`.
+    pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<EndBlock> {
+        let found = Found::at(bytes, end_id(wal))?;
+        Some(EndBlock {
+            number: found.head.number,
+            stamp: found.head.stamp,
+            keys: found.content()?.previous,
+            page_cache: found.head.spares,
+        })
     }
 }
 
@@ -319,6 +389,7 @@ impl Found {
                 spares,
                 stamp,
                 supersedes: flags & SUPERSEDES != 0,
+                has_end_block: flags & HAS_END_BLOCK != 0,
             },
             body: body.to_vec(),
             is_encrypted: flags & ENCRYPTED != 0,
@@ -352,9 +423,14 @@ impl Found {
         }
         while let Some(kind) = rest.byte() {
             let stream = u64::from_le_bytes(fixed(&mut rest)?);
-            content
-                .records
-                .push((stream, Record::read(kind, &mut rest)?));
+            let mut record = Record::read(kind, &mut rest)?;
+            let is_mark = |(_, it): &mut (u64, Record<'_>)| matches!(it, Record::Entries { member, .. } if *member == TORN_MEMBER);
+            if let Record::State { state, .. } = &mut record
+                && content.records.pop_if(is_mark).is_some()
+            {
+                state.suspicion = Suspicion::Torn;
+            }
+            content.records.push((stream, record));
         }
         Some(content)
     }
@@ -390,7 +466,10 @@ impl<'a> Record<'a> {
                     commit,
                     base,
                     head,
-                    is_suspect: kind == SUSPECT_STATE,
+                    suspicion: match kind {
+                        SUSPECT_STATE => Suspicion::Unflushed,
+                        _ => Suspicion::None,
+                    },
                 };
                 Record::State { stamp, state, last }
             }

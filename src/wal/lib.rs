@@ -23,7 +23,7 @@
 //! Invariants
 //! - A batch never overwrites a block of a batch that is needed.
 //! - After a crash, a member is as one of its updates has left it, and not older than the last one
-//!   that was reported durable. After damage it is that, or it is named as lost.
+//!   that was reported durable. After damage it is that, or it is named as lost or as suspect.
 //! - What was reported as written outlives the process. If it may have gone with the kernel, its
 //!   stream is named as suspect.
 #![forbid(unsafe_code)]
@@ -49,8 +49,9 @@ mod write_behind;
 
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
 pub use file_name::{DIRECTORY, FileName};
+pub use format::BLANK_FILE_HEAD;
 pub use outputs::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};
-pub use raft_update::{Change, Entry, Member, Receipt, State, Update};
+pub use raft_update::{Change, Entry, Member, Receipt, State, Suspicion, Update};
 pub use replay::{ANCHOR_BYTES, Anchor, Damage, Extent, Inheritance, Reader, Replay, WrongKey};
 pub use settings::{Cipher, Figures, Settings};
 pub use wal::Wal;

@@ -106,7 +106,7 @@ impl MemberLog {
         self.extend(entries);
         let own = &mut self.state;
         (own.term, own.vote, own.commit) = (state.term, state.vote, state.commit);
-        own.is_suspect = state.is_suspect;
+        own.suspicion = state.suspicion;
         self.move_base(state.base.0, state.head);
     }
 

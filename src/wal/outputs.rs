@@ -71,9 +71,10 @@ pub struct ChoreId(pub(crate) u64);
 /// Work that may wait for the disk. Each is durable when it is reported as done.
 #[derive(Clone, Debug)]
 pub enum Chore {
-    /// Make the file, filled with zeros, and [`crate::DIRECTORY`] if that is not there. The file
-    /// gets its name when it is whole. After a failure, leave no file. It may take the reserve of a
-    /// full disk only if it `is_needed`: purges and acks depend on that reserve.
+    /// Make a *blank* file, which has [`crate::BLANK_FILE_HEAD`] and then zeros, and
+    /// [`crate::DIRECTORY`] if that is not there. The file gets its name when it is whole. After a
+    /// failure, leave no file. It may take the reserve of a full disk only if it `is_needed`:
+    /// purges and acks depend on that reserve.
     /// Unless it `is_prewritten`, the file system may only allocate the space.
     Make {
         file: FileName,
@@ -82,7 +83,7 @@ pub enum Chore {
     },
     /// Make or replace a file with this content, in one step.
     Put { file: FileName, bytes: Vec<u8> },
-    /// Overwrite the first bytes of the file with zeros. They are whole blocks.
+    /// Make the first bytes of the file blank again. They are whole blocks.
     Zero { file: FileName, bytes: u64 },
     /// Remove the file, if it is there. No write to it is out, and none follows.
     Remove(FileName),

@@ -22,9 +22,20 @@ pub struct State {
     pub base: (u64, u64),
     /// The owner's own bytes: the cluster, the group, and the members at the base.
     pub head: Bytes,
-    /// It may have lost entries that it had reported as written. A start sets this, and the owner
-    /// clears it.
-    pub is_suspect: bool,
+    /// A start raises this, and the owner clears it.
+    pub suspicion: Suspicion,
+}
+
+/// Why a member's log may lack entries at its end, in the order of gravity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Suspicion {
+    #[default]
+    None,
+    /// The last write of its WAL is incomplete. Most likely a crash has torn that write, and no
+    /// other server has heard of it. But damage to a finished write can look the same.
+    Torn,
+    /// It has lost the page cache, and with that perhaps entries that it had reported as written.
+    Unflushed,
 }
 
 /// A member with all its entries, which begin behind the base.
@@ -81,6 +92,19 @@ pub enum Change {
     },
     /// Ends the member, in whichever WAL it is. Its entries soon leave no trace.
     End { earlier: Option<Receipt> },
+}
+
+impl Entry {
+    /// The data of a *hole*, which stands in the place of an entry that damage has destroyed. A
+    /// hole at the end of a log says that any number of entries, and a vote, may be missing there.
+    pub const HOLE: &[u8] = &[0];
+
+    pub(crate) fn hole(term: u64) -> Entry {
+        Entry {
+            term: term.max(1),
+            data: Bytes::from_static(Entry::HOLE),
+        }
+    }
 }
 
 impl Member {

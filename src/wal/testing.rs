@@ -106,7 +106,7 @@ impl Disk {
         }
         self.failures -= 1;
         if !matches!(job, Job::Chore(_, Chore::Make { .. })) {
-            self.tear(job, rng);
+            self.interrupt(job, rng);
         }
         Err(FileError::Failed)
     }
@@ -117,11 +117,22 @@ impl Disk {
         let _ = self.apply(job, || rng.below(8) < eighths);
     }
 
+    /// Does nothing of a job, all of it, or its first parts, as a process that is killed does.
+    pub fn interrupt(&mut self, job: &Job, rng: &mut Rng) {
+        let eighths = [0, 4, 7, 8][rng.below(4) as usize];
+        let mut goes_on = true;
+        let _ = self.apply(job, || {
+            goes_on &= rng.below(8) < eighths;
+            goes_on
+        });
+    }
+
     /// A power cut tears the jobs that wait.
     pub fn crash(&mut self, rng: &mut Rng) {
         for (_, job) in std::mem::take(&mut self.jobs) {
             self.tear(&job, rng);
         }
+        self.power_cuts += 1;
     }
 
     /// The early logs lose any of their sectors.
@@ -153,7 +164,7 @@ impl Disk {
                 self.overwrite(write.file, offset, bytes, happens)?;
             }
             Job::Chore(_, Chore::Zero { file, bytes }) => {
-                self.overwrite(*file, 0, &vec![0; narrow(*bytes)], happens)?;
+                self.overwrite(*file, 0, &blank(*bytes), happens)?;
             }
             Job::Chore(_, Chore::Make { file: name, .. }) => {
                 if self
@@ -163,7 +174,7 @@ impl Disk {
                     return Err(FileError::Full);
                 }
                 assert!(!self.files.contains_key(name), "{name} is there already");
-                let file = happens().then(|| (*name, vec![0; narrow(name.bytes())]));
+                let file = happens().then(|| (*name, blank(name.bytes())));
                 self.files.extend(file);
             }
             Job::Chore(_, Chore::Put { file, bytes }) => {
@@ -222,6 +233,13 @@ impl Disk {
         let has = |file: &Vec<u8>| file.windows(bytes.len()).any(|window| window == bytes);
         self.files.values().any(has)
     }
+}
+
+/// The content of a file that has no batch.
+pub fn blank(bytes: u64) -> Vec<u8> {
+    let mut file = crate::BLANK_FILE_HEAD.to_vec();
+    file.resize(narrow(bytes), 0);
+    file
 }
 
 fn narrow(bytes: u64) -> usize {

@@ -34,7 +34,7 @@ fn start_again(cluster: &mut Cluster) {
 }
 
 /// Whether the early log of a server has a batch.
-fn writes_early(member: &Member) -> bool {
+pub(super) fn writes_early(member: &Member) -> bool {
     let all = files::files(member.store());
     all.iter().any(|path| {
         let name = path
@@ -59,7 +59,7 @@ fn publish_and_end(cluster: &mut Cluster, signal: &str) -> u64 {
     last
 }
 
-fn lose_page_cache(member: &Member) {
+pub(super) fn lose_page_cache(member: &Member) {
     let copy = Folder::create().expect("a folder");
     files::copy(member.store(), copy.path());
     files::copy(copy.path(), member.store());

@@ -41,6 +41,29 @@ pub(super) fn first_segment(store: &Path, stream: &str) -> PathBuf {
         .expect("a segment")
 }
 
+/// Changes the bytes from each place on where a file below the folder has this text. Returns
+/// whether one has. The files keep their times, as they do when a disk fails.
+pub(super) fn damage(folder: &Path, text: &str, change: fn(&mut [u8])) -> bool {
+    let mut is_hit = false;
+    for path in files(folder) {
+        let mut bytes = fs::read(&path).expect("a file");
+        let places: Vec<usize> = memchr::memmem::find_iter(&bytes, text).collect();
+        if places.is_empty() {
+            continue;
+        }
+        places.iter().for_each(|place| change(&mut bytes[*place..]));
+        let mut file = fs::File::options().write(true).open(path).expect("a file");
+        let modified = file
+            .metadata()
+            .and_then(|it| it.modified())
+            .expect("a time");
+        std::io::Write::write_all(&mut file, &bytes).expect("room");
+        file.set_modified(modified).expect("its time");
+        is_hit = true;
+    }
+    is_hit
+}
+
 /// Whether a file below the folder contains this text.
 pub(super) fn contains(folder: &Path, text: &str) -> bool {
     let has_it = |file: &PathBuf| {

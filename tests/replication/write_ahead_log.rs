@@ -2,7 +2,7 @@
 //! and the way back to an earlier version.
 
 use super::calls::{self, Call, Kind};
-use super::client::sequences;
+use super::client::{EMPTY, sequences};
 use super::files;
 use super::repeats::Repeats;
 use super::samples::store_command;
@@ -10,7 +10,7 @@ use crate::support::Launch;
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::ledger::Ledger;
 use crate::trunkline;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -23,15 +23,7 @@ fn wal(member: &Member) -> PathBuf {
 
 /// Flips a bit wherever the WAL has the text. Returns whether it has.
 fn damage(member: &Member, text: &str) -> bool {
-    let mut is_hit = false;
-    for path in files::files(&wal(member)) {
-        let mut bytes = fs::read(&path).expect("a file");
-        let places: Vec<usize> = memchr::memmem::find_iter(&bytes, text).collect();
-        places.iter().for_each(|place| bytes[*place] ^= 1);
-        is_hit |= !places.is_empty();
-        fs::write(path, bytes).expect("a file");
-    }
-    is_hit
+    files::damage(&wal(member), text, |bytes| bytes[0] ^= 1)
 }
 
 #[test]
@@ -138,16 +130,9 @@ fn a_cluster_without_any_wal_is_rescued() {
             .admin()
             .api("META.RESCUE", json!({"quorum_needed": 3}));
     }
-    eventually("the stream waits for an operator", || {
-        let mut logs = cluster.members.iter().map(Member::log);
-        require(
-            logs.any(|it| it.contains("has lost data on a majority")),
-            "",
-        )
-    });
-    cluster
-        .client()
-        .must("STREAM.PEER.REMOVE.S", json!({"peer": "s0"}));
+    // No replica can prove that its files have all that its WAL had.
+    let has_loss = |info: &Value| info["state"]["lost"]["msgs"][0] == 21;
+    cluster.client().until("STREAM.INFO.S", EMPTY, has_loss);
     ledger.store(&cluster, 10);
     ledger.verify(&cluster, 3);
 }

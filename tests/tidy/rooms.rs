@@ -28,7 +28,7 @@ const ORDERS: &[(&str, &[&str])] = &[
         "log",
         &[
             "buffers format",
-            "entry_parts messages report states",
+            "entry_parts losses messages report states",
             "files replication",
             "tap",
             "log",

@@ -52,6 +52,8 @@ pub struct Jetstream {
     pub peer_timeout: Duration,
     /// It is down earlier when its machine has acknowledged nothing for so long.
     pub unreachable_timeout: Duration,
+    /// `on_lost_majority: continue`: the cluster goes on from the best copy that is left.
+    pub continues_without_majority: bool,
     /// Replicated streams on one server. Zero or less means no limit.
     pub max_ha_assets: i64,
     /// Whether requests with unknown fields are refused.
@@ -331,6 +333,7 @@ impl Default for Jetstream {
             ignores_sync_interval: false,
             unique_tag: String::new(),
             peer_timeout: Duration::from_secs(4),
+            continues_without_majority: false,
             unreachable_timeout: Duration::from_secs(1),
             max_ha_assets: 0,
             strict: true,

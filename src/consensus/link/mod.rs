@@ -16,7 +16,7 @@ mod pacing;
 mod queue;
 mod records;
 
-use crate::{Body, Frame, SnapshotStep};
+use crate::{Body, Frame, RepairStep, SnapshotStep};
 use bytes::Bytes;
 use pacing::Pacing;
 use queue::Queue;
@@ -132,7 +132,8 @@ impl Channel {
     /// Sends or queues a frame. Returns `false` if there is no room for it.
     pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: Now) -> bool {
         let queue = match &frame.body {
-            Body::Snapshot(_, SnapshotStep::Piece { .. }) => Some(&mut self.snapshots),
+            Body::Snapshot(_, SnapshotStep::Piece { .. })
+            | Body::Repair(_, RepairStep::Piece { .. }) => Some(&mut self.snapshots),
             Body::Raft(it) if !it.entries.is_empty() => {
                 let is_next = self.entries.is_empty() && frame.size_max() <= PART_BYTES;
                 (!is_next || !self.pacing.has_room(now)).then_some(&mut self.entries)
@@ -140,7 +141,7 @@ impl Channel {
             Body::Raft(it) if it.msg_type != MessageType::MsgAppend => None,
             // An append behind the last heartbeat would wake the follower for good.
             Body::Raft(_) | Body::Quiesce(_) => Some(&mut self.entries).filter(|it| it.has(to)),
-            Body::Join | Body::Invite | Body::Snapshot(..) => None,
+            Body::Join { .. } | Body::Invite | Body::Snapshot(..) | Body::Repair(..) => None,
             Body::ReadQuestion { .. } | Body::ReadAnswer { .. } | Body::Written { .. } => None,
         };
         if let Some(queue) = queue {

@@ -55,7 +55,7 @@ impl Check {
         // The last entry of a new leader only begins its term.
         let is_new = !group.node.raft.commit_to_current_term();
         let has_all = log.is_leading() || is_new && log.applied().index + 1 >= group.last().0;
-        // A sole voter leaves damaged messages out of a snapshot.
+        // Damage may have brought removed messages back.
         let is_sound = log.damage().is_none() && group.members().voters().count() > 1;
         Check {
             message: (0, 0),

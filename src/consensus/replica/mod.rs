@@ -5,11 +5,13 @@
 //!   when they are committed.
 //! - A member that is too far behind for entries gets a snapshot: `snapshot_sender`,
 //!   `snapshot_receiver`, `fork_check`.
+//! - A replica with damaged messages gets them from the others: `repair`.
 //!
 //! A leader of the group leads its log only when it has applied all entries. Until then, and after
 //! a rollback, its log is a follower's.
 
 mod fork_check;
+mod repair;
 mod snapshot_receiver;
 mod snapshot_sender;
 
@@ -23,6 +25,8 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Rest, Sequence};
+
+pub use repair::{Donors, Repair};
 
 /// The owner of a log: a stream, or the catalog.
 pub trait StateMachine {
@@ -85,21 +89,29 @@ impl Replica {
         }
     }
 
-    /// Takes a frame. `log` is `None` while the files are not open. Returns whether the frame was
-    /// the offer of a snapshot that the replica could not take for that reason.
-    pub fn take(&mut self, frame: Frame, log: Option<&Log>, now: Now) -> bool {
+    /// Takes a frame. `log` is `None` while the files are not open. If the frame offers a snapshot
+    /// that the replica cannot take for that reason, it returns the gaps in the leader's log.
+    pub fn take(
+        &mut self,
+        frame: Frame,
+        log: Option<&Log>,
+        now: Now,
+    ) -> Option<Vec<(Sequence, Sequence)>> {
         let Some(Frame {
             from,
             body: Body::Snapshot(number, step),
             ..
         }) = self.group.take(frame, now)
         else {
-            return false;
+            return None;
         };
         match (step, log) {
-            (SnapshotStep::Offer { term }, _) if term < self.group.term() => {}
-            (SnapshotStep::Offer { .. }, None) => return true,
-            (SnapshotStep::Offer { term }, Some(log)) => {
+            (SnapshotStep::Offer { term, .. }, _) if term < self.group.term() => {}
+            (SnapshotStep::Offer { gaps, .. }, None) => return Some(gaps),
+            (SnapshotStep::Offer { gaps, .. }, Some(log)) if self.may_fill_gap(&gaps, log) => {
+                self.group.set_forked();
+            }
+            (SnapshotStep::Offer { term, .. }, Some(log)) => {
                 self.accept_snapshot((from, term), number, log, now)
             }
             (
@@ -119,7 +131,21 @@ impl Replica {
                 }
             }
         }
-        false
+        None
+    }
+
+    /// Whether it has applied only a part of an entry.
+    pub fn is_amid_entry(&self) -> bool {
+        self.applying.is_some()
+    }
+
+    /// Whether the log or the entries behind it may have a message that is lost to the leader.
+    fn may_fill_gap(&self, gaps: &[(Sequence, Sequence)], log: &Log) -> bool {
+        let has_entries = self.group.last().0 > log.applied().index;
+        gaps.iter().any(|&(first, last)| {
+            log.first_in(first, last).is_some()
+                || has_entries && (first..=last).contains(&log.next_sequence())
+        })
     }
 
     /// Does one slice of a follower's work.
@@ -127,7 +153,7 @@ impl Replica {
         let log = machine.log();
         // No batch begins amid an entry, so that one is applied to its end.
         let has_memory = self.applying.is_some() || self.group.share.may_apply(log.waiting_bytes());
-        if log.fault().is_some() || !has_memory {
+        if log.fault().is_some() || !has_memory || log.awaits_messages() {
             return Rest::Reading;
         }
         match self.run_receiving(machine, now) {
@@ -183,7 +209,10 @@ impl Replica {
     /// Whether the member leads its group, and its log has all entries.
     pub fn is_ready_to_lead(&self, log: &Log) -> bool {
         let last = self.group.last().0;
-        self.group.can_propose() && self.group.committed() == last && log.applied().index == last
+        self.group.can_propose()
+            && self.group.committed() == last
+            && log.applied().index == last
+            && !log.awaits_messages()
     }
 
     /// Does the work of a log that leads. `is_awaited`: something rests on its changes.
@@ -266,7 +295,8 @@ impl Replica {
     /// Runs the timers, sends and writes what is ready, and frees what the log has stored.
     pub fn finish(&mut self, log: Option<&Log>, known_peers: &Peers, others: &[Peer], now: Now) {
         let has_fault = self.has_fault(log);
-        let is_fit = log.is_some() && !has_fault && known_peers.can_lead(known_peers.me);
+        let is_whole = log.is_some_and(|log| !log.awaits_messages());
+        let is_fit = is_whole && !has_fault && known_peers.can_lead(known_peers.me);
         let is_busy = !self.senders.is_empty() || self.receiver.is_some();
         self.group
             .run_timers(known_peers, others, is_fit, is_busy, now);

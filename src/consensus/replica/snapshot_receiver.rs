@@ -56,7 +56,8 @@ impl Replica {
             .as_ref()
             .is_some_and(|own| is_known(own) && own.pieces > 0);
         let leads = self.group.is_leader() || log.is_leading();
-        if has_begun || self.applying.is_some() || leads || !self.group.takes_snapshot() {
+        let is_busy = has_begun || self.applying.is_some() || log.awaits_messages();
+        if is_busy || leads || !self.group.takes_snapshot() {
             return;
         }
         self.receiver = Some(SnapshotReceiver {

@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::codec::Put;
-use trunkline_log::{Copied, Log, Position, Rest, Sequence};
+use trunkline_log::{Copied, LOSS_STATE, Log, Position, Rest, Sequence};
 
 /// The first byte of a slice. Changes follow.
 pub(super) const CHANGES: u8 = 1;
@@ -197,11 +197,7 @@ impl SnapshotSender {
                         self.from = 1;
                         Phase::Holes(point)
                     }
-                    // The only replica has lost it. With other voters, this one is repaired first.
-                    (Copied::Damaged, point) if group.members().voters().count() == 1 => {
-                        self.from += 1;
-                        Phase::Messages(point)
-                    }
+                    // A damaged message is repaired or removed meanwhile.
                     (copied, point) => {
                         rest = if copied == Copied::More {
                             Rest::More
@@ -321,6 +317,15 @@ impl Point {
     }
 }
 
+/// The gaps that losses have left, also the one that the log is about to get.
+fn gaps_of(log: &Log) -> Vec<(Sequence, Sequence)> {
+    let losses = log.losses();
+    let listed = losses.gaps().map(|gap| (*gap.start(), *gap.end()));
+    let has_lost_end = log.states().contains_key(LOSS_STATE);
+    let end = has_lost_end.then(|| (log.next_sequence(), Sequence::MAX));
+    listed.chain(end).collect()
+}
+
 impl Replica {
     /// Whether a snapshot waits for the commit of the log's changes.
     pub(super) fn holds_snapshots(&self) -> bool {
@@ -356,6 +361,9 @@ impl Replica {
         if !log.is_leading() {
             group.note_committed(log.applied().index);
         }
+        // A snapshot would pass a missing message off as removed.
+        let is_whole =
+            log.damage().is_none() || !log.awaits_messages() && log.unlisted_losses().is_empty();
         let base = group.cache().0;
         for to in group.take_behind() {
             if !self.senders.iter().any(|one| one.to == to) {
@@ -419,12 +427,13 @@ impl Replica {
             }
         }
         let mut rest = Rest::Idle;
-        for one in &mut self.senders {
+        for one in self.senders.iter_mut().filter(|_| is_whole) {
             if matches!(one.phase, Phase::Offered) && one.offer_at <= now {
                 one.offer_at = now.after(OFFER_EVERY);
+                let (term, gaps) = (group.term(), gaps_of(machine.log()));
                 group.send(
                     one.to,
-                    Body::Snapshot(one.number, SnapshotStep::Offer { term: group.term() }),
+                    Body::Snapshot(one.number, SnapshotStep::Offer { term, gaps }),
                 );
             }
             one.send(machine.log(), group, now);

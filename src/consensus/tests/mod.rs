@@ -149,9 +149,32 @@ fn a_frame_is_read_as_it_was_written() {
     let others = [
         Body::Raft(append(2)),
         Body::Quiesce(full(MsgHeartbeat)),
-        Body::Join,
+        Body::Join { is_empty: true },
+        Body::Repair(
+            7,
+            RepairStep::Ask {
+                group: 1,
+                offset: 2,
+                is_urgent: true,
+            },
+        ),
+        Body::Repair(
+            7,
+            RepairStep::Piece {
+                offset: 2,
+                length: 9,
+                bytes: "part".into(),
+            },
+        ),
+        Body::Repair(7, RepairStep::Fork { time: 5 }),
         Body::Invite,
-        Body::Snapshot(u64::MAX, SnapshotStep::Offer { term: 4 }),
+        Body::Snapshot(
+            u64::MAX,
+            SnapshotStep::Offer {
+                term: 4,
+                gaps: vec![(3, 4)],
+            },
+        ),
         Body::Snapshot(
             1,
             SnapshotStep::Accept {
@@ -198,7 +221,15 @@ fn malformed_and_newer_frames_are_not_read() {
         bytes[at] = byte;
         bytes
     };
-    let offer = |term| bytes_of(&frame(Body::Snapshot(1, SnapshotStep::Offer { term })));
+    let offer = |term| {
+        bytes_of(&frame(Body::Snapshot(
+            1,
+            SnapshotStep::Offer {
+                term,
+                gaps: Vec::new(),
+            },
+        )))
+    };
     let mut endless = changed(|_| {});
     endless.numbers(&[3, u64::MAX]);
     assert!(Frame::read(&changed(|_| {})).is_some());

@@ -10,7 +10,7 @@
 
 use super::raft_node::ELECTION_TICKS;
 use super::timers::TICK;
-use super::{Body, Group, Member, Peers, majority};
+use super::{Group, Member, Peers, majority};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -62,7 +62,7 @@ impl Group {
         self.timers.waited.add(TICK, is_late);
         // The leader may quiesce, while something has woken only this member.
         if self.timers.waited.millis / ASK_EVERY_MILLIS > before {
-            self.send_to(leader, 0, Body::Join);
+            self.ask_to_join(leader);
         }
         self.timers.waited.is_over(known_peers)
     }

@@ -98,7 +98,12 @@ fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
 fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let root = store.path();
     let mut replay = Replay::read(store)?;
-    if replay.wal.members.values().any(|it| it.state.is_suspect) {
+    if replay
+        .wal
+        .members
+        .values()
+        .any(|it| it.state.suspicion == trunkline_wal::Suspicion::Unflushed)
+    {
         return Err(format!(
             "{} cannot be downgraded yet: a power cut may have taken what a replica had not \
              flushed. Start the server, let its replicas catch up, and stop it again",

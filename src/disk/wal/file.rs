@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use trunkline_os::progress;
-use trunkline_wal::BLOCK;
+use trunkline_wal::{BLANK_FILE_HEAD, BLOCK};
 
 /// Zeros that are written at once. Batches may wait in the disk behind each piece.
 const ZEROS_BYTES: usize = 256 << 10;
@@ -35,7 +35,7 @@ pub struct WalFile {
 }
 
 impl WalFile {
-    /// Makes a file of zeros, durably. After a failure there is none.
+    /// Makes a blank file, durably. After a failure there is none.
     pub fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
         WalFile::make_with(path, bytes, true)
     }
@@ -57,12 +57,12 @@ impl WalFile {
                 let _ = ioctl_setflags(&filled, IFlags::NOCOW);
             }
             // Some file systems take only direct writes that are longer than a batch may be.
-            write_zeros(&filled, BLOCK as u64)?;
+            write_blank(&filled, BLOCK as u64)?;
             if is_prewritten
                 || !is_direct
                 || fallocate(&filled, FallocateFlags::empty(), 0, bytes).is_err()
             {
-                write_zeros(&filled, bytes)?;
+                write_blank(&filled, bytes)?;
             }
             filled.sync_all()?;
             fs::rename(&unfinished, path)?;
@@ -130,7 +130,7 @@ impl WalFile {
 
     /// Overwrites its first bytes durably.
     pub(super) fn zero(&self, bytes: u64) -> io::Result<()> {
-        write_zeros(&self.file, bytes)?;
+        write_blank(&self.file, bytes)?;
         self.flush()
     }
 
@@ -166,13 +166,15 @@ fn inode_at(path: &Path) -> Option<u64> {
     found.ok().map(|it| it.stx_ino)
 }
 
-fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
-    let buffer = vec![0; ZEROS_BYTES + BLOCK];
+fn write_blank(file: &File, bytes: u64) -> io::Result<()> {
+    let mut buffer = vec![0; ZEROS_BYTES + BLOCK];
     let address = buffer.as_ptr().addr();
-    let zeros = &buffer[address.next_multiple_of(BLOCK) - address..][..ZEROS_BYTES];
+    let piece = &mut buffer[address.next_multiple_of(BLOCK) - address..][..ZEROS_BYTES];
+    piece[..BLANK_FILE_HEAD.len()].copy_from_slice(&BLANK_FILE_HEAD);
     for at in (0..bytes).step_by(ZEROS_BYTES) {
         let length = usize::try_from(bytes - at).map_or(ZEROS_BYTES, |it| it.min(ZEROS_BYTES));
-        file.write_all_at(&zeros[..length], at)?;
+        file.write_all_at(&piece[..length], at)?;
+        piece[..BLANK_FILE_HEAD.len()].fill(0);
         progress::advance();
     }
     Ok(())

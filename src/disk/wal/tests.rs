@@ -182,7 +182,7 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
             member: 3,
             term: 2,
             vote: 3,
-            is_suspect: false,
+            suspicion: trunkline_wal::Suspicion::None,
             commit: 4,
             base: (4, 1),
             // The cluster 1 and the group 2, whose only member is on the server 1 and votes.

@@ -113,7 +113,7 @@ impl Transfer {
     }
 }
 
-/// A power cut may have taken acknowledged messages between these two sequences.
+/// Acknowledged messages between these two sequences are lost, or may be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Loss {
@@ -121,6 +121,34 @@ pub struct Loss {
     pub last_ts: Time,
     pub next_seq: u64,
     pub found_at: Time,
+    #[serde(skip_deserializing)]
+    pub cause: &'static str,
+}
+
+impl Loss {
+    /// The loss that release 0.5 has stored in this form, which was one of a power cut.
+    pub(crate) fn to_listed(self) -> Option<trunkline_log::Loss> {
+        let nanos = |time: Time| time.nanos().try_into().unwrap_or(0);
+        let sequences = self.last_seq.checked_add(1)?..=self.next_seq.checked_sub(1)?;
+        (!sequences.is_empty()).then(|| trunkline_log::Loss {
+            cause: trunkline_log::LossCause::PowerCut,
+            sequences,
+            found_at: nanos(self.found_at),
+            last_time: nanos(self.last_ts),
+        })
+    }
+}
+
+impl From<&trunkline_log::Loss> for Loss {
+    fn from(loss: &trunkline_log::Loss) -> Loss {
+        Loss {
+            last_seq: loss.sequences.start().saturating_sub(1),
+            last_ts: Time::since_epoch(loss.last_time),
+            next_seq: loss.sequences.end() + 1,
+            found_at: Time::since_epoch(loss.found_at),
+            cause: loss.cause.name(),
+        }
+    }
 }
 
 /// Why an atomic batch is given up.

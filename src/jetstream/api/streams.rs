@@ -6,7 +6,7 @@ use crate::json::Nanos;
 use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use trunkline_log::{LogState, Report};
+use trunkline_log::{LogState, Loss, Losses, Report};
 
 /// The body of `STREAM.INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -277,13 +277,16 @@ pub struct StreamState {
     pub deleted: Vec<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<Lost>,
+    /// The whole list, for the monitor.
+    #[serde(skip)]
+    pub losses: Losses,
     pub consumer_count: usize,
 }
 
-/// What damage of the files has cost a stream (nats-server `LostStreamData`).
+/// The messages that a stream has lost (nats-server `LostStreamData`).
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Lost {
-    /// The first sequences. The log of the server names all.
+    /// The first sequences of each loss. The log of the server names all.
     pub msgs: Vec<u64>,
     pub bytes: u64,
 }
@@ -292,18 +295,28 @@ pub struct Lost {
 const LOST_SHOWN: usize = 1024;
 
 impl Lost {
-    pub fn of_sequences(sequences: std::ops::Range<u64>) -> Lost {
-        Lost {
-            msgs: sequences.take(LOST_SHOWN).collect(),
-            bytes: 0,
+    /// The losses that are recent at the time of day `wall`, or lie among the messages from `first`
+    /// on. `damage` is that of files which no other replica can repair.
+    pub fn new(losses: &Losses, damage: Option<&Report>, first: u64, wall: u64) -> Option<Lost> {
+        let is_shown = |it: &&Loss| it.is_recent(wall) || *it.sequences.end() >= first;
+        let mut shown: Vec<&Loss> = losses.all().iter().filter(is_shown).collect();
+        if shown.is_empty() && damage.is_none() {
+            return None;
         }
-    }
-    pub fn new(report: &Report) -> Lost {
-        let sequences = report.lost.iter().cloned().flatten();
-        Lost {
-            msgs: sequences.take(LOST_SHOWN).collect(),
-            bytes: report.damaged.iter().map(|(_, bytes)| bytes).sum(),
+        // The short ones leave their share to the long ones.
+        shown.sort_by_key(|loss| loss.count());
+        let mut msgs = Vec::new();
+        for (place, loss) in shown.iter().enumerate() {
+            let share = (LOST_SHOWN - msgs.len()) / (shown.len() - place);
+            msgs.extend(loss.sequences.clone().take(share));
         }
+        msgs.sort_unstable();
+        msgs.dedup();
+        let damaged = damage.into_iter().flat_map(|report| &report.damaged);
+        Some(Lost {
+            msgs,
+            bytes: damaged.map(|(_, bytes)| bytes).sum(),
+        })
     }
 }
 

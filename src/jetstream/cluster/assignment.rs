@@ -10,6 +10,7 @@ use crate::config::{Storage, StreamConfig};
 use crate::json::Time;
 use serde::{Deserialize, Serialize};
 use trunkline_consensus::Peer;
+use trunkline_log::LossCause;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -48,6 +49,12 @@ pub(crate) struct Assignment {
     /// If it was adopted: its last sequence then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) adopted_at: Option<u64>,
+    /// While its group begins anew: what the founder may lack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) loss: Option<LostEnd>,
+    /// The holders that were away when it went on with a loss. They set their files aside.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) bypassed: Vec<Peer>,
     /// An operator has given up a replica while the stream had no leader.
     pub(crate) is_forced: bool,
     /// If it was created with replicas: the lowest number that no other stream had then. All
@@ -67,6 +74,24 @@ pub(crate) enum Phase {
     Ready,
     /// It stays in the catalog until no server has files of it.
     Deleted,
+}
+
+/// What the founder of a new group may lack at the end of its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LostEnd {
+    /// Only messages that were acknowledged before their flush.
+    Unflushed,
+    Unknown,
+}
+
+impl LostEnd {
+    pub(crate) fn cause(self) -> LossCause {
+        match self {
+            LostEnd::Unflushed => LossCause::PowerCut,
+            LostEnd::Unknown => LossCause::LostMajority,
+        }
+    }
 }
 
 impl Assignment {
@@ -100,6 +125,13 @@ impl Assignment {
     /// Whether a server must run a replica.
     pub(crate) fn is_active_on(&self, server: Peer) -> bool {
         self.phase != Phase::Deleted && self.active.contains(&server)
+    }
+
+    /// Whether a server has lost its replica while it was away, and may have more than the others.
+    pub(crate) fn has_bypassed(&self, server: Peer) -> bool {
+        self.phase != Phase::Deleted
+            && self.bypassed.contains(&server)
+            && !self.active.contains(&server)
     }
 
     /// Whether its replicas are where they should be.
@@ -175,7 +207,9 @@ impl Assignment {
             return None;
         }
         (new.phase, new.previous, new.founder, new.is_forced) = (Phase::Ready, None, None, false);
-        (new.restore_for, new.closed_group) = (None, None);
+        (new.restore_for, new.closed_group, new.loss) = (None, None, None);
+        new.bypassed
+            .retain(|it| new.holders.contains(it) && !report.voters.contains(it));
         new.voters.clone_from(&report.voters);
         if report.is_done {
             (new.active, new.origin) = (new.wanted.clone(), None);

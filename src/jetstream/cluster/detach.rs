@@ -6,8 +6,8 @@
 //! Invariant: the log keeps its mark until it has all entries, so no attempt applies one twice.
 
 use crate::stream::save_as_single;
-use trunkline_consensus::{Next, Saved};
-use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, MARK_STATE};
+use trunkline_consensus::{Next, Saved, Suspicion};
+use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, LossCause, MARK_STATE};
 
 /// What a replica has become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,16 +31,18 @@ pub fn detach(
     if let Some(mark) = Applied::among(log.states()) {
         let fits = |saved: &Saved| saved.identity.group == mark.group && saved.base() <= mark.index;
         log.replicate(mark, Some(mark));
-        let is_suspect = saved.as_ref().is_some_and(Saved::is_suspect);
+        let is_suspect = saved
+            .as_ref()
+            .is_some_and(|it| it.suspicion() == Suspicion::Unflushed);
         let has_all = match saved.filter(fits) {
-            Some(saved) => apply_entries(log, &saved, &mut work)?,
+            Some(saved) => apply_entries(log, &saved, &mut work)? && !saved.has_holes(),
             None => false,
         };
         if !has_all {
             result = Detached::WithoutEntries;
-        }
-        if is_suspect {
-            log.put_state(LOSS_STATE, b"");
+            log.put_state(LOSS_STATE, LossCause::LostMajority.as_state());
+        } else if is_suspect {
+            log.put_state(LOSS_STATE, LossCause::PowerCut.as_state());
         }
         log.store_applied();
         work(log)?;

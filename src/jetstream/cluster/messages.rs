@@ -151,6 +151,18 @@ pub(crate) struct ReplicaStatus {
     pub(crate) is_whole: bool,
     /// It may have lost entries that were acknowledged before their flush.
     pub(crate) is_suspect: bool,
+    /// The last write of its server is incomplete. Most likely, that was never acknowledged.
+    pub(crate) is_torn: bool,
+    /// The term and the index of the last entry up to which it can give a new group all entries.
+    /// `None` if its files do not fit its Raft log, and from releases before 0.6.
+    pub(crate) reach: Option<(u64, u64)>,
+    /// Its files have damage that no repair mends.
+    pub(crate) is_damaged: bool,
+    /// It is the founder that the catalog has chosen, and will not establish the group.
+    pub(crate) has_given_up_founding: bool,
+    /// It has found a leader, so all statuses of its stream are void. Its `knows` is zero then,
+    /// which makes releases before 0.6 ignore it.
+    pub(crate) has_leader: bool,
     /// Its stream is open.
     pub(crate) can_found: bool,
 }
@@ -205,6 +217,8 @@ pub(crate) enum HostEvent {
     Leads(String, String),
     /// The history of the replica with this account and name has forked.
     Forked(String, String),
+    /// The files of this stream are ready to be set aside, in place of their removal.
+    Kept(u64),
 }
 
 /// A message from the coordinator for a host.

@@ -25,7 +25,7 @@ pub mod report;
 pub(crate) mod stepdown;
 pub(crate) mod subjects;
 
-pub(crate) use assignment::{Assignment, Phase};
+pub(crate) use assignment::{Assignment, LostEnd, Phase};
 pub use messages::{FromCoordinator, ToCoordinator};
 pub use subjects::PREFIX;
 

@@ -33,6 +33,8 @@ pub struct CatalogReport {
     /// It only waits for those, and has no streams. A rollout may go on to the next server.
     pub is_standing_by: bool,
     pub left_out: Vec<LeftOutReport>,
+    /// If this server leads the catalog: some of the streams that wait without a leader.
+    pub waits: Vec<WaitReport>,
     /// The streams, as account and name, whose replica here has lately been found to have forked.
     pub forked: Vec<(String, String)>,
     /// How long the disk has had work and finished none, once that is too long for a pause.
@@ -50,6 +52,15 @@ pub struct LeftOutReport {
     pub why: String,
     /// The cluster has the same stream, with at least these messages.
     pub is_superseded: bool,
+}
+
+/// A stream that has no leader, and gets none by an election.
+#[derive(Clone, Debug)]
+pub struct WaitReport {
+    pub account: String,
+    pub stream: String,
+    /// What it waits for, as the rest of a sentence.
+    pub why: String,
 }
 
 /// A stream whose servers are all down.
@@ -140,6 +151,10 @@ pub struct ReplicaReport {
     pub cluster: Cluster,
     /// `None` for a stream that has always had one replica.
     pub group: Option<GroupReport>,
+    /// Since when not all of its messages have been read: the last complete pass of the scrub began
+    /// then, or the stream was created. `None` if it is not scrubbed.
+    pub scrubbed_at: Option<Time>,
+
     /// Why the replica is not current, as the end of a sentence. `/healthz` fails then.
     pub trouble: Option<String>,
 }

@@ -45,6 +45,8 @@ struct Hosted {
     /// The host was last given this assignment.
     assignment: Arc<Assignment>,
     is_being_removed: bool,
+    /// Its removal sets its files aside.
+    is_kept: bool,
 }
 
 /// Brings the local assignments in line with the catalog.
@@ -93,6 +95,14 @@ impl LocalAssignments {
     /// A host or the coordinator has removed files of a stream.
     pub(super) fn review(&mut self, number: u64) {
         self.due.insert(number);
+    }
+
+    /// A host is ready to set the files of a stream aside.
+    pub(super) fn handle_kept(&mut self, number: u64) {
+        if let Some(hosted) = self.hosted.get_mut(&number) {
+            hosted.is_kept = true;
+            self.review(number);
+        }
     }
 
     /// A host has no files of a stream any more.
@@ -209,7 +219,10 @@ impl Reconciler<'_> {
         {
             return;
         }
-        if stream.is_active_on(me) {
+        // A host first gives the files all entries of their Raft log.
+        let must_be_kept = stream.has_bypassed(me)
+            && (hosted.as_ref()).map_or_else(|| local.found.contains(number), |it| !it.is_kept);
+        if stream.is_active_on(me) || must_be_kept {
             return self.assign(stream, network);
         }
         if let Some(hosted) = hosted {
@@ -246,6 +259,7 @@ impl Reconciler<'_> {
             host,
             assignment: Arc::clone(&stream),
             is_being_removed: false,
+            is_kept: false,
         };
         self.local.hosted.insert(number, hosted);
         let capacity = self.hosts.capacity(host.0);

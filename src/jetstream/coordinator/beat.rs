@@ -59,6 +59,11 @@ pub(super) struct Beat {
     pub(super) spreads_sessions: bool,
     /// It knows order by key and consistent reads. Earlier versions ignore both.
     pub(super) has_metadata_settings: bool,
+    /// The id of its member of the catalog's group, or 0. Releases before 0.6 do not say it. They
+    /// also repair no single messages, and list no losses.
+    pub(super) member: Option<u64>,
+    /// It has files of the catalog and a Raft log, and cannot go on with them.
+    pub(super) has_damaged_catalog: bool,
     /// Earlier versions report none.
     pub(super) room: Option<RoomReport>,
     /// Releases before 0.5 report none.

@@ -125,6 +125,12 @@ impl Draft {
     }
 }
 
+/// The server whose record is the state of this name.
+pub(super) fn server_named(state: &[u8]) -> Option<Peer> {
+    let number = std::str::from_utf8(state.strip_prefix(b"n")?).ok()?;
+    u64::from_str_radix(number, 16).ok().map(Peer)
+}
+
 impl StateMachine for Catalog {
     fn log(&mut self) -> &mut Log {
         &mut self.log
@@ -132,6 +138,8 @@ impl StateMachine for Catalog {
 
     fn apply(&mut self, change: &Change<'_>) -> Forgotten {
         let (name, value) = match *change {
+            // The streams that the catalog has lost are reported as left out.
+            Change::PutState(trunkline_log::LOSS_STATE, _) => return Forgotten::All,
             Change::PutState(name, value) => (name, Some(value)),
             Change::RemoveState(name) => (name, None),
             _ => return Forgotten::All,

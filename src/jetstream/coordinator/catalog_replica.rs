@@ -176,6 +176,8 @@ impl CatalogReplica {
             &others,
             context.time.now,
         );
+        // A suspect member asks for the read index.
+        replica.group.answer_questions(context.time.now);
         context.has_work |= catalog.log.applied().index < replica.group.committed()
             && !replica.is_receiving()
             && !replica.has_fault(Some(&catalog.log));

@@ -43,6 +43,7 @@ pub(super) fn derive(
                     is_up: up_since.is_some(),
                     is_leaving: beat.is_leaving,
                     is_earlier_release: !beat.has_metadata_settings,
+                    lacks_repairs: beat.member.is_none(),
                     signs: detector.signs(peer),
                 },
             );
@@ -58,6 +59,7 @@ pub(super) fn derive(
             is_up: true,
             is_leaving: context.is_leaving(),
             is_earlier_release: false,
+            lacks_repairs: false,
             signs: PeerLiveness::default(),
         },
     );
@@ -78,6 +80,7 @@ pub(super) fn derive(
         me,
         servers,
         peer_timeout: setup.peer_timeout,
+        continues_without_majority: setup.continues_without_majority,
         clock: Some(clock),
     }
 }

@@ -392,6 +392,7 @@ impl Coordinator {
             }
             HostEvent::Stayed(number) => self.finish_move(number, host),
             HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
+            HostEvent::Kept(number) => self.assignments.handle_kept(number),
             HostEvent::Forked(account, stream) => {
                 self.forks
                     .retain(|_, at| time.now.since(*at) < status::FORK_SHOWN_FOR);

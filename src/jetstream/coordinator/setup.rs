@@ -25,6 +25,8 @@ pub struct Setup {
     /// Another server is down after this silence of its process, or of its machine.
     pub peer_timeout: Duration,
     pub unreachable_timeout: Duration,
+    /// `on_lost_majority: continue`.
+    pub continues_without_majority: bool,
     /// The bytes that streams may reserve: in memory, and in files.
     pub capacity: [u64; 2],
     pub shards: usize,

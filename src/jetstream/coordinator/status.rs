@@ -13,6 +13,9 @@ use trunkline_base::clock::Now;
 /// A fork is repaired within moments, and an operator must still learn of it.
 pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Each stream that waits also has the trouble of a missing leader, and its line in the log.
+const WAITS_SHOWN_MAX: usize = 1000;
+
 impl Coordinator {
     pub(super) fn send_beat(&mut self) {
         let (now, context) = (self.context.time.now, &mut self.context);
@@ -48,6 +51,12 @@ impl Coordinator {
             takes_definitions: true,
             spreads_sessions: true,
             has_metadata_settings: true,
+            member: Some(
+                self.membership
+                    .replica()
+                    .map_or(0, |it| it.group().identity().member),
+            ),
+            has_damaged_catalog: self.membership.has_damaged_catalog(),
             room: Some(room),
             clock: Some(self.clocks.reading(now)),
             ..Beat::default()
@@ -108,6 +117,7 @@ impl Coordinator {
             .forks
             .iter()
             .filter(|(_, at)| now.since(**at) < FORK_SHOWN_FOR);
+        let waits = leader.into_iter().flat_map(|leader| leader.upkeep.waits());
         let mut report = CatalogReport {
             forked: forks.map(|(names, _)| names.clone()).collect(),
             is_rescuing: self.membership.is_rescuing(now),
@@ -117,6 +127,7 @@ impl Coordinator {
             awaited: self.founding.awaited().map(str::to_owned),
             is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
             left_out: found.report(catalog, self.membership.is_shut_out()),
+            waits: waits.take(WAITS_SHOWN_MAX).cloned().collect(),
             disk_stuck_for: self.context.disk.stuck_for(),
             clock_skew: self.clocks.skew(),
             ..CatalogReport::default()

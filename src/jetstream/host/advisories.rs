@@ -2,7 +2,7 @@
 //! advisories.*
 
 use super::view::StreamView;
-use crate::advisory::{Advisory, ClusterEvent};
+use crate::advisory::{Advisory, ClusterEvent, Loss};
 use crate::consumer::{Event, Interest};
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
@@ -30,12 +30,12 @@ impl StreamView<'_> {
     pub(super) fn tell_of_consumers(&mut self, clients: &mut dyn Interest) {
         self.tell_of_batches(clients);
         self.tell_of_transfers(clients);
-        if let Some(loss) = &self
+        let losses = self
             .slot
             .as_open_mut()
-            .and_then(|it| it.stream.take_new_loss())
-        {
-            let stream = &self.slot.name;
+            .and_then(|it| it.stream.take_new_losses());
+        for loss in losses.iter().flat_map(|it| it.all()) {
+            let (stream, loss) = (&self.slot.name, &Loss::from(loss));
             self.context
                 .responder
                 .tell(&Advisory::MessagesLost { stream, loss }, clients);

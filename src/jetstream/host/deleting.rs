@@ -49,7 +49,11 @@ impl StreamView<'_> {
             State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
                 self.context.usage.storage_changes(closed.bytes, 0);
                 // This log writes nothing, so it needs no secret.
-                (Log::in_files(closed.directory, 1, 0), Default::default())
+                let mut log = Log::in_files(closed.directory, 1, 0);
+                if slot.keeps_files {
+                    log.keep_files();
+                }
+                (log, Default::default())
             }
             State::Open(mut open) | State::Recovering(mut open) => {
                 self.context.usage.forget(self.key, &open);

@@ -110,7 +110,8 @@ impl StreamView<'_> {
         if name != self.slot.name {
             return self.fail(Outage::NameTaken, Some(entry_of(&stream)));
         }
-        for lost in &report.lost {
+        // A replica says what its repair has come to.
+        for lost in report.lost.iter().filter(|_| !stream.log().is_replicated()) {
             let (first, last) = (lost.start(), lost.end());
             let what = format!("has lost messages {first} to {last}");
             self.context.responder.report(&name, &what);

@@ -107,6 +107,10 @@ impl OpenStream {
             .upkeep()
             .take_new_damage()?
             .into_inner();
+        // A replica first tries to repair them.
+        if !self.stream.log().is_replicated() {
+            self.stream.list_damage();
+        }
         let name = &self.stream.config().name;
         Some(format!(
             "Stream {name:?} has damaged messages, the first at {first} and the last at {last}"

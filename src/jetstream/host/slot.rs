@@ -56,6 +56,8 @@ pub(super) struct StreamSlot {
     pub(super) counted: CountedUsage,
     /// In a cluster: whether it has its subjects, and whether it may answer direct gets.
     pub(super) is_serving: bool,
+    /// Its files cannot be opened, and its removal sets them aside.
+    pub(super) keeps_files: bool,
     pub(super) serves_reads: bool,
 }
 
@@ -143,6 +145,7 @@ impl StreamSlot {
             unanswered: None,
             counted: CountedUsage::default(),
             is_serving: false,
+            keeps_files: false,
             serves_reads: false,
         }
     }

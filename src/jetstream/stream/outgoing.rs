@@ -2,10 +2,10 @@
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
-use crate::advisory::Loss;
 use crate::consumer::Event;
 use std::sync::Arc;
 use trunkline_log::Filter;
+use trunkline_log::Losses;
 
 impl Stream {
     /// Sends all messages that may leave: the answers, then those of the consumers. They come
@@ -72,11 +72,10 @@ impl Stream {
         self.admission.shrink();
     }
 
-    /// The loss that it has just found.
+    /// The losses that it has just listed.
     #[inline]
-    pub fn take_new_loss(&mut self) -> Option<Loss> {
-        let is_new = std::mem::take(&mut self.core.has_new_loss);
-        self.core.damage.loss.as_deref().copied().filter(|_| is_new)
+    pub fn take_new_losses(&mut self) -> Option<Box<Losses>> {
+        self.core.untold_losses.take()
     }
 
     /// The next event of a consumer, with its name.

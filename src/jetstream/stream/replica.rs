@@ -14,10 +14,9 @@ use super::{Consumers, Role, Stream};
 use crate::api::Cluster;
 use crate::config::StreamConfig;
 use crate::consumer::{Moment, ReplySubject, Status};
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 use trunkline_consensus::replica::StateMachine;
-use trunkline_log::{Applied, Change, Forgotten, Log, Sequence};
+use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, Sequence};
 
 /// The knowledge that a replica takes along when it is opened again.
 ///
@@ -154,9 +153,12 @@ impl Stream {
         self.core.log.replicator().lead();
         self.admission.copied_ids = None;
         let states = self.core.log.states().clone();
-        self.core.skip_lost_sequences(&states);
+        self.core
+            .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
+        // Only the last replica that is left leads with such damage.
+        let doubts = self.core.log.damage().map(|it| it.doubts.clone());
         self.definitions()
-            .restore_consumers(&states, &BTreeMap::new());
+            .restore_consumers(&states, &doubts.unwrap_or_default());
         self.activity.hand_out(&mut self.core);
         self.feeds().restore_feeds(states.get(POSITIONS));
         self.resume_leading();

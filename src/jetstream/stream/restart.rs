@@ -12,7 +12,9 @@ use crate::consumer::Moment;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_log::tap::ERASED_STATE;
-use trunkline_log::{Applied, FileOp, Log, MARK_STATE, SavedState};
+use trunkline_log::{
+    Applied, FileOp, LOSS_STATE, LOSSES_STATE, Log, LossCause, MARK_STATE, SavedState, Sequence,
+};
 
 impl Stream {
     /// A stream that the log remembers, with its consumers. `None` if the log has no configuration
@@ -47,7 +49,9 @@ impl Stream {
         }
         let is_leading = stream.core.role == Role::Leading;
         if is_leading {
-            stream.core.skip_lost_sequences(states);
+            stream
+                .core
+                .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
             stream.definitions().restore_consumers(states, &doubts);
             stream.feeds().restore_feeds(states.get(POSITIONS));
         }
@@ -84,6 +88,31 @@ impl Stream {
         Some(format!(
             "has the damaged consumer {name:?}: create it again, or delete it"
         ))
+    }
+
+    /// Lists the damaged messages that no replica can give back. Returns whether the log has
+    /// changed. Only for a leader.
+    pub fn list_damage(&mut self) -> bool {
+        self.core.list_damage()
+    }
+
+    /// Lists what the fork of a replica has cost, whose last message has this sequence and this
+    /// time. Returns whether nothing is left to do. Only for a leader.
+    pub fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
+        self.core.list_fork(last, time)
+    }
+
+    /// Lists the messages of entries that damage has taken from the Raft log of a founder.
+    pub fn list_lost_entries(&mut self, ranges: &[(Sequence, Sequence)], time: Moment) {
+        self.core.time = time;
+        let ranges = ranges.iter().map(|(first, last)| *first..=*last);
+        self.core.add_losses(LossCause::Damage, ranges.collect());
+    }
+
+    /// The files of its only replica are gone, with any number of messages.
+    pub fn list_lost_files(&mut self, time: Moment) {
+        self.core.time = time;
+        self.core.skip_lost_end(LossCause::LostMajority);
     }
 
     /// What an operator should know about its consumers after a start.
@@ -133,8 +162,8 @@ impl Stream {
             return false;
         };
         let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));
-        let is_of_log =
-            *name == *MARK_STATE || *name == *ERASED_STATE && self.core.server.limits.has_archive;
+        let is_of_log = [MARK_STATE, LOSSES_STATE].contains(&&*name)
+            || *name == *ERASED_STATE && self.core.server.limits.has_archive;
         if self.core.role != Role::Leading || is_of_log || is_of_service {
             self.core.log.rewrite_state(&name);
             return true;

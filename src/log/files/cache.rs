@@ -107,6 +107,14 @@ impl Cache {
         self.bytes -= bytes_of(&range);
     }
 
+    /// The piece that begins at `start` is not in memory any more.
+    pub(super) fn forget_piece(&mut self, file: FileNumber, start: u32) {
+        let mut pieces = self.pieces.iter();
+        if let Some(place) = pieces.position(|(own, range)| (*own, range.start) == (file, start)) {
+            self.remove(place);
+        }
+    }
+
     /// Nothing of these files is in memory any more.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(FileNumber) -> bool) {
         let (mut place, unvisited) = (0, self.unvisited);

@@ -122,6 +122,10 @@ const SLICE_BYTES: usize = 128 << 10;
 const ATTEMPTS: u32 = 3;
 
 impl Checkpoints {
+    /// Whether the file has a checkpoint that makes the next opening read all segments.
+    pub(crate) fn is_voided(&self) -> bool {
+        self.is_void && !self.is_outdated && self.draft.is_none() && self.out.is_none()
+    }
     /// Follows a record of a state.
     pub(crate) fn note_state(&mut self, record: &Record<'_>) {
         if let Record::PutState { name, value } = *record

@@ -41,6 +41,7 @@ impl Files {
             let name = manifest::NAME;
             self.append_record(segments, &Record::ChangeState { name, change });
         }
+        self.holes.committed_first = first;
         self.writer
             .submit(messages, first, &mut self.cache, &mut self.orders);
     }

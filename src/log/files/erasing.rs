@@ -1,4 +1,6 @@
-//! Overwrites the bytes of messages that clients have deleted. *Control path.*
+//! Overwrites the bytes of messages that clients have deleted, and the holes that a replica
+//! repairs.
+//! *Control path.*
 //!
 //! A record without content takes the place of the message, so the records around it stay valid.
 //!
@@ -9,6 +11,7 @@
 //! - The batch of the removal says that the message is to be overwritten, and no checkpoint passes
 //!   that batch before it is. So the next start does what a crash has left undone.
 
+use super::holes::Patch;
 use super::orders::{Orders, Purpose};
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, Work};
@@ -28,13 +31,15 @@ pub(crate) struct Eraser {
     last_batch: (FileNumber, u32),
 }
 
-/// The record of a removed message.
+/// The record of a removed message, or a place of a hole.
 #[derive(Clone, Debug)]
 pub(crate) struct Erasure {
     pub(crate) file: FileNumber,
     range: Range<u32>,
     /// The changes that must be durable first.
     due: u64,
+    /// What a repair writes there.
+    patch: Option<Box<Patch>>,
 }
 
 impl Eraser {
@@ -46,7 +51,30 @@ impl Eraser {
 
     /// Notes a record that is to be overwritten, and of which the files say so already.
     pub(crate) fn add_recorded(&mut self, (file, range): (FileNumber, Range<u32>), due: u64) {
-        self.waiting.push(Erasure { file, range, due });
+        self.waiting.push(Erasure {
+            file,
+            range,
+            due,
+            patch: None,
+        });
+    }
+
+    /// Notes that a patch is to be written when `due` changes are durable.
+    pub(crate) fn add_patch(&mut self, file: FileNumber, patch: Patch, due: u64) {
+        let range = patch.place();
+        let patch = Some(Box::new(patch));
+        self.waiting.push(Erasure {
+            file,
+            range,
+            due,
+            patch,
+        });
+    }
+
+    /// Whether a patch is still to be written.
+    pub(crate) fn has_patches(&self, orders: &Orders) -> bool {
+        let mut all = self.waiting.iter().chain(orders.erasures());
+        all.any(|erasure| erasure.patch.is_some())
     }
 
     /// The messages of which the next batch must say that they are to be overwritten.
@@ -80,7 +108,8 @@ impl Eraser {
     }
 
     pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
-        self.waiting.extend(erasures);
+        // A patch stays before a later erasure of its message.
+        self.waiting.splice(..0, erasures);
     }
 
     /// The messages of a file have other places now.
@@ -135,10 +164,21 @@ impl Eraser {
             let Some(salt) = file_of(&of_file[0]).map(|file| file.salt) else {
                 continue;
             };
-            for Erasure { range, .. } in of_file {
+            // The void checkpoint must outlast a crash that the patch outlasts.
+            if of_file.iter().any(|erasure| erasure.patch.is_some()) {
+                works.push((number, Work::SyncDirectory));
+            }
+            for Erasure { range, patch, .. } in of_file {
                 let offset = range.start;
-                let record = record::erased((range.end - offset) as usize, salt, offset);
-                let pieces = vec![record.into()];
+                let bytes = match patch {
+                    None => record::erased((range.end - offset) as usize, salt, offset),
+                    Some(patch) => {
+                        let mut bytes = patch.records.clone();
+                        record::seal_all(&mut bytes, salt, offset);
+                        [bytes, patch.rest.clone()].concat()
+                    }
+                };
+                let pieces = vec![bytes.into()];
                 works.push((number, Work::Write { offset, pieces }));
             }
             works.push((number, Work::Sync));

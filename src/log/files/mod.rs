@@ -15,6 +15,7 @@
 //! | `packing.rs` | has closed segments compressed |
 //! | `erasing.rs` | overwrites deleted messages |
 //! | `rewriting.rs` | keeps the last three apart |
+//! | `holes.rs` | knows the damaged bytes that a replica can repair |
 //! | `leftovers.rs` | clears away reserved space, and what failed work has left |
 //! | `states.rs` | knows where the states beside the messages are |
 //! | `manifests.rs` | writes down which files there are |
@@ -33,6 +34,7 @@ mod draft;
 mod emptied;
 pub(crate) mod end;
 mod erasing;
+pub(crate) mod holes;
 pub(crate) mod indexing;
 mod leftovers;
 mod manifests;
@@ -58,6 +60,7 @@ use compaction::Compactor;
 use emptied::Emptied;
 use end::EndMark;
 use erasing::Eraser;
+use holes::Holes;
 use indexing::IndexFiles;
 use leftovers::Leftovers;
 use manifests::Manifests;
@@ -89,6 +92,7 @@ pub(crate) struct Files {
     pub(crate) checkpoints: Checkpoints,
     /// The damage that was found when the log was opened, and by reads since.
     pub(crate) report: Option<Box<Report>>,
+    pub(crate) holes: Holes,
     /// Cutting, removing or overwriting has failed. Such work waits for `Log::retry`.
     pub(crate) is_resting: bool,
     pub(crate) eraser: Eraser,
@@ -117,6 +121,7 @@ impl Files {
             manifests: Manifests::default(),
             checkpoints: Checkpoints::default(),
             report: None,
+            holes: Holes::default(),
             is_resting: false,
             eraser: Eraser::default(),
             viewed: Viewed::default(),

@@ -6,6 +6,7 @@
 use super::Files;
 use super::cache::Cache;
 use super::compaction::Compactor;
+use super::holes::{Hole, HoleContent, Holes};
 use super::orders::{Orders, Purpose};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record;
@@ -38,6 +39,10 @@ pub(crate) const READ_ATTEMPTS: u32 = 3;
 impl Reads {
     pub(super) fn have_failed(&self) -> bool {
         !self.failed.is_empty()
+    }
+
+    pub(crate) fn is_damaged(&self, sequence: Sequence) -> bool {
+        self.damaged.contains(&sequence)
     }
 
     pub(crate) fn retry(&mut self) {
@@ -120,6 +125,7 @@ pub(crate) struct Reader<'a> {
     orders: &'a mut Orders,
     compactor: &'a Compactor,
     report: &'a mut Option<Box<Report>>,
+    holes: &'a mut Holes,
 }
 
 impl Files {
@@ -130,6 +136,18 @@ impl Files {
             orders: &mut self.orders,
             compactor: &self.compactor,
             report: &mut self.report,
+            holes: &mut self.holes,
+        }
+    }
+
+    /// The place of a damaged message has a sound record again.
+    pub(crate) fn forget_damaged(&mut self, hole: &Hole, segments: &mut Segments) {
+        self.reads.damaged.remove(&hole.sequences.start);
+        let Some(index) = segments.with_file(hole.file) else {
+            return;
+        };
+        if let Some(piece) = segments[index].content.drop_piece(hole.places[0].start) {
+            self.cache.forget_piece(hole.file, piece);
         }
     }
 }
@@ -164,8 +182,15 @@ impl Reader<'_> {
         sequence: Sequence,
         entry: &Entry,
     ) -> Lookup<'static> {
-        self.note_damage(file, sequence, entry.record_bytes());
-        Lookup::Damaged
+        self.note_damage(file, sequence, entry);
+        self.damaged()
+    }
+
+    fn damaged(&self) -> Lookup<'static> {
+        match self.holes.has_repairer {
+            true => Lookup::Reading,
+            false => Lookup::Damaged,
+        }
     }
 
     /// Orders what is missing to read a message.
@@ -175,8 +200,8 @@ impl Reader<'_> {
         sequence: Sequence,
         offset: u32,
     ) -> Lookup<'static> {
-        if self.reads.damaged.contains(&sequence) {
-            return Lookup::Damaged;
+        if self.reads.is_damaged(sequence) {
+            return self.damaged();
         }
         let (bytes_max, origin) = self.extent(segment, offset);
         self.order(segment, segment.to_read(offset, bytes_max), origin);
@@ -267,7 +292,7 @@ impl Reader<'_> {
                     .iter_mut()
                     .take(record::HEAD_BYTES)
                     .for_each(|byte| *byte = 0);
-                self.note_damage(number, sequence, entry.record_bytes());
+                self.note_damage(number, sequence, entry);
             }
         }
         let bytes = marked.map_or(bytes, Bytes::from);
@@ -279,10 +304,20 @@ impl Reader<'_> {
         }
     }
 
-    fn note_damage(&mut self, file: FileNumber, sequence: Sequence, bytes: usize) {
+    fn note_damage(&mut self, file: FileNumber, sequence: Sequence, entry: &Entry) {
         if !self.reads.damaged.insert(sequence) {
             return;
         }
+        let bytes = entry.record_bytes();
+        self.holes.are_listed = false;
+        // Only an opening finds out where the record of a lost entry has stood.
+        self.holes.needs_reopening |= entry.is_lost();
+        self.holes.open.extend((!entry.is_lost()).then(|| Hole {
+            file,
+            places: std::iter::once(entry.offset..entry.offset + record::length(bytes)).collect(),
+            sequences: sequence..sequence + 1,
+            content: HoleContent::Indexed { time: entry.time },
+        }));
         let untold = self.reads.untold.take().unwrap_or(sequence..=sequence);
         self.reads.untold = Some(sequence.min(*untold.start())..=sequence.max(*untold.end()));
         let report = self.report.get_or_insert_default();

@@ -33,6 +33,12 @@ impl FileStatus<'_> {
 
     /// Whether reads of this message have failed just now, and the next one is some time away.
     pub fn is_unreadable(self, sequence: Sequence) -> bool {
+        if self
+            .files
+            .is_some_and(|it| it.holes.is_stalled && it.reads.is_damaged(sequence))
+        {
+            return true;
+        }
         if !self.has_failed_reads() {
             return false;
         }
@@ -46,6 +52,11 @@ impl FileStatus<'_> {
         let has_failed = |entry: &Entry| files.reads.has_given_up(segment.number(), entry.offset);
         segment.entry(sequence).is_some_and(has_failed)
             || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
+    }
+
+    /// Whether a read has found this message damaged.
+    pub fn is_damaged(self, sequence: Sequence) -> bool {
+        self.files.is_some_and(|it| it.reads.is_damaged(sequence))
     }
 
     /// Whether any read has failed since the last `Log::retry`.

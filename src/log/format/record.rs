@@ -144,10 +144,21 @@ pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
 
 /// A record that takes the place of one with `bytes` bytes.
 pub(crate) fn erased(bytes: usize, salt: Salt, offset: u32) -> Vec<u8> {
-    let mut record = head(ERASED, b"", bytes).to_vec();
-    record.resize(bytes, 0);
+    let mut record = empty(bytes);
     seal(&mut record, salt, offset);
     record
+}
+
+/// Such a record without its checksum.
+pub(crate) fn empty(bytes: usize) -> Vec<u8> {
+    let mut record = head(ERASED, b"", bytes).to_vec();
+    record.resize(bytes, 0);
+    record
+}
+
+/// The head of a message of so many bytes that has no checksum, and so counts as damaged.
+pub(crate) fn damaged_message(bytes: usize) -> Vec<u8> {
+    head(MESSAGE, b"", bytes).to_vec()
 }
 
 /// If `bytes` are one such record for `offset`, lets `fill` replace its zeros. A stream cipher must
@@ -220,6 +231,11 @@ pub(crate) fn has_kind(record: &[u8]) -> bool {
 /// Whether a record, which may be damaged, is of a kind that is not about a state.
 pub(crate) fn is_without_state(record: &[u8]) -> bool {
     matches!(record.get(8), Some(&(MESSAGE | REMOVED | COMMIT | ERASED)))
+}
+
+/// Whether a record, which may be damaged, removes messages.
+pub(crate) fn is_removal(record: &[u8]) -> bool {
+    record.get(8) == Some(&REMOVED)
 }
 
 /// Whether a record, which may be damaged, is a message or has taken the place of one.

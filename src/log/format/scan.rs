@@ -6,7 +6,7 @@
 //!
 //! A batch was durable if a later batch began, or if the next segment did. Commit records and heads
 //! say so. For the very last batch of a log, only the end mark of a clean stop does (`end.rs`).
-//! After a crash, damage there looks like a torn batch.
+//! After a crash, damage there looks like a torn batch, unless it is a single wrong bit.
 //!
 //! A scan holds the file from the last batch on, as far as it is read. Only a batch that is not
 //! whole makes it ask for all the rest.
@@ -15,6 +15,9 @@ use crate::format::head::HEAD_BYTES;
 use crate::format::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
 use memchr::memmem;
 use std::ops::Range;
+
+/// A disk writes so many bytes whole or not at all.
+const SECTOR_BYTES: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct Scan {
@@ -189,6 +192,7 @@ impl Scan {
         }
         self.checked = 0;
         // The batch is not whole.
+        let flipped = self.with_wrong_bit(at);
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
             from = end;
@@ -197,9 +201,14 @@ impl Scan {
                 return Some(self.salvage(later));
             }
             let was_durable = self.is_followed || end <= self.known || self.has_batch_from(end);
-            if later == start && was_durable {
+            if later == start && (was_durable || flipped.is_some()) {
                 return Some(self.salvage(end));
             }
+        }
+        if let Some(record) = flipped
+            && matches!(record::parse(&record), Some(Record::Commit(it)) if it.start as usize == start)
+        {
+            return Some(self.salvage(at + record.len()));
         }
         let end = match self.is_followed {
             // Space that was reserved and not used is zero.
@@ -209,6 +218,23 @@ impl Scan {
             _ => self.known,
         };
         (start < end).then(|| self.salvage(end))
+    }
+
+    /// The record at `at` as it was written, if one of its bits is wrong. A torn write leaves a
+    /// zero where a sector or its rest is missing, so a byte that is zero now is no such sign.
+    fn with_wrong_bit(&self, at: usize) -> Option<Vec<u8>> {
+        let bytes = self.get(at..self.read_end())?;
+        let written = record::mended(bytes, self.salt, length(at))?;
+        let wrong = written
+            .iter()
+            .zip(bytes)
+            .position(|(one, other)| one != other);
+        let is_cut = |wrong: usize| {
+            let sector_end = (at + wrong + 1).next_multiple_of(SECTOR_BYTES) - at;
+            let rest = &bytes[wrong..sector_end.min(written.len())];
+            rest.iter().all(|byte| *byte == 0)
+        };
+        (!wrong.is_some_and(is_cut)).then_some(written)
     }
 
     /// Whether a valid batch begins at `start` or later.

@@ -271,7 +271,7 @@ impl Log {
         {
             return;
         }
-        let first = self.messages.state().first;
+        let first = self.first_kept();
         let Some(files) = &mut self.files else {
             return;
         };

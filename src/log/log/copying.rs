@@ -36,11 +36,15 @@ impl Log {
                 return Copied::All;
             };
             *from = sequence;
+            if self.files().is_damaged(sequence) {
+                return Copied::Damaged;
+            }
             match self.get(sequence) {
                 Lookup::Ready(stored) => match Change::of(&stored) {
                     Some(change) => change.write(out),
                     None => return Copied::Damaged,
                 },
+
                 Lookup::Reading => return Copied::Reading,
                 Lookup::Damaged => return Copied::Damaged,
                 Lookup::Gone => {}

@@ -23,6 +23,7 @@ pub(crate) mod copying;
 pub(crate) mod cursor;
 pub(crate) mod dropping;
 mod removing;
+mod repairing;
 mod replicating;
 pub(crate) mod rest;
 mod retiring;

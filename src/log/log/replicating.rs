@@ -3,13 +3,18 @@
 
 use super::Log;
 use crate::format::changes::Change;
-use crate::replication::{Applied, Replication};
+use crate::replication::{Applied, MARK_STATE, Replication};
 use crate::{NewMessage, Sequence};
+use trunkline_base::codec::Take;
 
 impl Log {
     /// Makes the log a replica that follows. `stored` is what its files say, if anything.
     pub fn replicate(&mut self, applied: Applied, stored: Option<Applied>) {
-        let own = Replication::new(self.replication.take(), applied, stored, self.changes);
+        let mut own = Replication::new(self.replication.take(), applied, stored, self.changes);
+        let mark = self.states().get(MARK_STATE);
+        if let Some([.., scrubbed_at]) = mark.and_then(|it| (&it.value[..]).numbers::<4>()) {
+            own.scrubbed_at = own.scrubbed_at.max(scrubbed_at);
+        }
         self.changes += u64::from(stored != Some(applied));
         self.replication = Some(Box::new(own));
     }
@@ -73,6 +78,20 @@ impl Log {
         let own = self.replication.as_ref().expect("it is a replica");
         self.changes += u64::from(own.has_unsubmitted());
         self.flush();
+    }
+
+    /// When the last complete pass of the scrub began, in seconds since 1970. 0 if none has.
+    pub fn scrubbed_at(&self) -> u64 {
+        self.replication().map_or(0, |own| own.scrubbed_at)
+    }
+
+    /// Sets that time. The next commit batch stores it.
+    pub fn set_scrubbed_at(&mut self, seconds: u64) {
+        self.replication
+            .as_mut()
+            .expect("it is a replica")
+            .scrubbed_at = seconds;
+        self.changes += 1;
     }
 
     /// What is said from now on waits until the group has confirmed that this log still leads.

@@ -21,7 +21,11 @@ impl Log {
         else {
             return;
         };
-        let (durable, first) = (files.writer.durable(), self.messages.state().first);
+        if self.keeps_holes() {
+            return;
+        }
+        let durable = self.files.as_ref().map_or(0, |it| it.writer.durable());
+        let first = self.messages.state().first;
         let mut removed = Vec::new();
         for (number, due) in emptied {
             let segments = &self.messages.segments;

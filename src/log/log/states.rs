@@ -46,6 +46,11 @@ impl Log {
         if let Some(files) = &mut self.files {
             files.states.note(record, number);
             files.checkpoints.note_state(record);
+            if let Some(report) = &mut files.report
+                && let Record::PutState { name, .. } | Record::RemoveState { name } = record
+            {
+                report.doubts.remove(*name);
+            }
         }
     }
 

@@ -278,6 +278,11 @@ impl Content {
         }
     }
 
+    /// Forgets the piece that has this offset, and returns where it begins.
+    pub(crate) fn drop_piece(&mut self, offset: u32) -> Option<u32> {
+        Some(self.pieces.remove(self.piece_at(offset)?).start)
+    }
+
     /// Adds a piece that was read. None of it may be in memory.
     pub(crate) fn insert(&mut self, start: u32, bytes: Bytes, origin: Origin) {
         let index = self.pieces.partition_point(|piece| piece.start < start);

@@ -12,6 +12,7 @@
 //! | `torn_erasures.rs` | tells an erasure that a power cut has torn from damage |
 //! | `salvage.rs` | finds the intact records of files that an opening has given up |
 
+mod holes;
 pub(crate) mod opening;
 pub(crate) mod salvage;
 mod suspect_states;

@@ -23,6 +23,17 @@ pub(crate) struct SuspectStates {
     pub(crate) gaps: Vec<FileOffset>,
 }
 
+/// The gravest record that damaged bytes may have been.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Casualty {
+    /// Messages and commits.
+    Messages,
+    /// The record of a state that can be named.
+    State,
+    /// A removal, or anything.
+    Unknown,
+}
+
 impl SuspectStates {
     /// Notes a good record.
     pub(crate) fn note(&mut self, record: &Record<'_>, place: FileOffset) {
@@ -54,12 +65,19 @@ impl SuspectStates {
     }
 
     /// Notes damaged bytes that begin where a record should.
-    pub(crate) fn note_damage(&mut self, mut bytes: &[u8], salt: Salt, place: FileOffset) {
+    pub(crate) fn note_damage(
+        &mut self,
+        mut bytes: &[u8],
+        salt: Salt,
+        place: FileOffset,
+    ) -> Casualty {
         let (file, mut offset) = place;
+        let mut casualty = Casualty::Messages;
         while !bytes.is_empty() {
             let mended = record::mended(bytes, salt, offset);
             let Some(found) = mended.as_deref().or_else(|| record::first(bytes)) else {
-                return self.gaps.push(place);
+                self.gaps.push(place);
+                return Casualty::Unknown;
             };
             if !record::is_without_state(found) {
                 let name = record::parse(found).and_then(|record| record.state_name());
@@ -68,12 +86,17 @@ impl SuspectStates {
                     self.hit.insert(name.into(), FileNumber(file));
                 }
                 if mended.is_none() {
-                    return self.gaps.push(place);
+                    self.gaps.push(place);
+                    return Casualty::Unknown;
                 }
+                casualty = casualty.max(Casualty::State);
+            } else if record::is_removal(found) {
+                casualty = Casualty::Unknown;
             }
             bytes = bytes.get(found.len()..).unwrap_or_default();
             offset += length(found.len());
         }
+        casualty
     }
 
     /// The states that have lost a record, each with a file that tells so.

@@ -22,6 +22,7 @@ use trunkline_jetstream::api::{
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
 use trunkline_jetstream::host::StreamTotals;
 use trunkline_jetstream::json;
+use trunkline_log::{Loss, Losses};
 use trunkline_protocols::events::server_hash;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -486,6 +487,39 @@ struct StreamDetail {
     /// By the name of the consumer. That of the stream itself has an empty name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     troubles: BTreeMap<String, Trouble>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    losses: Option<LossesDetail>,
+}
+
+/// The list of a stream's losses.
+#[derive(Debug, Serialize)]
+struct LossesDetail {
+    /// Of all losses, also of those for which the list has no room any more.
+    sequences: u64,
+    list: Vec<LossDetail>,
+}
+
+#[derive(Debug, Serialize)]
+struct LossDetail {
+    cause: &'static str,
+    first_seq: u64,
+    last_seq: u64,
+    found_at: json::Time,
+}
+
+impl LossesDetail {
+    fn new(losses: &Losses) -> Option<LossesDetail> {
+        let detail = |loss: &Loss| LossDetail {
+            cause: loss.cause.name(),
+            first_seq: *loss.sequences.start(),
+            last_seq: *loss.sequences.end(),
+            found_at: json::Time::since_epoch(loss.found_at),
+        };
+        (losses.count() > 0).then(|| LossesDetail {
+            sequences: losses.count(),
+            list: losses.all().iter().map(detail).collect(),
+        })
+    }
 }
 
 /// Empty outside a cluster. A stream with one replica has no group, but nats-server shows a name,
@@ -549,6 +583,7 @@ impl StreamDetail {
             stream_raft_group: group,
             consumer_raft_groups,
             troubles,
+            losses: LossesDetail::new(&stream.state.losses),
             cluster,
             config: wanted.config.then_some(stream.config),
             state: stream.state,

@@ -196,6 +196,9 @@ fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
         };
         all.push(trouble.of(&left.account, &left.stream, ""));
     }
+    for wait in &catalog.waits {
+        all.push(Trouble::critical("stream_waits", &wait.why).of(&wait.account, &wait.stream, ""));
+    }
     for (account, stream) in &catalog.forked {
         let text = format!(
             "has lost changes that only its replica on {own} had. That replica is replaced, and \

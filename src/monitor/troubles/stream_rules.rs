@@ -12,6 +12,7 @@ use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
 use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::json::Time;
+use trunkline_log::{Loss, LossCause};
 
 /// From here on, the next message hardly fits.
 const FULL_PERCENT: u64 = 99;
@@ -90,15 +91,26 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
 }
 
 fn lost(info: &StreamInfo) -> Option<Trouble> {
-    let lost = info.state.lost.as_ref()?;
-    let cause = match lost.bytes {
-        0 => "files were missing, or a power cut came before their flush",
-        _ => "its files were damaged",
+    let (lost, all) = (info.state.lost.as_ref()?, info.state.losses.all());
+    let wall = info.time.nanos().try_into().unwrap_or(0);
+    // Damaged files stay a trouble until they are repaired or gone.
+    let is_shown =
+        |it: &&Loss| it.is_recent(wall) || lost.bytes > 0 && it.cause == LossCause::Damage;
+    let newest = all.iter().rfind(is_shown)?;
+    let cause = match newest.cause {
+        LossCause::PowerCut => "a power cut came before their flush",
+        LossCause::Damage if lost.bytes > 0 => "its files were damaged",
+        LossCause::Damage => "its files were damaged or missing",
+        LossCause::LostMajority => "a majority of its replicas could not vouch for their logs",
+        LossCause::Fork => "a replica had another history",
     };
-    let text = format!(
-        "reports lost messages, the first at {}: {cause}",
-        lost.msgs.first()?
-    );
+    let first = all
+        .iter()
+        .filter(is_shown)
+        .filter(|it| it.cause == newest.cause)
+        .map(|it| it.sequences.start())
+        .min()?;
+    let text = format!("reports lost messages, the first at {first}: {cause}");
     Some(Trouble::critical("messages_lost", text))
 }
 

@@ -5,7 +5,7 @@
 
 use super::Replay;
 use crate::format::{Key, Record};
-use crate::raft_update::{Entry, Member, State};
+use crate::raft_update::{Entry, Member, State, Suspicion};
 use std::collections::BTreeMap;
 
 /// The run, the stamp and the batch of a record. Equal stamps are in the same WAL.
@@ -26,6 +26,8 @@ pub(super) struct MissingBatches {
     pub(super) before: u64,
     /// No missing record is later.
     pub(super) run_and_stamp: (u64, u64),
+    /// It is the last batch, and may never have been durable.
+    pub(super) is_torn: bool,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +64,7 @@ impl<'a> Histories<'a> {
                 wal: 0,
                 before: u64::MAX,
                 run_and_stamp: (0, u64::MAX),
+                is_torn: false,
             };
             return self.all.entry(stream).or_default().hits.push(hit);
         };
@@ -118,21 +121,38 @@ impl<'a> Histories<'a> {
         }
     }
 
-    pub(super) fn finish(self, replay: &mut Replay) {
+    /// Returns the members whose newest state may be missing.
+    pub(super) fn finish(self, replay: &mut Replay) -> Vec<u64> {
         replay.has_members = !self.all.is_empty();
+        let mut open_ended = Vec::new();
         for (stream, mut history) in self.all {
-            let mut hits = history.hits.iter().chain(&self.hits);
-            if hits.any(|hit| !history.has_later(hit)) {
-                replay.lost.insert(stream);
-            } else if let Some((state, last)) = history.newest.take().and_then(|it| it.state) {
-                match history.entries_of(&state, last) {
-                    Some(entries) => drop(replay.members.insert(stream, Member { state, entries })),
-                    None => drop(replay.lost.insert(stream)),
-                }
+            let hits = history.hits.iter().chain(&self.hits);
+            let hits: Vec<_> = hits.filter(|hit| !history.has_later(hit)).collect();
+            let is_torn = hits.iter().any(|hit| hit.is_torn);
+            let is_open_ended = hits.iter().any(|hit| !hit.is_torn);
+            replay.lost.extend(is_open_ended.then_some(stream));
+            let Some((mut state, last)) = history.newest.take().and_then(|it| it.state) else {
+                continue;
+            };
+            if is_torn {
+                state.suspicion = state.suspicion.max(Suspicion::Torn);
+            }
+            let entries = history.entries_of(&state, last);
+            let has_holes = |all: &Vec<Entry>| all.iter().any(|it| it.data == Entry::HOLE);
+            replay
+                .lost
+                .extend(entries.as_ref().is_none_or(has_holes).then_some(stream));
+            if let Some(entries) = entries {
+                replay.members.insert(stream, Member { state, entries });
+                open_ended.extend(is_open_ended.then_some(stream));
             }
         }
+        open_ended
     }
 }
+
+/// A member of which more entries are missing is given up. No WAL has ever had so many.
+const HOLES_MAX: usize = 1 << 20;
 
 impl History<'_> {
     /// Whether it has a state that is newer than any that may be missing.
@@ -143,7 +163,7 @@ impl History<'_> {
             || self.newest.as_ref().is_some_and(is_later)
     }
 
-    /// Walks from the last entry back to the base. `None` if one is missing.
+    /// Walks from the last entry back to the base. `None` if the entries do not lead there.
     fn entries_of(&mut self, state: &State, last: (u64, u64)) -> Option<Vec<Entry>> {
         self.entries.sort_by_key(|(order, _)| *order);
         let mut known = BTreeMap::new();
@@ -157,12 +177,29 @@ impl History<'_> {
                 before = term;
             }
         }
-        let (mut at, mut entries) = (last, Vec::new());
+        let mut at = last;
+        let mut entries = Vec::new();
+        let mut holes = 0;
         while at.0 > state.base.0 {
-            let (before, data) = known.get(&at)?;
-            let (term, data) = (at.1, bytes::Bytes::copy_from_slice(data));
-            entries.push(Entry { term, data });
-            at = (at.0 - 1, *before);
+            let (index, term) = at;
+            if let Some((before, data)) = known.get(&at) {
+                let data = bytes::Bytes::copy_from_slice(data);
+                entries.push(Entry { term, data });
+                at = (index - 1, *before);
+                continue;
+            }
+            holes += 1;
+            if holes > HOLES_MAX {
+                return None;
+            }
+            entries.push(Entry::hole(term));
+            // The entry before a hole is the newest one that can stand there.
+            let before = known.range((index - 1, 0)..=(index - 1, term)).next_back();
+            at = match before {
+                _ if index - 1 == state.base.0 => state.base,
+                Some((before, _)) => *before,
+                None => (index - 1, term),
+            };
         }
         entries.reverse();
         (at == state.base).then_some(entries)

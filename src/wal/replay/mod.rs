@@ -1,18 +1,20 @@
 //! Finds out what the WALs of earlier runs say. *At the start, and in the store's commands.*
 //!
-//! The newest valid batch of a WAL says which earlier ones are needed. A batch behind it is a write
-//! that was not finished. A missing one before it is damage, and the next batch names its streams.
+//! The newest valid batch of a WAL says which earlier ones are needed. A missing one before it is
+//! damage, and the next batch names its streams. `ending` judges what may have followed it.
 
 mod early_log;
+mod ending;
 mod members;
 mod stream_extents;
 
 use crate::file_name::FileName;
-use crate::format::{Found, Key, Record};
+use crate::format::{BLANK_FILE_HEAD, EndBlock, Found, Key, Record, number_at};
 use crate::outputs::BLOCK;
-use crate::raft_update::Member;
+use crate::raft_update::{Entry, Member, Suspicion};
 use crate::settings::Cipher;
 use early_log::EarlyFiles;
+use ending::Ending;
 use members::{Histories, MissingBatches};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,6 +40,10 @@ pub struct Reader {
 struct Read {
     files: Vec<File>,
     batches: BTreeMap<u64, Found>,
+    /// The end block with the highest number.
+    end_block: Option<EndBlock>,
+    /// The highest number in the head of an invalid batch, or 0.
+    begun: u64,
     /// It is known to have had a durable batch.
     is_expected: bool,
     early: EarlyFiles,
@@ -47,6 +53,8 @@ struct Read {
 struct File {
     name: FileName,
     is_whole: bool,
+    /// It begins as each file does that has a batch, or is blank.
+    has_head: bool,
     /// The highest number of its batches, or 0.
     newest: u64,
 }
@@ -64,7 +72,8 @@ pub struct Replay {
     /// The members by their streams. Each has [`crate::Receipt::FOUND`]. Take out those whose
     /// streams are gone before [`Replay::inheritance`].
     pub members: BTreeMap<u64, Member>,
-    /// Streams whose members may have lost a vote or an entry. They are not among `members`.
+    /// Streams whose members may have lost a vote or an entry. If anything is left of such a
+    /// member, it is among `members`, with [holes](Entry::HOLE).
     pub lost: BTreeSet<u64>,
     /// Streams that may have lost commit batches with the page cache. Members have that in their
     /// states.
@@ -152,9 +161,15 @@ impl Reader {
         }
         let (mut at, mut newest) = (0, 0);
         let is_whole = bytes.len() as u64 >= name.bytes();
+        let has_head = name.kib == 0 || bytes.starts_with(&BLANK_FILE_HEAD);
         let bytes = if name.kib == 0 { &[] } else { bytes };
         while at < bytes.len() {
             let Some(mut found) = Found::at(&bytes[at..], name.wal) else {
+                let end_blocks = [read.end_block.take(), EndBlock::at(&bytes[at..], name.wal)];
+                read.end_block = end_blocks.into_iter().flatten().max_by_key(|it| it.number);
+                read.begun = read
+                    .begun
+                    .max(number_at(&bytes[at..], name.wal).unwrap_or(0));
                 at += BLOCK;
                 continue;
             };
@@ -168,6 +183,7 @@ impl Reader {
         read.files.push(File {
             name,
             is_whole,
+            has_head,
             newest,
         });
         Ok(())
@@ -207,9 +223,10 @@ impl Reader {
                 continue;
             }
             let mut segments = Segments::default();
-            let damage = read.replay((run, wal), &mut histories, &mut segments);
-            // To vacate a file of a damaged WAL could hide the damage from the next start.
-            if damage.is_empty() {
+            let ending = read.ending(self.page_cache);
+            let damage = read.replay((run, wal), ending, &mut histories, &mut segments);
+            // To vacate a file of such a WAL could hide the damage from the next start.
+            if damage.is_empty() && matches!(ending, Ending::Whole) {
                 let oldest = read
                     .batches
                     .values()
@@ -226,13 +243,26 @@ impl Reader {
             }
         }
         replay.spare.retain(|name| name.kib > 0);
-        histories.finish(&mut replay);
+        let open_ended = histories.finish(&mut replay);
         for (_, read) in runs().filter(|(run, _)| *run >= first_run) {
             read.early.extend(&mut replay.members);
             for stream in read.early.suspects(self.page_cache) {
                 if let Some(member) = replay.members.get_mut(stream) {
-                    member.state.is_suspect = true;
+                    member.state.suspicion = Suspicion::Unflushed;
                 }
+            }
+        }
+        for stream in open_ended {
+            let member = replay
+                .members
+                .get_mut(&stream)
+                .expect("it was put together");
+            if member
+                .entries
+                .last()
+                .is_none_or(|it| it.data != Entry::HOLE)
+            {
+                member.entries.push(Entry::hole(member.last().1));
             }
         }
         replay
@@ -244,19 +274,18 @@ impl Read {
     fn replay<'a>(
         &'a self,
         (run, wal): (u64, u64),
+        ending: Ending<'_>,
         histories: &mut Histories<'a>,
         segments: &mut Segments<'a>,
     ) -> Vec<Damage> {
+        let missing = |before, stamp, is_torn| MissingBatches {
+            wal,
+            before,
+            run_and_stamp: (run, stamp),
+            is_torn,
+        };
         let hit = |histories: &mut Histories<'a>, before, stamp, keys: Option<&[Key]>| {
-            let run_and_stamp = (run, stamp);
-            histories.hit(
-                MissingBatches {
-                    wal,
-                    before,
-                    run_and_stamp,
-                },
-                keys,
-            );
+            histories.hit(missing(before, stamp, false), keys);
             let streams = keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
             let has_streams = streams.as_ref().is_none_or(|streams| !streams.is_empty());
             let continued = BTreeSet::new();
@@ -307,23 +336,23 @@ impl Read {
                 segments.add(stream, record);
             }
         }
-        if expected <= newest.number
-            || self.early.has_damaged_marks
-            || !self.has_all_ends(newest.number, newest.spares)
-        {
-            damage.extend(hit(histories, u64::MAX, u64::MAX, None));
+        let ending = match expected <= newest.number || self.early.has_damaged_marks {
+            true => Ending::Damaged(None),
+            false => ending,
+        };
+        let stamp = |last: Option<&EndBlock>| last.map_or(u64::MAX, |it| it.stamp);
+        match ending {
+            Ending::Whole => {}
+            Ending::Torn(last) => {
+                let keys = last.map(|it| &it.keys[..]);
+                histories.hit(missing(u64::MAX, stamp(last), true), keys);
+            }
+            Ending::Damaged(last) => {
+                let keys = last.map(|it| &it.keys[..]);
+                damage.extend(hit(histories, u64::MAX, stamp(last), keys));
+            }
         }
         damage
-    }
-
-    /// Whether all files are whole that could have a batch behind the newest one.
-    fn has_all_ends(&self, newest: u64, spares: u64) -> bool {
-        let whole = self.files.iter().filter(|file| file.is_whole);
-        let slots = whole.fold(0, |slots, file| {
-            slots | 1_u64.wrapping_shl(file.name.slot.into())
-        });
-        let is_cut = |file: &File| file.newest == newest && !file.is_whole;
-        spares & !slots == 0 && !self.files.iter().any(is_cut)
     }
 }
 

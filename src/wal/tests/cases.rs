@@ -180,7 +180,7 @@ fn a_full_disk_gives_a_short_file_when_it_has_no_room_for_a_long_one() {
     world.disk.bytes_max = Some(64 << 10);
     // Such entries ask for a second file of 64 KiB, and the third one does not fit into the first.
     for count in 0..3 {
-        world.append(0, 9000);
+        world.append(0, 6000);
         world.wait(2 * SECOND);
         assert!(world.voters[&0].is_idle(), "{count}");
     }

@@ -3,6 +3,7 @@
 use super::owners::Doing;
 use super::world::{PLAIN, World};
 use crate::BLOCK;
+use crate::Suspicion;
 use crate::format::Found;
 use std::time::Duration;
 use trunkline_log::testing::seeds;
@@ -171,6 +172,40 @@ fn damage_of_a_block_loses_only_the_members_in_its_batch() {
         }
     }
     assert!(losses > 0);
+}
+
+#[test]
+fn damage_to_the_last_write_is_never_taken_for_a_whole_log() {
+    let mut hit = 0;
+    for seed in seeds(20) {
+        let mut world = world(seed);
+        (0..300).for_each(|_| step(&mut world));
+        world.settle();
+        world.append(0, 5000);
+        world.settle();
+        for (name, bytes) in world.disk.files.clone() {
+            for at in (0..bytes.len()).step_by(BLOCK) {
+                let mut disk = world.crashed();
+                disk.files.get_mut(&name).unwrap()[at..][..BLOCK].fill(0);
+                let mut replay = world.replay(&disk);
+                let suspects = replay
+                    .members
+                    .iter()
+                    .filter(|it| it.1.state.suspicion != Suspicion::None);
+                let suspects: Vec<u64> = suspects.map(|(stream, _)| *stream).collect();
+                // After a power cut, a member is a suspect even if it is not a lost one.
+                hit += suspects.len();
+                replay.lost.extend(suspects);
+                let absent = world
+                    .voters
+                    .keys()
+                    .filter(|it| !replay.members.contains_key(it));
+                replay.lost.extend(absent.copied().collect::<Vec<u64>>());
+                world.check_members(&replay);
+            }
+        }
+    }
+    assert!(hit > 0);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::owners::{Doing, Stream, Voter, noise, tickets, write_at};
 use crate::testing::{Disk, Done, Job, WeakCipher};
 use crate::{
     Chore, Cipher, Deferral, Inheritance, Member, News, Note, Output, Receipt, Replay, Settings,
-    Update, Wal, eligible,
+    Suspicion, Update, Wal, eligible,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -98,13 +98,16 @@ impl World {
         let mut disk = Disk::default();
         (disk.files, disk.marker) = (self.disk.files.clone(), self.disk.marker);
         disk.bytes_max = self.disk.bytes_max;
+        let has_power = self.below(2) == 0;
         for (_, task) in &self.tasks {
-            if let Task::Job(job) = task {
-                disk.tear(job, &mut self.rng);
+            match task {
+                Task::Job(job) if has_power => disk.interrupt(job, &mut self.rng),
+                Task::Job(job) => disk.tear(job, &mut self.rng),
+                _ => {}
             }
         }
         disk.power_cuts = self.disk.power_cuts;
-        if self.writes_early && self.below(2) == 0 {
+        if !has_power {
             disk.drop_page_cache(&mut self.rng);
         }
         disk
@@ -117,7 +120,11 @@ impl World {
     /// Each member is lost, or as it may be.
     pub(super) fn check_members(&self, replay: &Replay) {
         for (stream, voter) in self.voters.iter().filter(|it| !replay.lost.contains(it.0)) {
-            let found = replay.members.get(stream);
+            let mut found = replay.members.get(stream).cloned();
+            let suspicion = found
+                .as_mut()
+                .map(|it| std::mem::take(&mut it.state.suspicion));
+            let found = found.as_ref();
             let is_it = |member: &Option<Member>| match (member, found) {
                 // The early log has entries, and no later base.
                 (Some(it), Some(found)) if self.writes_early => {
@@ -127,7 +134,7 @@ impl World {
                 _ => member.as_ref() == found,
             };
             let is_suspect =
-                replay.suspect.contains(stream) && found.is_some_and(|it| it.state.is_suspect);
+                replay.suspect.contains(stream) && suspicion == Some(Suspicion::Unflushed);
             let newest = voter.possible.iter().rfind(|(_, it)| is_it(it));
             let is_possible =
                 newest.is_some_and(|(number, _)| is_suspect || *number >= voter.written);

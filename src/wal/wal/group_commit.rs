@@ -255,7 +255,7 @@ impl<O: Copy + Ord> Wal<O> {
             false => self.ring.spares_with(oldest),
         };
         let must_supersede = supersedes != self.durable.supersedes;
-        // The next batch names the keys of the last one, which tells its damage from a torn end.
+        // A further batch proves that the last one was durable, also after a power cut.
         let is_wanted = must_supersede || is_idle && !self.keys.is_empty();
         let is_due = match room {
             None => false,
@@ -274,8 +274,8 @@ impl<O: Copy + Ord> Wal<O> {
             }
             return;
         }
-        let mut batch = batch.unwrap_or_else(|| self.begin_batch(number, 0));
-        self.keys = std::mem::take(&mut batch.keys);
+        let batch = batch.unwrap_or_else(|| self.begin_batch(number, 0));
+        self.keys.clone_from(&batch.keys);
         assert!(
             (self.durable.oldest..=number).contains(&oldest),
             "a batch needs no retired one"
@@ -286,9 +286,9 @@ impl<O: Copy + Ord> Wal<O> {
             spares,
             stamp: self.members.clock,
             supersedes,
+            has_end_block: true,
         };
-        let cipher = self.settings.cipher.as_deref();
-        let (buffer, start) = batch.finish(self.settings.id, head, cipher);
+        let (buffer, start) = batch.finish(head, &self.settings);
         let (file, offset) = self.ring.place((buffer.len() - start) as u64, spares);
         self.outputs.push(Output::Write(Write {
             file,

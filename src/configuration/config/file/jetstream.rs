@@ -81,6 +81,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "unique_tag" => settings.unique_tag = part.text().trim().to_lowercase(),
             "peer_timeout" => settings.peer_timeout = silence(reader, &part),
             "unreachable_timeout" => settings.unreachable_timeout = silence(reader, &part),
+            "on_lost_majority" => settings.continues_without_majority = continues(reader, &part),
             "encryption_key" => {
                 settings.keys.key = secret(&part);
                 settings.has_empty_key = settings.keys.key.is_none();
@@ -247,6 +248,17 @@ fn durability<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durabili
         reader.fault(field.position(), reason);
     }
     durability
+}
+
+/// Whether `on_lost_majority` says `continue`.
+fn continues<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
+    let policy = field.text().to_lowercase();
+    if !["wait", "continue"].contains(&&*policy) {
+        let shown = shown(field.text());
+        let reason = format!("Unknown value of on_lost_majority: {shown}: use wait or continue");
+        reader.fault(field.position(), reason);
+    }
+    policy == "continue"
 }
 
 fn sync_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> SyncInterval {

@@ -381,6 +381,8 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream.unreachable_timeout"], SECONDS,
         "In a cluster: another server counts as down when its machine has acknowledged no packet for so long; at least 1s").default("1s")
         .seconds(SILENCE),
+    part(JETSTREAM, &["jetstream.on_lost_majority"], TEXT,
+        "In a cluster, when most servers have come back without their data: `wait` for an operator, or `continue` from the best copy that is left, and report the loss. Give all servers the same value").default("wait"),
     part(JETSTREAM, &["jetstream.consistent_reads"], SWITCH,
         "Whether direct gets are consistent, unless their account or the metadata of their stream says otherwise. Give all servers of a cluster the same value").default("false"),
     part(JETSTREAM, &["jetstream.strict"], SWITCH, "Whether requests with unknown fields are refused").default("true").refused(),

@@ -132,6 +132,14 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             lines.push(format!("Reloaded: JetStream {name} = {size}"));
         }
     }
+    if old.continues_without_majority != new.continues_without_majority {
+        let policy = if new.continues_without_majority {
+            "continue"
+        } else {
+            "wait"
+        };
+        lines.push(format!("Reloaded: JetStream on_lost_majority = {policy}"));
+    }
     for (name, old, new) in [
         ("peer_timeout", old.peer_timeout, new.peer_timeout),
         (

@@ -1,7 +1,8 @@
 //! The pure decisions of the catalog, as tables: placement, restarts of groups, and assignments.
 
 use super::placement::{Candidate, Rules, choose};
-use super::restart::{Step, Verdict, judge, without_absent};
+use super::restart::{Situation, Verdict, Wait};
+use crate::cluster::LostEnd;
 use crate::cluster::messages::{LeaderReport, ReplicaStatus};
 use crate::cluster::{Assignment, Phase};
 use crate::config::{Placement, Storage, StreamConfig};
@@ -214,7 +215,7 @@ fn whole(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
 /// Its stream is damaged, and its Raft log is not.
 fn damaged(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let (peer, mut standing) = whole(server, last);
-    standing.is_whole = false;
+    (standing.is_whole, standing.reach) = (false, Some(last));
     (peer, standing)
 }
 
@@ -227,51 +228,151 @@ fn wiped(server: u64) -> (Peer, ReplicaStatus) {
     (Peer(server), standing)
 }
 
+type Heard = [(Peer, ReplicaStatus)];
+
+/// With the default policy, just after the absent servers have gone for good.
+fn judge(stream: &Assignment, heard: &Heard) -> Verdict {
+    judge_with(stream, heard, |_| {})
+}
+
+fn judge_with(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -> Verdict {
+    let mut situation = Situation {
+        stream,
+        heard: &heard.iter().cloned().collect(),
+        may_return: &|_| false,
+        is_overdue: false,
+        continues_without_majority: false,
+    };
+    change(&mut situation);
+    situation.judge()
+}
+
+fn found(server: u64, group: u64, loss: Option<LostEnd>) -> Verdict {
+    let founder = Peer(server);
+    Verdict::Found {
+        founder,
+        group,
+        loss,
+    }
+}
+
+fn needs_operator(empty: &[u64], absent: &[u64]) -> Verdict {
+    let (empty, absent) = (peers(empty), peers(absent));
+    Verdict::Wait(Wait::Operator { empty, absent })
+}
+
+/// Damage has taken the end of its Raft log.
+fn cut(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
+    let (peer, mut standing) = damaged(server, last);
+    standing.log = None;
+    (peer, standing)
+}
+
+const OLD: (u64, u64) = (2, 9);
+const NEW: (u64, u64) = (3, 7);
+const UNKNOWN: Option<LostEnd> = Some(LostEnd::Unknown);
+
+#[track_caller]
+fn case(wanted: &Verdict, heard: &Heard, change: fn(&mut Assignment)) {
+    let mut stream = ready(&[1, 2, 3]);
+    change(&mut stream);
+    assert_eq!(judge(&stream, heard), *wanted);
+}
+
 #[test]
-fn a_group_begins_anew_only_where_nothing_is_lost() {
-    use Verdict::{Found, NeedsOperator, Wait};
-    #[track_caller]
-    fn case(wanted: Verdict, heard: &[(Peer, ReplicaStatus)], change: fn(&mut Assignment)) {
-        let mut stream = ready(&[1, 2, 3]);
-        change(&mut stream);
-        assert_eq!(judge(&stream, &heard.iter().cloned().collect()), wanted);
-    }
-    let (old, new, from_first) = ((2, 9), (3, 7), Found(Peer(1), 2));
-    case(Wait, &[], |_| {});
-    // A majority can elect, or a server is not heard.
-    case(Wait, &[whole(1, new), whole(2, old), wiped(3)], |_| {});
-    case(Wait, &[whole(1, new), damaged(2, old)], |_| {});
-    case(Wait, &[whole(1, new)], |it| it.is_forced = true);
+fn a_group_reports_no_loss_only_where_nothing_is_lost() {
+    let election = Verdict::Wait(Wait::Election);
+    case(&election, &[], |_| {});
+    case(&election, &[whole(1, NEW), whole(2, OLD), wiped(3)], |_| {});
     // Two of three logs are known, so the newer one has all that is committed.
-    for other in [old, new] {
-        let heard = [whole(1, new), damaged(2, other), wiped(3)];
-        case(from_first, &heard, |_| {});
+    for other in [OLD, NEW] {
+        case(
+            &found(1, 2, None),
+            &[whole(1, NEW), damaged(2, other), wiped(3)],
+            |_| {},
+        );
     }
-    let heard = [whole(1, old), damaged(2, new), wiped(3)];
-    case(NeedsOperator, &heard, |_| {});
-    // The two that are wiped may have committed more.
-    let heard = [whole(1, new), wiped(2), wiped(3)];
-    case(NeedsOperator, &heard, |_| {});
-    case(NeedsOperator, &[wiped(1), wiped(2), wiped(3)], |_| {});
-    case(from_first, &heard, |it| it.is_forced = true);
-    case(from_first, &heard, |it| it.config.storage = Storage::Memory);
-    case(from_first, &[whole(1, old)], |it| {
+    case(
+        &found(2, 2, None),
+        &[whole(1, OLD), damaged(2, NEW), wiped(3)],
+        |_| {},
+    );
+    // Its files are older than its Raft log.
+    let mut heard = [whole(1, OLD), damaged(2, NEW), wiped(3)];
+    heard[1].1.reach = None;
+    case(&found(1, 2, UNKNOWN), &heard, |_| {});
+    case(
+        &found(2, 2, UNKNOWN),
+        &[whole(1, OLD), cut(2, NEW), cut(3, OLD)],
+        |_| {},
+    );
+    // The founder of group 2 has crashed before it began.
+    let mut heard = [whole(1, OLD), whole(2, NEW), whole(3, OLD)];
+    case(&found(2, 3, None), &heard, |it| it.group = 2);
+    heard[1].1.can_found = false;
+    case(&found(3, 3, UNKNOWN), &heard, |it| it.group = 2);
+    heard.iter_mut().for_each(|(_, it)| it.can_found = false);
+    case(&Verdict::Wait(Wait::Files), &heard, |it| it.group = 2);
+}
+
+#[test]
+fn a_sole_voter_goes_on_and_reports_what_it_may_lack() {
+    let alone = |it: &mut Assignment| {
+        *it = ready(&[1]);
+        (it.group, it.committed) = (1, 3);
+    };
+    for (mut only, loss) in [
+        (damaged(1, NEW), None),
+        (cut(1, NEW), UNKNOWN),
+        (wiped(1), UNKNOWN),
+    ] {
+        only.1.members.0.truncate(1);
+        case(&found(1, 2, loss), &[only], alone);
+    }
+}
+
+#[test]
+fn an_empty_majority_waits_for_an_operator_or_a_policy() {
+    let heard = [whole(1, NEW), wiped(2), wiped(3)];
+    case(&needs_operator(&[2, 3], &[]), &heard, |_| {});
+    case(
+        &needs_operator(&[1, 2, 3], &[]),
+        &[wiped(1), wiped(2), wiped(3)],
+        |_| {},
+    );
+    case(&needs_operator(&[2], &[3]), &heard[..2], |_| {});
+    case(&found(1, 2, UNKNOWN), &heard, |it| it.is_forced = true);
+    case(&found(1, 2, UNKNOWN), &heard, |it| {
+        it.config.storage = Storage::Memory
+    });
+    case(&Verdict::Close, &[whole(1, OLD)], |it| {
         (it.is_forced, it.wanted) = (true, peers(&[1]));
     });
-    // The founder of group 2 has crashed before it began.
-    let mut heard = [whole(1, old), whole(2, new), whole(3, old)];
-    case(Found(Peer(2), 3), &heard, |it| it.group = 2);
-    heard[1].1.can_found = false;
-    case(NeedsOperator, &heard, |it| it.group = 2);
-    heard.iter_mut().for_each(|(_, it)| it.can_found = false);
-    case(Wait, &heard, |it| it.group = 2);
-    // A sole voter goes on with what is left, as a single server does.
-    let mut only = damaged(1, new);
-    only.1.members.0.truncate(1);
-    case(from_first, &[only], |it| {
-        *it = ready(&[1]);
-        it.group = 1;
+    case(&found(1, 3, UNKNOWN), &[whole(1, OLD)], |it| {
+        (it.is_forced, it.wanted) = (true, peers(&[1]));
+        (it.group, it.closed_group) = (2, Some(1));
     });
+    let continues =
+        |it: &mut Situation<'_>| (it.continues_without_majority, it.is_overdue) = (true, true);
+    let stream = ready(&[1, 2, 3]);
+    assert_eq!(judge_with(&stream, &heard, continues), found(1, 2, UNKNOWN));
+    // The two others may be running in another part of the network.
+    let minority = Verdict::Wait(Wait::Majority(peers(&[2, 3])));
+    assert_eq!(judge_with(&stream, &heard[..1], continues), minority);
+    case(&minority, &heard[..1], |it| it.is_forced = true);
+}
+
+#[test]
+fn an_absent_replica_is_awaited_until_the_deadline() {
+    let (mut stream, heard) = (ready(&[1, 2, 3]), [whole(1, OLD), cut(2, OLD)]);
+    assert_eq!(
+        judge(&stream, &heard),
+        Verdict::Wait(Wait::Absent(peers(&[3])))
+    );
+    let overdue = |it: &mut Situation<'_>| it.is_overdue = true;
+    assert_eq!(judge_with(&stream, &heard, overdue), Verdict::Close);
+    (stream.group, stream.closed_group) = (2, Some(1));
+    assert_eq!(judge_with(&stream, &heard, overdue), found(1, 3, UNKNOWN));
 }
 
 #[test]
@@ -283,39 +384,50 @@ fn the_server_of_a_stand_in_is_not_awaited() {
         standing.members.0.push(Member::stand_in(Peer(4), 7));
         (peer, standing)
     };
-    let from_first = Verdict::Found(Peer(1), 2);
-    let all = [voter(1), voter(2), voter(3)].into();
-    assert_eq!(judge(&stream, &all), Verdict::Wait);
-    let one_silent = [voter(1), wiped(2)].into();
-    assert_eq!(judge(&stream, &one_silent), Verdict::Wait);
+    let all = [voter(1), voter(2), voter(3)];
+    assert_eq!(judge(&stream, &all), Verdict::Wait(Wait::Election));
+    let one_silent = [voter(1), wiped(2)];
+    assert_eq!(
+        judge(&stream, &one_silent),
+        Verdict::Wait(Wait::Majority(peers(&[3])))
+    );
     // Two of four voters cannot elect.
-    let one_lost = [voter(1), voter(2), wiped(3)].into();
-    assert_eq!(judge(&stream, &one_lost), from_first);
-    let two_lost = [voter(1), wiped(2), wiped(3)].into();
-    assert_eq!(judge(&stream, &two_lost), Verdict::NeedsOperator);
+    assert_eq!(
+        judge(&stream, &[voter(1), voter(2), wiped(3)]),
+        found(1, 2, None)
+    );
+    let two_lost = [voter(1), wiped(2), wiped(3)];
+    assert_eq!(judge(&stream, &two_lost), needs_operator(&[2, 3], &[]));
     stream.config.storage = Storage::Memory;
-    assert_eq!(judge(&stream, &two_lost), from_first);
+    assert_eq!(judge(&stream, &two_lost), found(1, 2, UNKNOWN));
 }
 
 #[test]
 fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
-    /// The servers 1 and 2 vote, and 1 is gone.
+    /// The servers 1 and 2 vote, and 1 is gone. `None`: the stream waits for it.
     #[track_caller]
-    fn case(wanted: Option<Step>, change: fn(&mut Assignment, &mut ReplicaStatus)) {
+    fn case(wanted: Option<Verdict>, change: fn(&mut Assignment, &mut ReplicaStatus)) {
         let (mut stream, (second, mut voter)) = (ready(&[1, 2, 3]), whole(2, (2, 9)));
+        stream.voters = peers(&[1, 2]);
         voter.members.0.truncate(2);
         voter.last_members = Some(voter.members.clone());
         change(&mut stream, &mut voter);
-        let heard = [(second, voter), wiped(3)].into();
-        assert_eq!(without_absent(&stream, &heard, |_| false), wanted);
-        assert_eq!(without_absent(&stream, &heard, |_| true), None);
+        let heard = [(second, voter), wiped(3)];
+        let waits = Verdict::Wait(Wait::Majority(peers(&[1])));
+        assert_eq!(
+            judge_with(&stream, &heard, |it| it.may_return = &|_| true),
+            waits
+        );
+        assert_eq!(judge(&stream, &heard), wanted.unwrap_or(waits));
     }
-    case(Some(Step::Close), |_, _| {});
-    case(Some(Step::Found(Peer(2), 3)), |stream, _| {
+    case(Some(Verdict::Close), |_, _| {});
+    case(Some(found(2, 3, None)), |stream, _| {
         (stream.group, stream.closed_group) = (2, Some(1));
     });
     case(None, |stream, _| stream.wanted = peers(&[1, 2]));
-    case(Some(Step::Close), |stream, _| stream.wanted = peers(&[2]));
+    case(Some(Verdict::Close), |stream, _| {
+        stream.wanted = peers(&[2])
+    });
     // Its log may lack what is committed.
     case(None, |_, voter| voter.is_whole = false);
     case(None, |stream, _| stream.committed = 10);

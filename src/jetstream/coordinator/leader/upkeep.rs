@@ -10,12 +10,13 @@ use super::round::{CHANGES_A_ROUND, RoundContext};
 use super::statuses::ReplicaStatuses;
 use super::{adoption, servers};
 use crate::cluster::messages::StatusUpdate;
+use crate::cluster::report::WaitReport;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::catalog::Draft;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::Peer;
+use trunkline_consensus::{ABSENT_WAIT, Peer};
 
 #[derive(Debug)]
 pub(crate) struct Upkeep {
@@ -23,7 +24,7 @@ pub(crate) struct Upkeep {
     pub(super) offers: Offers,
     pub(super) statuses: ReplicaStatuses,
     pub(crate) redefinitions: Redefinitions,
-    /// Since when it has seen streams being created.
+    /// Since when it has seen streams wait for their founders.
     creating: BTreeMap<u64, Now>,
     /// Servers have come, gone or changed, so any stream may need something.
     must_review: bool,
@@ -50,6 +51,11 @@ impl Upkeep {
             self.updates
                 .extend(updates.into_iter().map(|update| (from, update)));
         }
+    }
+
+    /// The streams that have waited for some time.
+    pub(crate) fn waits(&self) -> impl Iterator<Item = &WaitReport> {
+        self.statuses.waits()
     }
 
     pub(crate) fn handle_server_change(&mut self) {
@@ -171,14 +177,19 @@ impl Upkeep {
                 .get(&founder)
                 .filter(|server| server.is_up);
             let has_restarted = server.is_some_and(|server| server.boot != boot);
-            let since = *self.creating.entry(stream.number).or_insert(now);
+            let since = self.creating.entry(stream.number).or_insert(now);
+            // The founder of a later group may need long, so only its absence counts.
+            if stream.phase != Phase::Creating && server.is_some() {
+                *since = now;
+            }
+            let since = *since;
             let is_late = now.since(since) > CREATION_MAX && stream.restore_for.is_none();
             if stream.phase == Phase::Creating && (has_restarted || server.is_none() || is_late) {
                 draft.put(Assignment {
                     phase: Phase::Deleted,
                     ..(**stream).clone()
                 });
-            } else if has_restarted {
+            } else if has_restarted || server.is_none() && now.since(since) > ABSENT_WAIT {
                 draft.put(Assignment {
                     founder: None,
                     ..(**stream).clone()

@@ -3,6 +3,7 @@
 //! Invariant: a replica is opened only if its log is sound and fits its Raft log. Otherwise both
 //! stay untouched until the server can fetch the catalog again.
 
+use crate::coordinator::catalog;
 use crate::coordinator::catalog_replica::{CATALOG, CatalogReplica};
 use crate::coordinator::context::Context;
 use crate::coordinator::removals::Removals;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Group, Identity, Members, RaftLog};
+use trunkline_consensus::{Group, Identity, Members, RaftLog, Saved};
 use trunkline_log::{Applied, Log, Shortage, StreamDirectory};
 use trunkline_wal::Member;
 
@@ -33,14 +34,37 @@ pub(super) struct OpenedCatalog {
 pub(super) struct StaleCatalog {
     log: Log,
     member: Option<Member>,
-    /// Its last entry, if the log is sound and only its Raft log is missing.
+    /// Its last entry, if the log is sound, and only its Raft log is damaged or missing.
     mark: Option<Applied>,
+    /// Its member, if that makes sense.
+    saved: Option<Box<Saved>>,
+    /// The voters that this member knows, or else the servers that the log names.
+    members: Members,
 }
 
 impl StaleCatalog {
-    /// As [`CatalogReplica::position`], without a term. `None` unless a rescue can go on from it.
+    /// As [`CatalogReplica::position`]. `None` unless a rescue can go on from it.
     pub(super) fn position(&self) -> Option<(u64, u64, u64)> {
-        self.mark.map(|mark| (mark.group, 0, mark.index))
+        let mark = self.mark?;
+        let (term, index) = self
+            .continuation()
+            .map_or((0, mark.index), |it| it.reach(mark.index));
+        Some((mark.group, term, index))
+    }
+
+    pub(super) fn members(&self) -> &Members {
+        &self.members
+    }
+
+    /// Without its Raft log, a server counts as empty: its operator may yet put that log back.
+    pub(super) fn has_raft_log(&self) -> bool {
+        self.saved.is_some()
+    }
+
+    /// Its member, if the entries of that continue the log.
+    fn continuation(&self) -> Option<&Saved> {
+        let (mark, saved) = self.mark.zip(self.saved.as_deref())?;
+        (saved.identity.group == mark.group && saved.base() <= mark.index).then_some(saved)
     }
 
     /// `is_replaced`: a leader has all that is committed. Otherwise the files are set aside.
@@ -54,17 +78,27 @@ impl StaleCatalog {
         removals.remove_log(self.log, LogId::Stream(StreamId::CATALOG), 0);
     }
 
-    /// A replica for a rescue. The id of its cluster was in the Raft log, so it gets a new one.
-    pub(super) fn revive(mut self, context: &mut Context) -> CatalogReplica {
+    /// A replica for a rescue. If the id of its cluster is lost with the Raft log, it takes the one
+    /// that another server knows, or a new one.
+    pub(super) fn revive(mut self, cluster: Option<u64>, context: &mut Context) -> CatalogReplica {
         let (mark, rng) = (self.mark.expect("it has a position"), &mut context.rng);
         self.log.replicate(mark, Some(mark));
-        let identity = Identity {
-            cluster: rng.next_u64() | 1,
-            group: mark.group,
-            member: rng.next_u64() | 1,
+        let me = context.known_peers.me;
+        let found = self.member.as_ref().map(|it| RaftLog::found(CATALOG, it).0);
+        let raft_log = Some(found.unwrap_or_else(|| RaftLog::new(CATALOG)));
+        let has_entries = self.continuation().is_some();
+        let group = match self.saved.map(|it| *it) {
+            Some(saved) if has_entries => Group::restored(saved, me, raft_log, rng.next_u64()),
+            saved => {
+                let identity = Identity {
+                    cluster: (saved.map(|it| it.identity.cluster).or(cluster))
+                        .unwrap_or_else(|| rng.next_u64() | 1),
+                    group: mark.group,
+                    member: rng.next_u64() | 1,
+                };
+                Group::new(identity, me, Members::default(), raft_log, rng.next_u64())
+            }
         };
-        let (me, raft_log) = (context.known_peers.me, Some(RaftLog::new(CATALOG)));
-        let group = Group::new(identity, me, Members::default(), raft_log, rng.next_u64());
         CatalogReplica::new(self.log, group, rng.next_u64())
     }
 }
@@ -92,7 +126,8 @@ pub(super) fn open(
     let (directory, restored) = found.unzip();
     let (log, is_sound) = match restored {
         Some(Restored::Read(opened)) => {
-            let is_sound = opened.report.is_sound();
+            // A record that a later one has replaced costs nothing.
+            let is_sound = !opened.report.has_losses();
             let log = (Applied::among(&opened.states), opened.log);
             (Some(log), is_sound)
         }
@@ -100,10 +135,11 @@ pub(super) fn open(
     };
     let raft = member.as_ref().map(|it| RaftLog::found(CATALOG, it));
     let seed = context.rng.next_u64();
-    let (mark, mut log) =
+    let (mut mark, mut log) =
         log.unwrap_or_else(|| (None, Log::in_files(CatalogReplica::directory(), 1, seed)));
     let had_entries = mark.is_some_and(|mark| mark.index > 1) || !is_sound;
     let mut former_cluster = 0;
+    let mut unusable = None;
     if let Some((raft_log, Some(saved))) = raft {
         let Identity { cluster, group, .. } = saved.identity;
         former_cluster = cluster;
@@ -117,7 +153,8 @@ pub(super) fn open(
         let is_rescued = |mark: &Applied| mark.group > group && mark.index == 1;
         let fits =
             |mark: &Applied| mark.group == group && mark.index >= saved.base() || is_rescued(mark);
-        if let Some(applied) = mark.or(empty).filter(|mark| is_sound && fits(mark)) {
+        let is_whole = is_sound && !saved.has_holes();
+        if let Some(applied) = mark.or(empty).filter(|mark| is_whole && fits(mark)) {
             let rescued_group = is_rescued(&applied).then_some(applied.group);
             log.replicate(applied, mark);
             let group = Group::restored(saved, context.known_peers.me, Some(raft_log), seed);
@@ -128,14 +165,26 @@ pub(super) fn open(
                 ..OpenedCatalog::default()
             };
         }
+        // The files of a young catalog may have nothing yet, while its Raft log has all.
+        mark = mark.or(empty.filter(|_| saved.has_holes()));
+        unusable = Some(Box::new(saved));
     }
-    if had_entries {
+    if had_entries || unusable.as_ref().is_some_and(|it| it.has_holes()) {
         let text = "The catalog of the JetStream cluster is damaged here, and is fetched again";
         context.outbox.log(Level::Error, text.to_owned());
-        let mark = mark.filter(|_| is_sound && member.is_none());
+        let mark = mark.filter(|_| is_sound);
+        let members = unusable
+            .as_ref()
+            .map_or_else(|| servers_in(&log), |it| it.members());
         return OpenedCatalog {
             former_cluster,
-            stale: Some(StaleCatalog { log, member, mark }),
+            stale: Some(StaleCatalog {
+                log,
+                member,
+                mark,
+                saved: unusable,
+                members,
+            }),
             ..OpenedCatalog::default()
         };
     }
@@ -149,6 +198,20 @@ pub(super) fn open(
         former_cluster,
         ..OpenedCatalog::default()
     }
+}
+
+/// The servers that a catalog names, as voters whose ids are unknown.
+fn servers_in(log: &Log) -> Members {
+    let servers = log
+        .states()
+        .keys()
+        .filter_map(|name| catalog::server_named(name));
+    let voter = |peer| trunkline_consensus::Member {
+        id: u64::MAX,
+        peer,
+        is_voter: true,
+    };
+    Members(servers.map(voter).collect())
 }
 
 impl WriteTimers {

@@ -11,6 +11,7 @@
 //! | `founding` | agrees with other servers on the founders, and waits for absent ones |
 //! | `quorum` | which servers are enough to found a cluster |
 //! | `rescue` | goes on without a majority, if an operator says so |
+//! | `lost_majority` | says when that needs no operator |
 //! | `leader_watch` | since when the catalog has no leader; logs its leaders |
 //! | `files` | opens the catalog at a start, and says when its log writes |
 //!
@@ -23,6 +24,7 @@
 mod files;
 mod founding;
 mod leader_watch;
+mod lost_majority;
 mod quorum;
 mod rescue;
 
@@ -46,6 +48,7 @@ use crate::json;
 use crate::restored::Restored;
 use files::{StaleCatalog, WriteTimers};
 use leader_watch::LeaderWatch;
+use lost_majority::{LostMajority, OwnCatalog};
 use rescue::Rescue;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,6 +69,7 @@ pub(super) struct Membership {
     /// Its subscription for frames, and the cluster of that.
     inbox: (InterestId, u64),
     rescue: Rescue,
+    lost_majority: LostMajority,
     leader_watch: LeaderWatch,
     write_timers: WriteTimers,
     /// Its catalog has found no leader since the start, and a server of another one is up.
@@ -108,6 +112,7 @@ impl Membership {
             joined_at: now,
             inbox: (inbox, 0),
             rescue,
+            lost_majority: LostMajority::default(),
             leader_watch: LeaderWatch::new(now),
             write_timers: WriteTimers::IDLE,
             is_shut_out: false,
@@ -137,6 +142,11 @@ impl Membership {
     /// The position of a catalog without its Raft log, from which a rescue could go on.
     pub(super) fn stale_position(&self) -> Option<(u64, u64, u64)> {
         self.stale.as_ref()?.position()
+    }
+
+    /// Whether it has a catalog and a Raft log, and cannot go on with them.
+    pub(super) fn has_damaged_catalog(&self) -> bool {
+        self.stale.as_ref().is_some_and(StaleCatalog::has_raft_log)
     }
 
     pub(super) fn has_been_current(&self) -> bool {
@@ -220,6 +230,7 @@ impl Membership {
             && !self.has_been_current
             && self.leader_watch.is_leaderless_for(FOUNDING_MAX, now);
         let has_nats_server = network.has_foreign_jetstream();
+        let goes_on = self.review_majority(detector, context);
         let trouble = match &self.replica {
             _ if has_nats_server => Some(
                 "A nats-server with JetStream is among the routes. The two cannot share a JetStream \
@@ -236,11 +247,12 @@ impl Membership {
             Some(own) if !own.catalog.unreadable.is_empty() => {
                 Some("The catalog has entries of a later version: upgrade this server".to_owned())
             }
-            None if known.is_none() && self.stale_position().is_some() => Some(
+            None if known.is_none() && self.stale_position().is_some() && !self.has_damaged_catalog() => Some(
                 "This server has the catalog of a JetStream cluster, but not its write-ahead log. \
                  It waits for a server that has both. If none has, stop all servers and put their \
                  directories %wal back. To do without these, ask for a rescue".to_owned(),
             ).filter(|_| self.leader_watch.is_overdue(now)),
+            _ if self.lost_majority.wait().is_some() => self.lost_majority.wait().map(str::to_owned),
             None if known.is_none() && (cluster != 0 || local.has_streams_of_cluster()) => Some(
                 "This server has streams of a JetStream cluster, but not its catalog. It waits for \
                  a server that has it. To do without, run \"trunkline store detach\"".to_owned(),
@@ -254,6 +266,9 @@ impl Membership {
             self.trouble = trouble;
         }
         if self.replica.is_some() {
+            if goes_on {
+                self.rescue.begin();
+            }
             self.review_replica(known.map(|(group, _)| group), removals, detector, context);
         } else if !removals.is_removing(CATALOG) && !has_nats_server {
             let mut next = known.map(|(group, cluster)| (cluster, group, Members::default()));
@@ -268,9 +283,13 @@ impl Membership {
                 }
                 (Some((cluster, ..)), Some(stale)) => {
                     let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
-                    stale.give_up(has_leader && known.is_some(), removals);
+                    // Without a leader, the cluster may have to go on from these files.
+                    match has_leader || !stale.has_raft_log() {
+                        true => stale.give_up(has_leader && known.is_some(), removals),
+                        false => self.keep_or_rescue(stale, goes_on, detector, context),
+                    }
                 }
-                (None, Some(stale)) => self.keep_or_rescue(stale, detector, context),
+                (None, Some(stale)) => self.keep_or_rescue(stale, goes_on, detector, context),
                 (None, None) => {}
             }
         }
@@ -280,16 +299,48 @@ impl Membership {
         }
     }
 
+    /// Returns whether the catalog goes on from this server without an operator.
+    fn review_majority(&mut self, detector: &FailureDetector, context: &Context) -> bool {
+        let of_replica = self.replica.as_ref().filter(|own| {
+            own.is_established()
+                && own.group().leader().is_none()
+                && !self.rescue.is_between_groups()
+        });
+        let of_replica = of_replica.map(|own| OwnCatalog {
+            members: own.group().members(),
+            position: own.position(),
+            member: own.group().identity().member,
+            is_damaged: false,
+        });
+        let of_stale = || {
+            let stale = self.stale.as_ref()?;
+            Some(OwnCatalog {
+                members: stale.members(),
+                position: stale.position()?,
+                member: 0,
+                is_damaged: stale.has_raft_log(),
+            })
+        };
+        self.lost_majority
+            .review(of_replica.or_else(of_stale), detector, context)
+    }
+
     fn keep_or_rescue(
         &mut self,
         stale: StaleCatalog,
+        goes_on: bool,
         detector: &FailureDetector,
         context: &mut Context,
     ) {
         let is_due = |position| self.rescue.is_due(position, detector, context);
-        if stale.position().is_some_and(is_due) {
-            let own = self.replica.insert(stale.revive(context));
-            self.rescue.leave_group(own);
+        if goes_on || stale.position().is_some_and(is_due) {
+            let cluster = detector
+                .up()
+                .map(|(_, beat)| beat.cluster)
+                .find(|it| *it != 0);
+            (self.replica, self.former_cluster) = (Some(stale.revive(cluster, context)), 0);
+            self.rescue.begin();
+            context.has_work = true;
         } else {
             self.stale = Some(stale);
         }
@@ -398,7 +449,9 @@ impl Membership {
                 return Err(errors::CLUSTER_RESCUE.with("meta leader is known"));
             }
             Some(group) => majority(group.members().voters().count()),
-            None if self.stale_position().is_some() => majority(expected),
+            None if self.stale_position().is_some() || self.has_damaged_catalog() => {
+                majority(expected)
+            }
             None => {
                 let ordered = founding.end_wait(needed, &mut context.outbox);
                 ordered.map_err(|why| errors::CLUSTER_RESCUE.with(why))?;

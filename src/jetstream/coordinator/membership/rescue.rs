@@ -1,7 +1,7 @@
 //! Begins a new group for a catalog that has lost its majority for good. *Control path.*
 //!
-//! An operator asks all servers that are left. The one with the newest log applies all of it, and
-//! goes on alone. The others then join its group.
+//! An operator asks all servers that are left, or `lost_majority` decides. The server with the
+//! newest log applies all of it, and goes on alone. The others then join its group.
 //!
 //! Invariant: the new group begins only when the catalog's log has stored the group's number.
 
@@ -23,6 +23,8 @@ pub(super) struct Rescue {
     request: Option<(Now, usize)>,
     /// The group that begins when the catalog's log has stored its mark.
     next_group: Option<u64>,
+    /// The replica applies its entries, and then leaves its group.
+    is_leaving: bool,
 }
 
 const RESCUE_FOR: Duration = Duration::from_secs(300);
@@ -38,12 +40,17 @@ impl Rescue {
 
     /// Whether the replica has left its old group, and must rest until the new one begins.
     pub(super) fn is_between_groups(&self) -> bool {
-        self.next_group.is_some()
+        self.next_group.is_some() || self.is_leaving
+    }
+
+    /// The catalog goes on from this server.
+    pub(super) fn begin(&mut self) {
+        self.is_leaving = self.next_group.is_none();
     }
 
     /// Sets the group that a restart has kept from beginning, or clears it with its replica.
     pub(super) fn set_next_group(&mut self, group: Option<u64>) {
-        self.next_group = group;
+        (self.next_group, self.is_leaving) = (group, false);
     }
 
     /// Whether a rescue was asked for, enough servers take part, and this one has the newest log.
@@ -64,7 +71,7 @@ impl Rescue {
     }
 
     /// Lets the catalog's log store the number of the next group.
-    pub(super) fn leave_group(&mut self, own: &mut CatalogReplica) {
+    fn leave_group(&mut self, own: &mut CatalogReplica) {
         let group = own.position().0 + 1;
         let first = Applied {
             group,
@@ -73,7 +80,7 @@ impl Rescue {
         };
         own.catalog.log.replicate(first, None);
         own.catalog.log.store_applied();
-        self.next_group = Some(group);
+        self.set_next_group(Some(group));
     }
 
     /// Begins a new group if a rescue was asked for, and this server has the newest log.
@@ -87,8 +94,10 @@ impl Rescue {
         if own.replica.group.leader().is_some() {
             self.request = None;
         }
-        let is_due = self.is_due(own.position(), detector, context) && own.is_established();
-        if is_due && self.next_group.is_none() {
+        if self.is_due(own.position(), detector, context) && own.is_established() {
+            self.begin();
+        }
+        if self.is_leaving {
             context.has_work = true;
             if own
                 .replica

@@ -222,7 +222,8 @@ impl Replicas {
         if let Some((to, new)) = restore_for.zip(streams[key].recovered_stream()) {
             new.begin_restore(to, context.responder.time);
         }
-        if has_lost_all {
+        if let Some(new) = streams[key].recovered_stream().filter(|_| has_lost_all) {
+            new.list_lost_files(context.responder.time);
             let what = "begins again without messages: its only replica was on this server, and its files are not there";
             context.responder.report(stream.name(), what);
         }

@@ -169,6 +169,7 @@ impl StreamReplica {
         self.catches_up_to = is_near.then_some(goal);
         self.has_caught_up = applied > 0
             && !replica.is_receiving()
+            && !stream.log().awaits_messages()
             && !group.is_full()
             && (self.has_caught_up || (is_left_alone || is_near) && applied >= goal);
         if !replica.group.can_propose() {
@@ -177,7 +178,14 @@ impl StreamReplica {
         let shape = replica
             .group
             .change_membership(wanted, known_peers, time.now);
+        // A repair mostly takes less time than an election, and the others may need one too.
+        let repairs = self
+            .repairs
+            .as_mut()
+            .filter(|_| stream.log().awaits_messages());
+        let is_held_up = repairs.is_some_and(|it| it.holds_up_lead(time.now));
         let is_unfit = shape == MembershipChange::MustHandOver
+            || is_held_up
             || !known_peers.can_lead(known_peers.me)
             || replica.has_fault(Some(stream.log()));
         let next = is_unfit.then(|| {
@@ -226,6 +234,7 @@ impl StreamReplica {
             || view.context.scheduler.is_closing
             || stream.awaits_log() && !is_delayed
             || !self.surveys.is_empty()
+            || self.repairs.as_ref().is_some_and(|it| it.awaits_commit())
             || stream.log().durable() < self.lead.revised.1;
         let is_amid_change = stream.is_amid_change();
         let is_news = replica.lead(stream.log_mut(), is_awaited, is_amid_change, now);
@@ -317,6 +326,7 @@ impl StreamReplica {
             return;
         };
         self.member.iter_mut().for_each(Replica::forget_log);
+        self.repairs.iter_mut().for_each(|it| it.forget_log());
         let (consumers, waiting) = stream.resign();
         view.context.deletions.add_consumers(consumers);
         pulls.extend(waiting);
@@ -329,6 +339,27 @@ impl StreamReplica {
             self.has_caught_up = true;
             return stream.log_mut().replicator().follow();
         }
+        self.open_again(view);
+    }
+
+    /// Reads the stream's files anew, after a repair has changed them.
+    pub(super) fn reopen(&mut self, view: &mut StreamView<'_>) {
+        self.resign(view);
+        self.member.iter_mut().for_each(Replica::forget_log);
+        self.repairs.iter_mut().for_each(|it| it.forget_log());
+        if let Stage::Stale(stale) = &mut self.stage {
+            stale.forget_log();
+        }
+        if view.slot.recovered_stream().is_some() {
+            self.open_again(view);
+        }
+        // The stream must learn the ids of the messages that are back.
+        self.unlogged_state = None;
+    }
+
+    /// Drops all that the stream's files do not have. It does not lead.
+    fn open_again(&mut self, view: &mut StreamView<'_>) {
+        let slot = &mut *view.slot;
         (self.has_caught_up, slot.serves_reads) = (false, false);
         let stream = slot.recovered_stream().expect("it is open");
         self.unlogged_state = Some(Box::new(stream.take_unlogged_state()));

@@ -9,6 +9,8 @@
 //! | `context` | what they share: the servers, the account's usage, and what leaves |
 //! | `assigning` | takes the coordinator's orders: creates, restores and removes replicas |
 //! | `stages` | makes a replica a member of its group, or replaces it |
+//! | `stale` | a replica that waits for its replacement, and what is kept of it |
+//! | `repairing` | fetches damaged messages from the other replicas |
 //! | `frames` | the frames of their groups, as they enter and leave the host |
 //! | `leading` | takes over, serves, hands over and rolls back |
 //! | `handover` | announces a planned change of leader, so that clients wait |
@@ -42,6 +44,7 @@ mod leading;
 mod pulls;
 mod reading;
 mod receipts;
+mod repairing;
 mod replica_move;
 mod replicas;
 mod retiring;
@@ -49,11 +52,11 @@ mod room;
 mod scrubbing;
 mod showing;
 mod stages;
+mod stale;
 mod surveys;
 mod uncommitted_answers;
 
 use crate::cluster::Assignment;
-use crate::cluster::messages::ReplicaStatus;
 use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::host::slot::{State, StreamSlot};
@@ -68,7 +71,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_consensus::link::Address;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Frame, RaftLog, Saved};
+use trunkline_consensus::{Body, Frame, RaftLog, Saved};
 use trunkline_log::{Position, Rollback};
 use trunkline_wal::{News, Update};
 
@@ -94,6 +97,10 @@ pub(super) struct StreamReplica {
     spare_log: Option<Box<RaftLog>>,
     /// The last group that it has founded.
     founded: u64,
+    /// It has founded that group with damaged files, because no replica had better ones.
+    accepts_damage: bool,
+    /// `None` while it repairs nothing, and helps no other replica.
+    repairs: Option<Box<repairing::Repairs>>,
     /// The member that it becomes when its files are gone.
     rebirth: Option<u64>,
     lead: Lead,
@@ -102,6 +109,8 @@ pub(super) struct StreamReplica {
     unlogged_state: Option<Box<UnloggedState>>,
     /// Since when it knows no leader, and whether an advisory has said so.
     leaderless: Option<(Now, bool)>,
+    /// The catalog has heard that it knows no leader.
+    has_told_status: bool,
     /// When it may repeat what it tells the catalog.
     note_at: Now,
     /// It has been current, so it answers direct gets.
@@ -129,9 +138,7 @@ enum Stage {
     /// The group of this number begins when the log has stored its mark.
     Founding(u64),
     Member,
-    /// Its data is damaged, or of an earlier group. It asks to join under a new id, and keeps its
-    /// files until a leader offers a Raft snapshot. With what it was, and its earlier member.
-    Stale(Box<ReplicaStatus>, Option<Box<Replica>>),
+    Stale(Box<stale::Stale>),
 }
 
 /// What a stream has done since it began to lead.
@@ -167,11 +174,14 @@ impl StreamReplica {
             member: None,
             spare_log: None,
             founded: 0,
+            accepts_damage: false,
+            repairs: None,
             rebirth: None,
             lead: Lead::default(),
             rollback: None,
             unlogged_state: None,
             leaderless: None,
+            has_told_status: false,
             note_at: Now::ZERO,
             has_caught_up: false,
             catches_up_to: None,
@@ -268,9 +278,10 @@ impl StreamReplica {
                 stream.restore_unlogged_state(*unlogged_state);
             }
             let mut rest = self.run_stage(view);
+            wake = self.run_repairs(view, &mut rest);
             rest = rest.or(self.run_member(view, clients));
             self.keep_to_room(view);
-            wake = self.tell_catalog(view, clients);
+            wake = wake.min(self.tell_catalog(view, clients));
             self.update_subscriptions(view, clients);
             wake = wake.min(self.compare_definitions(view));
             wake = wake.min(self.watch_stall(view));
@@ -350,30 +361,33 @@ impl StreamReplica {
             return None;
         }
         slot.steps += (price::OPERATION + frame.size_max() / price::COPIED) as u64;
+        if matches!(frame.body, Body::Repair(..)) && !self.is_abandoned {
+            view.context.scheduler.busy.add(view.key);
+            self.handle_repair_frame(view, frame);
+            return None;
+        }
         let is_stale = matches!(self.stage, Stage::Stale(..));
         let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
         let log = match &slot.state {
             State::Open(open) if !is_stale && self.rollback.is_none() => Some(open.stream.log()),
             _ => None,
         };
-        let member = replica.group.identity().member;
-        let is_offer = replica.take(frame, log, now);
+        let leader = frame.from;
+        let offered = replica.take(frame, log, now);
         view.context.scheduler.busy.add(view.key);
         // The group has admitted it, so a majority has all that is committed.
-        (is_offer && is_stale && self.prepare_replacement(view.slot)).then_some(member)
-    }
-
-    /// Returns whether the files of a stale replica can go. Those of a fork are set aside when they
-    /// have all its entries, and the leader repeats its offer until then.
-    fn prepare_replacement(&self, slot: &mut StreamSlot) -> bool {
-        if !matches!(&self.stage, Stage::Stale(_, Some(old)) if old.group.has_forked()) {
-            return true;
-        }
-        let Some(log) = slot.recovered_stream().map(Stream::log_mut) else {
-            return slot.failure().is_some();
+        let (gaps, Stage::Stale(stale)) = (offered?, &mut self.stage) else {
+            return None;
         };
-        log.keep_files();
-        log.stored().index >= log.applied().index || log.fault().is_some()
+        let joiner = &mut replica.group;
+        let is_replaced = match view.slot.recovered_stream() {
+            Some(own) => stale.may_be_replaced(own.log_mut(), &gaps, (joiner, leader), now),
+            None => {
+                view.slot.keeps_files = !gaps.is_empty();
+                view.slot.failure().is_some()
+            }
+        };
+        is_replaced.then(|| joiner.identity().member)
     }
 
     /// Takes what the write-ahead log says about its member.

@@ -1,27 +1,55 @@
-//! Reads the messages of replicated streams in the background, so that damage is found while the
-//! other replicas are whole. *Control path.*
+//! Reads the messages of replicated streams in the background, so that damage is found and repaired
+//! while the other replicas are whole. *Control path.*
 //!
-//! A host reads one stream at a time, at some 2.5 MB a second.
+//! A host reads one stream at a time, at some 2.5 MB a second. A replica stores when its last pass
+//! began, so a server that restarts often still gets to all streams.
 
 use crate::host::context::HostContext;
 use crate::host::table::StreamTable;
 use crate::ids::StreamId;
+use crate::json::Time;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{Copied, Sequence, Storage};
+use trunkline_log::{Copied, Log, Sequence, Storage};
 
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     step_at: Option<Now>,
-    /// The stream that it reads, its next message, and where this pass over it ends.
-    place: Option<(StreamId, Sequence, Sequence)>,
+    pass: Option<Pass>,
+    /// The streams up to this one have had their turn in this round.
+    visited: Option<StreamId>,
+}
+
+/// The reading of one stream.
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    stream: StreamId,
+    next: Sequence,
+    end: Sequence,
+    /// In seconds since 1970.
+    begun_at: u64,
 }
 
 const FIRST_AFTER: Duration = Duration::from_secs(60);
 const PASS_EVERY: Duration = Duration::from_secs(6 * 3600);
+/// The pause between two rounds, each of which takes the streams that are due.
+const ROUND_EVERY: Duration = Duration::from_secs(600);
 const STEP_EVERY: Duration = Duration::from_millis(100);
 const READ_WAIT: Duration = Duration::from_millis(20);
 const STEP_BYTES: usize = 256 << 10;
+/// Streams that one step passes in search of one that is due.
+const STREAMS_A_STEP: usize = 256;
+
+/// When the last complete pass over a log began, or else when its stream was created. `None` for a
+/// log that is not scrubbed.
+pub(super) fn scrubbed_at(log: &Log, created: Time) -> Option<Time> {
+    let at = Time::since_epoch(log.scrubbed_at().saturating_mul(1_000_000_000));
+    is_scrubbed(log).then(|| at.max(created))
+}
+
+fn is_scrubbed(log: &Log) -> bool {
+    log.is_replicated() && log.storage() == Storage::File && log.state().messages > 0
+}
 
 impl Scrub {
     pub(super) fn begin(&mut self, now: Now) {
@@ -31,52 +59,69 @@ impl Scrub {
     pub(super) fn next_time(&self) -> Now {
         self.step_at.unwrap_or(Now::NEVER)
     }
-}
 
-impl Scrub {
     pub(in crate::host) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
-        let now = context.responder.time.now;
-        if self.next_time() > now {
+        let time = context.responder.time;
+        if self.next_time() > time.now {
             return;
         }
-        let place = self.place;
-        let place = place
-            .filter(|(_, from, end)| from < end)
-            .or_else(|| next_to_scrub(streams, place.map(|it| it.0)));
-        let mut wait = if place.is_some() {
-            STEP_EVERY
-        } else {
-            PASS_EVERY
+        let seconds = Duration::from_nanos(time.wall).as_secs();
+        let wait = match self
+            .pass
+            .take()
+            .or_else(|| self.next_pass(streams, seconds))
+        {
+            Some(pass) => self.step(pass, streams, context),
+            None if self.visited.is_some() => STEP_EVERY,
+            None => ROUND_EVERY,
         };
-        let place = place.map(|(id, mut from, end)| {
-            let key = streams.key_of(id);
-            let stream = key.and_then(|key| streams[key].recovered_stream());
-            match stream.map(|it| {
-                it.log_mut()
-                    .copy_messages(&mut from, end, STEP_BYTES, &mut Vec::new())
-            }) {
-                Some(Copied::More) => {}
-                Some(Copied::Reading) => wait = READ_WAIT,
-                // The log has noted damage, and the replica sees to the repair.
-                Some(Copied::All | Copied::Damaged) | None => from = end,
-            }
-            key.inspect(|key| streams.view(*key, context).touch());
-            (id, from, end)
-        });
-        *self = Scrub {
-            step_at: Some(now.after(wait)),
-            place,
-        };
+        self.step_at = Some(time.now.after(wait));
     }
-}
 
-fn next_to_scrub(
-    streams: &StreamTable,
-    after: Option<StreamId>,
-) -> Option<(StreamId, Sequence, Sequence)> {
-    streams.by_id(after).find_map(|(id, key)| {
-        let log = streams[key].as_open()?.stream.log();
-        let is_due = log.is_replicated() && log.storage() == Storage::File && log.bytes() > 0;
-        is_due.then(|| (id, 1, log.next_sequence()))
-    })
+    /// Looks at some streams. At the end of a round, none counts as visited.
+    fn next_pass(&mut self, streams: &StreamTable, seconds: u64) -> Option<Pass> {
+        for (id, key) in streams.by_id(self.visited.take()).take(STREAMS_A_STEP) {
+            self.visited = Some(id);
+            let log = streams[key].as_open().map(|open| open.stream.log());
+            // A clock that was wrong must not put off the next pass.
+            let is_due = |log: &&Log| seconds.abs_diff(log.scrubbed_at()) >= PASS_EVERY.as_secs();
+            if let Some(log) = log.filter(|log| is_scrubbed(log)).filter(is_due) {
+                return Some(Pass {
+                    stream: id,
+                    next: 1,
+                    end: log.next_sequence(),
+                    begun_at: seconds,
+                });
+            }
+        }
+        None
+    }
+
+    /// Reads some messages. Returns the time until the next step.
+    fn step(
+        &mut self,
+        mut pass: Pass,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+    ) -> Duration {
+        let Some(key) = streams.key_of(pass.stream) else {
+            return STEP_EVERY;
+        };
+        let log = streams[key].recovered_stream().map(|it| it.log_mut());
+        let Some(log) = log.filter(|log| log.is_replicated()) else {
+            return STEP_EVERY;
+        };
+        let copied = log.copy_messages(&mut pass.next, pass.end, STEP_BYTES, &mut Vec::new());
+        // The log has noted the damage, and the replica sees to the repair.
+        pass.next += u64::from(copied == Copied::Damaged);
+        match copied {
+            Copied::All => log.set_scrubbed_at(pass.begun_at),
+            Copied::More | Copied::Reading | Copied::Damaged => self.pass = Some(pass),
+        }
+        streams.view(key, context).touch();
+        match copied {
+            Copied::Reading | Copied::Damaged => READ_WAIT,
+            Copied::All | Copied::More => STEP_EVERY,
+        }
+    }
 }

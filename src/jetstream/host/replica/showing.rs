@@ -1,5 +1,6 @@
 //! What requests, advisories and the monitor show of replicas. *Control path.*
 
+use super::scrubbing::scrubbed_at;
 use super::{Replicas, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::api::{Alternate, Cluster, Desired, DesiredPeer, DesiredStatus, Origin, StreamInfo};
@@ -124,7 +125,13 @@ impl StreamReplica {
     }
 
     /// Why a replica is not current.
-    pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<&'static str> {
+    pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<String> {
+        let stall = self.repairs.as_ref().and_then(|it| it.stall.as_ref());
+        let stall = stall.map(|text| format!("it {text}"));
+        stall.or_else(|| self.plain_trouble(slot, known_peers).map(str::to_owned))
+    }
+
+    fn plain_trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<&'static str> {
         let log = slot
             .as_open()
             .filter(|_| matches!(slot.state, State::Open(_)))
@@ -136,6 +143,7 @@ impl StreamReplica {
             (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
             // No client has heard of it yet.
             _ if self.assignment.phase == Phase::Creating => None,
+            (_, Some(_), Some(log)) if log.is_repairing() => Some("it repairs damaged messages"),
             (_, Some(member), Some(log)) if member.has_fault(Some(log)) => {
                 Some("its disk takes nothing")
             }
@@ -183,14 +191,16 @@ impl Replicas {
             let replica = &self[key];
             let why = match slot.config() {
                 Some(_) => replica.trouble(slot, known_peers),
-                None => replica.rebirth.map(|_| "it waits for a copy from a leader"),
+                None => replica
+                    .rebirth
+                    .map(|_| "it waits for a copy from a leader".to_owned()),
             };
             Some((&*slot.name, why?))
         });
-        let missing = self.missing().map(|(stream, why)| (stream.name(), why));
-        known
-            .chain(missing)
-            .map(|(name, why)| (name, why.to_owned()))
+        known.chain(
+            self.missing()
+                .map(|(stream, why)| (stream.name(), why.to_owned())),
+        )
     }
 
     /// Adds what only a host in a cluster knows.
@@ -231,9 +241,8 @@ impl JetStreamAccount {
             .filter(|(_, key)| !host.streams[*key].is_arriving())
             .map(|(_, key)| {
                 let (slot, replica) = (&host.streams[key], &replicas[key]);
-                let applied = slot
-                    .as_open()
-                    .map_or(0, |open| open.stream.log().applied().index);
+                let log = slot.as_open().map(|open| open.stream.log());
+                let applied = log.map_or(0, |log| log.applied().index);
                 let (name, since) = (
                     replica.assignment.group_name(),
                     replica.lead.since.map(|(_, it)| it),
@@ -247,7 +256,8 @@ impl JetStreamAccount {
                     group: replica.member.as_ref().map(|it| {
                         ReplicaView(it).report(name, applied, since, known_peers, time.now)
                     }),
-                    trouble: replica.trouble(slot, known_peers).map(str::to_owned),
+                    scrubbed_at: log.and_then(|log| scrubbed_at(log, replica.assignment.created)),
+                    trouble: replica.trouble(slot, known_peers),
                 }
             });
         reports.take(max).collect()

@@ -7,17 +7,18 @@
 //!
 //! Invariants
 //! - A member goes on under its id only if its Raft log and its stream are whole and fit together.
-//! - The files of a stale replica go only when a leader has admitted its new id. Those of a fork
-//!   are set aside, with all its entries: no other server may have them.
+//! - The files of a stale replica go only when a leader has admitted its new id.
+//! - A stale replica founds a group only when it has read all its messages, and has fetched the
+//!   damaged ones. The other replicas give up their files afterwards.
 //! - A group's Raft log is written when the stream has stored the group's first mark.
 
 use super::assigning::new_raft_log;
+use super::stale::{Stale, status_of};
 use super::{NOTE_EVERY, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
-use crate::cluster::Phase;
 use crate::cluster::messages::{HostEvent, ReplicaStatus, StatusUpdate};
+use crate::cluster::{LostEnd, Phase};
 use crate::consumer::Interest;
-use crate::host::context::HostContext;
 use crate::host::slot::State;
 use crate::host::view::StreamView;
 use crate::stream::{Rest, Role, Stream};
@@ -25,8 +26,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Group, Identity, Member, Members, Saved};
-use trunkline_log::{Applied, LOSS_STATE, Report};
+use trunkline_consensus::{Group, Identity, Member, Members, Peers, Saved, Suspicion};
+use trunkline_log::{Applied, Copied, LOSS_STATE, Storage};
 
 /// How long a member waits for an election before it tells the catalog what it has, and how often
 /// it repeats that.
@@ -34,20 +35,14 @@ const STANDING_AFTER: Duration = Duration::from_secs(1);
 /// After so long without a leader there is an advisory.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
 
+/// The bytes of messages that a founder reads in one slice.
+const VERIFIED_AT_ONCE: usize = 256 << 10;
+
 impl StreamReplica {
     /// Takes the next step towards being a member of the group that the catalog names.
     pub(super) fn run_stage(&mut self, view: &mut StreamView<'_>) -> Rest {
-        let (stream, known_peers) = (Arc::clone(&self.assignment), view.context.known_peers());
-        let boot = || {
-            known_peers
-                .servers
-                .get(&known_peers.me)
-                .map_or(0, |me| me.boot)
-        };
-        let is_founder = stream
-            .founder
-            .is_some_and(|it| it == (known_peers.me, boot()));
-        let must_found = is_founder && stream.group > self.founded;
+        let stream = Arc::clone(&self.assignment);
+        let must_found = self.must_found(view.context.known_peers());
         let slot = &mut *view.slot;
         if matches!(slot.state, State::Unloaded(_)) {
             view.load();
@@ -55,12 +50,16 @@ impl StreamReplica {
         let slot = &mut *view.slot;
         let has_failed = slot.failure().is_some();
         let own_group = self.member.as_ref().map(|it| it.group.identity().group);
+        let is_bypassed = stream.has_bypassed(view.context.known_peers().me);
         match &mut self.stage {
             Stage::Opening(saved)
                 if slot.recovered_stream().is_some() || has_failed && stream.group > 0 =>
             {
                 let saved = saved.take();
                 self.classify(view, saved.map(|saved| *saved));
+            }
+            Stage::Stale(..) if own_group != Some(stream.group) => {
+                self.member = Some(joiner(view, stream.group))
             }
             Stage::Alone | Stage::Stale(..) if must_found => return self.found(view),
             Stage::Alone if stream.group > 0 => self.go_stale(view, None),
@@ -79,18 +78,23 @@ impl StreamReplica {
                     _ => return Rest::Reading,
                 }
             }
-            Stage::Stale(..) if own_group != Some(stream.group) => {
-                self.member = Some(joiner(view.context, stream.group))
-            }
-            Stage::Stale(_, Some(old)) if old.group.has_forked() && self.rollback.is_none() => {
-                return slot.recovered_stream().map_or(Rest::Idle, |own| {
-                    let rest = apply_all(old, own);
+            Stage::Stale(stale) if (stale.is_kept() || is_bypassed) && self.rollback.is_none() => {
+                let mut rest = Rest::Idle;
+                let mut is_ready = has_failed;
+                if let Some(own) = slot.recovered_stream() {
+                    rest = stale.apply_all(own);
                     let log = own.log_mut();
                     if rest == Rest::Idle && log.stored().index < log.applied().index {
                         log.store_applied();
                     }
-                    rest
-                });
+                    is_ready = stale.keep(log);
+                }
+                if is_bypassed && is_ready {
+                    slot.keeps_files = true;
+                    let event = HostEvent::Kept(stream.number);
+                    view.context.cluster_mut().news.push_back(event);
+                }
+                return rest;
             }
             Stage::Member if own_group != Some(stream.group) => self.go_stale(view, None),
             Stage::Member => match self.fault_of_member(view) {
@@ -100,6 +104,18 @@ impl StreamReplica {
             Stage::Opening(_) | Stage::Alone | Stage::Stale(..) => return Rest::Idle,
         }
         Rest::More
+    }
+
+    /// Whether the catalog wants this start of the server to found the stream's group.
+    pub(super) fn must_found(&self, known_peers: &Peers) -> bool {
+        self.is_founder(known_peers) && self.assignment.group > self.founded
+    }
+
+    fn is_founder(&self, known_peers: &Peers) -> bool {
+        self.assignment.founder.is_some_and(|(server, boot)| {
+            let own = known_peers.servers.get(&known_peers.me);
+            server == known_peers.me && boot == own.map_or(0, |me| me.boot)
+        })
     }
 
     /// Decides what a replica is that the start has found.
@@ -123,12 +139,18 @@ impl StreamReplica {
         match saved.filter(is_own) {
             Some(saved) => {
                 self.founded = saved.identity.group;
-                if saved.is_suspect() {
+                let has_holes = saved.has_holes();
+                let lacked = match saved.suspicion() {
+                    _ if has_holes => None,
+                    Suspicion::None => None,
+                    Suspicion::Torn => Some("the last write of this server, which is incomplete"),
+                    Suspicion::Unflushed => Some("what this server had not flushed"),
+                };
+                if let Some(lacked) = lacked {
                     let (account, name) = (&self.assignment.account, self.assignment.name());
                     view.context.refusals.notices.push(format!(
-                        "JetStream stream {name:?} of account {account:?} may lack what this \
-                         server had not flushed. An election that needs its vote waits up to a \
-                         minute for all replicas"
+                        "JetStream stream {name:?} of account {account:?} may lack {lacked}. An \
+                         election that needs its vote waits up to a minute for all replicas"
                     ));
                 }
                 let group = Group::restored(
@@ -145,7 +167,8 @@ impl StreamReplica {
                 self.member
                     .iter_mut()
                     .for_each(|it| it.group.advance(view.context.responder.time.now));
-                if let Some(why) = self.fault_of_member(view) {
+                let damage = has_holes.then_some("its Raft log is damaged");
+                if let Some(why) = damage.or_else(|| self.fault_of_member(view)) {
                     self.go_stale(view, Some(why));
                 }
             }
@@ -163,8 +186,8 @@ impl StreamReplica {
             && group.last().0 < self.assignment.committed;
         if group.has_forked() {
             return Some(
-                "its history has forked from theirs, as when a server returns from an older copy \
-                 of its store. Its files are set aside",
+                "its history has forked from theirs, because they have gone on without some of its \
+                 changes. Its files are set aside",
             );
         }
         if group.is_broken() || is_behind && !has_others() {
@@ -186,9 +209,21 @@ impl StreamReplica {
         if number != group.identity().group || index < group.cache().0 {
             return Some("its files are older than its Raft log");
         }
-        // A power cut may tear the same erasure on all replicas, and costs nothing.
-        let has_lost = log.damage().is_some_and(Report::has_losses);
-        (has_lost && has_others()).then_some("its files are damaged")
+        log.damage()?;
+        // The others have their copies from it, and must be able to go on without it.
+        let is_needed = group.is_leader() || group.members().voters().count() < 3;
+        let known_peers = view.context.known_peers();
+        let mut donors = self
+            .assignment
+            .wanted
+            .iter()
+            .filter_map(|it| known_peers.servers.get(it));
+        let now = view.context.responder.time.now;
+        let needs_copy = log.needs_copy()
+            || log.is_repairing() && donors.any(|it| it.is_up && it.lacks_repairs)
+            || (self.repairs.as_ref()).is_some_and(|it| it.lacks_message_of_leader(now));
+        let may_go = has_others() && !(self.accepts_damage && is_needed);
+        (needs_copy && may_go).then_some("its files are damaged")
     }
 
     /// Gives up the member, if there is one, and asks to join under a new id.
@@ -202,20 +237,14 @@ impl StreamReplica {
         if let Some(raft_log) = old.as_mut().and_then(|old| old.group.raft_log.take()) {
             self.spare_log = Some(Box::new(raft_log));
         }
-        let known = old.as_ref().map(|old| &old.group);
-        if known.is_some_and(Group::has_forked) {
+        if old.as_ref().is_some_and(|old| old.group.has_forked()) {
             let (account, name) = (&self.assignment.account, self.assignment.name());
             let event = HostEvent::Forked(account.clone(), name.to_owned());
             view.context.cluster_mut().news.push_back(event);
         }
-        let mut standing = known.map(standing_of).unwrap_or_default();
-        standing.log = standing
-            .log
-            .filter(|_| known.is_some_and(|group| !group.is_broken()));
-        standing.is_whole = fault.is_none() && known.is_some();
-        self.stage = Stage::Stale(Box::new(standing), old.map(Box::new));
-        (self.member, self.has_caught_up) =
-            (Some(joiner(view.context, self.assignment.group)), false);
+        self.stage = Stage::Stale(Stale::new(old, fault.is_none()));
+        self.member = Some(joiner(view, self.assignment.group));
+        (self.has_caught_up, self.accepts_damage, self.repairs) = (false, false, None);
     }
 
     /// Makes what the stream has the first entry of a new group.
@@ -229,12 +258,17 @@ impl StreamReplica {
             return self.run_rollback(view);
         };
         if stream.log().is_replicated() {
-            // Any entry of the earlier group may have been acknowledged.
-            if let Stage::Stale(_, Some(old)) = &mut self.stage {
-                match apply_all(old, stream) {
+            let (mut cause, mut lost) = (self.assignment.loss, Vec::new());
+            if let Stage::Stale(stale) = &mut self.stage {
+                // With a single replica, no other copy is at stake.
+                let has_others = self.assignment.wanted.len() > 1;
+                match prepare_founding(stale, stream, has_others) {
                     Rest::Idle => {}
                     rest => return rest,
                 }
+                // The catalog's leader may be of an earlier release.
+                cause = cause.or_else(|| stale.status.is_suspect.then_some(LostEnd::Unflushed));
+                lost = std::mem::take(&mut stale.lost_in_holes);
             }
             if stream.log().applied().index == 0 {
                 view.context.restore_definitions(view.slot);
@@ -249,10 +283,12 @@ impl StreamReplica {
                 },
                 None,
             );
-            if matches!(&self.stage, Stage::Stale(status, _) if status.is_suspect) {
-                log.put_state(LOSS_STATE, b"");
+            if let Some(cause) = cause {
+                log.put_state(LOSS_STATE, cause.cause().as_state());
             }
-            log.store_applied();
+            self.accepts_damage = log.damage().is_some();
+            stream.list_lost_entries(&lost, time);
+            stream.log_mut().store_applied();
         } else if !stream.found_group(group, time) {
             return Rest::Reading;
         }
@@ -319,6 +355,15 @@ impl StreamReplica {
             .filter(|it| it.group.leader().is_none())
         else {
             self.leaderless = None;
+            if std::mem::take(&mut self.has_told_status) {
+                let void = ReplicaStatus {
+                    number: stream.number,
+                    has_leader: true,
+                    ..ReplicaStatus::default()
+                };
+                let news = &mut view.context.cluster_mut().news;
+                news.push_back(HostEvent::Status(StatusUpdate::Replica(void)));
+            }
             return self.report(view);
         };
         let (since, is_told) = *self.leaderless.get_or_insert((now, false));
@@ -367,23 +412,29 @@ impl StreamReplica {
         } else {
             since
         });
-        if stream.founder.is_some() || stream.phase == Phase::Creating {
+        // A founder that tells its status has failed, and the catalog chooses anew.
+        let known_peers = view.context.known_peers();
+        let has_failed = view.slot.failure().is_some();
+        let has_left = !self.must_found(known_peers) && matches!(self.stage, Stage::Stale(_));
+        let has_lost_lead = !self.must_found(known_peers) && since.after(QUORUM_LOST_AFTER) <= now;
+        let gives_up = self.is_founder(known_peers) && (has_failed || has_left || has_lost_lead);
+        if stream.founder.is_some() && !gives_up || stream.phase == Phase::Creating {
             return now.after(STANDING_AFTER);
         }
         if due > now {
             return due;
         }
         let mut standing = match &self.stage {
-            Stage::Stale(standing, _) => (**standing).clone(),
+            Stage::Stale(stale) => stale.status.clone(),
             _ => ReplicaStatus {
                 is_whole: true,
-                ..standing_of(&replica.group)
+                ..status_of(&replica.group)
             },
         };
         (standing.number, standing.knows) = (stream.number, (stream.revision, stream.group));
-        let slot = &mut *view.slot;
-        let has_failed = slot.failure().is_some();
-        match slot
+        standing.has_given_up_founding = gives_up;
+        match view
+            .slot
             .recovered_stream()
             .filter(|_| self.rollback.is_none())
             .map(|it| it.log())
@@ -391,6 +442,11 @@ impl StreamReplica {
             Some(log) if log.is_replicated() => {
                 (standing.group, standing.applied) = (log.applied().group, log.applied().index);
                 standing.can_found = true;
+                standing.reach = match &self.stage {
+                    Stage::Stale(stale) => stale.reach(log),
+                    _ => standing.log.map(|(_, last)| last),
+                };
+                standing.is_damaged = log.needs_copy();
             }
             Some(_) => (standing.group, standing.applied, standing.can_found) = (0, 1, true),
             // Its Raft log tells that it has had data.
@@ -403,48 +459,46 @@ impl StreamReplica {
             .cluster_mut()
             .news
             .push_back(HostEvent::Status(StatusUpdate::Replica(standing)));
-        self.note_at = now.after(STANDING_AFTER);
+        (self.note_at, self.has_told_status) = (now.after(STANDING_AFTER), true);
         self.note_at
     }
 }
 
-/// A member without files, which only asks to join.
-fn joiner(context: &mut HostContext, group: u64) -> Replica {
+/// A member without files, which only asks to join in place of a stale replica.
+fn joiner(view: &mut StreamView<'_>, group: u64) -> Replica {
+    let log = view.slot.recovered_stream().map(|it| it.log());
+    let has_data = log.is_none_or(|it| !it.is_replicated() || it.applied().index > 0);
+    let context = &mut *view.context;
     let (me, cluster) = (context.known_peers().me, context.known_peers().cluster);
     let identity = Identity {
         cluster,
         group,
         member: context.rng.next_u64() | 1,
     };
-    Replica::new(
-        Group::new(
-            identity,
-            me,
-            Members::default(),
-            None,
-            context.rng.next_u64(),
-        ),
-        context.rng.next_u64(),
-    )
+    let seed = context.rng.next_u64();
+    let mut group = Group::new(identity, me, Members::default(), None, seed);
+    group.has_earlier_files = has_data;
+    Replica::new(group, context.rng.next_u64())
 }
 
-/// Does one slice of giving a stream all entries of its earlier member, committed or not.
-fn apply_all(old: &mut Replica, stream: &mut Stream) -> Rest {
-    let Applied { group, index, .. } = stream.log().applied();
-    match group == old.group.identity().group && index >= old.group.cache().0 {
-        true => old.apply_up_to(old.group.last().0, stream),
-        false => Rest::Idle,
+/// Does one slice of making a stale replica the best copy that can be had.
+fn prepare_founding(stale: &mut Stale, stream: &mut Stream, must_verify: bool) -> Rest {
+    let log = stream.log_mut();
+    if must_verify && log.storage() == Storage::File {
+        let end = log.next_sequence();
+        match log.copy_messages(&mut stale.verified, end, VERIFIED_AT_ONCE, &mut Vec::new()) {
+            Copied::All => {}
+            Copied::More => return Rest::More,
+            Copied::Reading => return Rest::Reading,
+            Copied::Damaged => {
+                stale.verified += 1;
+                return Rest::More;
+            }
+        }
     }
-}
-
-fn standing_of(group: &Group) -> ReplicaStatus {
-    let ((index, term), identity) = (group.last(), group.identity());
-    ReplicaStatus {
-        group: identity.group,
-        log: Some((identity.member, (term, index))),
-        members: group.members().clone(),
-        is_suspect: group.is_suspect(),
-        last_members: group.at(index).map(|(_, members)| members),
-        ..ReplicaStatus::default()
+    if log.is_repairing() {
+        return Rest::Reading;
     }
+    // Any entry of the earlier group may have been acknowledged.
+    stale.apply_all(stream)
 }

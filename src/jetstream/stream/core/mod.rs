@@ -29,6 +29,7 @@ mod consuming;
 mod disk;
 mod durability;
 mod limits;
+mod losses;
 mod observed;
 mod purge;
 mod removals;
@@ -83,8 +84,8 @@ pub(super) struct Core {
     /// it.
     pub(super) is_async: bool,
     pub(super) has_service: bool,
-    /// No advisory has told of the loss in `damage` yet.
-    pub(super) has_new_loss: bool,
+    /// The losses of which no advisory has told yet.
+    pub(super) untold_losses: Option<Box<trunkline_log::Losses>>,
     /// Whether `max_age` spares the last message of each subject.
     pub(super) keeps_last: bool,
     /// Messages before this one are older than `max_age`. 0 unless it has spared one.
@@ -145,7 +146,7 @@ impl Core {
             has_consistent_reads: false,
             is_async: false,
             has_service: false,
-            has_new_loss: false,
+            untold_losses: None,
             keeps_last: false,
             spared_before: 0,
             renews_ttl: false,

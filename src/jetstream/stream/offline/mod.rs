@@ -9,9 +9,8 @@ use super::service::Services;
 use super::sourcing::{POSITIONS, are_positions};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
-use trunkline_log::LOSS_STATE;
 use trunkline_log::tap::ERASED_STATE;
-use trunkline_log::{MARK_STATE, SavedState};
+use trunkline_log::{LOSS_STATE, LOSSES_STATE, MARK_STATE, SavedState};
 
 pub use repair::{RepairedStates, States};
 pub use unloaded::UnloadedStream;
@@ -25,7 +24,8 @@ pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool 
         None => match services.of_state(name) {
             Some(format) => (format.is_readable)(saved),
             None => {
-                [MARK_STATE, LOSS_STATE, ERASED_STATE].contains(&name) || progress(saved).is_some()
+                [MARK_STATE, LOSS_STATE, LOSSES_STATE, ERASED_STATE].contains(&name)
+                    || progress(saved).is_some()
             }
         },
     }

@@ -12,8 +12,8 @@ use crate::stream::saved::{Created, Damage, STREAM, config_of, consumer_of, read
 use crate::stream::service::Services;
 use crate::stream::sourcing::POSITIONS;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_log::LOSS_STATE;
 use trunkline_log::{Doubt, Log, Report, SavedState};
+use trunkline_log::{LOSS_STATE, LOSSES_STATE};
 
 pub type States = BTreeMap<Box<[u8]>, SavedState>;
 
@@ -110,6 +110,7 @@ impl RepairedStates {
                 .filter(|(name, saved)| is_readable(name, saved, services)),
         );
         kept.extend(states.remove_entry(LOSS_STATE));
+        kept.extend(states.remove_entry(LOSSES_STATE));
         own.damage = damage;
         kept.insert(STREAM.into(), whole(json::write(&own)));
         Ok(RepairedStates {

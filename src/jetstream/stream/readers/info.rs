@@ -1,7 +1,7 @@
 //! What requests show of a stream.
 
 use super::get::filter;
-use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState};
+use crate::api::{self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState};
 use crate::config::extensions::OF_STREAMS;
 use crate::config::{add_server, show_consistent_reads};
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
@@ -232,6 +232,7 @@ pub(in crate::stream) fn stream_info(
     now: u64,
 ) -> StreamInfo {
     let (mirror, sources) = origins_info(stream, sourcing, now);
+    let losses = stream.losses();
     StreamInfo {
         mirror,
         sources,
@@ -242,11 +243,8 @@ pub(in crate::stream) fn stream_info(
             .with_archived(stream.log.tap().and_then(|it| it.archived), now),
         created: stream.created,
         state: StreamState {
-            lost: stream
-                .damage
-                .lost_sequences(now)
-                .map(Lost::of_sequences)
-                .or_else(|| stream.log.damage().map(Lost::new)),
+            lost: stream.lost(&losses, now),
+            losses,
             ..StreamState::new(&stream.state(), stream.consumer_count())
         },
         domain: stream.server.domain.clone(),

@@ -14,11 +14,9 @@ use super::STREAM;
 use crate::advisory::Loss;
 use crate::config::Retention;
 use crate::consumer::ConsumerState;
-use crate::json::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::ops::Range;
 use trunkline_log::{Doubt, FileOffset, Report, SavedState};
 
 /// What damage has left for a user to decide. It is saved with the stream's configuration.
@@ -31,7 +29,7 @@ pub(in crate::stream) struct Damage {
     /// consumer with order by key, whose records it cannot read.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::stream) proven_damaged: BTreeSet<String>,
-    /// The last power cut that may have taken acknowledged messages.
+    /// Release 0.5 keeps its last loss here. A leader moves it to the list of losses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::stream) loss: Option<Box<Loss>>,
     /// The gaps in the log that were known at the last update.
@@ -44,16 +42,7 @@ pub(in crate::stream) struct Damage {
     pub(in crate::stream) set_back: Vec<String>,
 }
 
-/// The stream's info shows a [`Loss`] for a day.
-const LOSS_SHOWN_NANOS: u64 = 24 * 3600 * 1_000_000_000;
-
 impl Damage {
-    /// The sequences of a loss that is recent at this time of day.
-    pub(in crate::stream) fn lost_sequences(&self, wall: u64) -> Option<Range<u64>> {
-        let since = Time::since_epoch(wall.saturating_sub(LOSS_SHOWN_NANOS));
-        let loss = self.loss.as_ref().filter(|it| it.found_at >= since)?;
-        Some(loss.last_seq + 1..loss.next_seq)
-    }
     pub(in crate::stream) fn is_none(&self) -> bool {
         !self.needs_user() && self.confirmed_gaps.is_empty() && self.loss.is_none()
     }

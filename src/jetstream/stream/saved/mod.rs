@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `.` | the configuration of the stream |
 //! | `.sources` | how far its sources are |
+//! | `.losses` | the list of its losses |
 //! | `.erased` | erasures that the archive has yet to follow |
 //! | `.` and another word | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |

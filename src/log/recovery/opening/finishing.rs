@@ -8,8 +8,8 @@ use crate::format::file_op::FileNumber;
 use crate::format::manifest::{self, Manifest, SegmentStatus};
 use crate::log::Log;
 use crate::log::dropping::Forgotten;
+use crate::losses::LOSS_STATE;
 use crate::messages::segment::Segment;
-use crate::replication::LOSS_STATE;
 use crate::report::Report;
 use crate::states::CONFIG_STATE;
 
@@ -37,7 +37,10 @@ impl Opening {
             log.messages.segments.durable_place(),
         );
         let files = log.files.as_mut().expect("the log is in files");
-        for place in std::mem::take(&mut self.torn_erasures).finish(&mut self.report) {
+        let erasures = std::mem::take(&mut self.torn_erasures).finish(&mut self.report);
+        files.holes.open = std::mem::take(&mut self.holes).finish(&self.report, &erasures);
+        files.holes.committed_first = first;
+        for place in erasures {
             files.eraser.add_recorded(place, 0);
         }
         let is_there = |file| log.messages.segments.with_file(file).is_some();
@@ -93,6 +96,9 @@ impl Opening {
             }
             if log.messages.next < mark.base && mark.salt != UNFLUSHED_END {
                 self.report.add_lost(log.messages.next, mark.base);
+                if missing.is_none() {
+                    self.holes.close(log.messages.next..mark.base);
+                }
                 (log.messages.next, log.messages.last_time) = (mark.base, mark.last_time);
             }
         }

@@ -25,6 +25,7 @@ mod planning;
 mod replaying;
 mod resuming;
 
+use super::holes::FoundHoles;
 use super::suspect_states::SuspectStates;
 use super::torn_erasures::TornErasures;
 use crate::Sequence;
@@ -90,6 +91,7 @@ pub struct Opening {
     /// The next sequence at the last damage, until the next record says how many are lost.
     damage: Option<Sequence>,
     doubts: SuspectStates,
+    holes: FoundHoles,
     torn_erasures: TornErasures,
     /// The last manifest, and where it stands.
     manifest: Option<(Manifest, FileOffset)>,
@@ -222,6 +224,7 @@ impl Opening {
             report: Report::default(),
             damage: None,
             doubts: SuspectStates::default(),
+            holes: FoundHoles::default(),
             torn_erasures: TornErasures::default(),
             manifest: None,
             last_written: FileNumber(0),

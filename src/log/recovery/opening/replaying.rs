@@ -280,6 +280,7 @@ impl Opening {
             Record::Message(message) => {
                 if let Some(from) = self.damage.take() {
                     self.report.add_lost(from, message.sequence);
+                    self.holes.close(from..message.sequence);
                     self.torn_erasures.end_damage(message.sequence);
                 }
                 self.report.misplaced += u64::from(message.sequence < log.messages.next);
@@ -314,6 +315,7 @@ impl Opening {
             Record::Commit(commit) => {
                 if let Some(from) = self.damage.take() {
                     self.report.add_lost(from, commit.next);
+                    self.holes.close(from..commit.next);
                     self.torn_erasures.end_damage(commit.next);
                 }
                 log.messages.next = log.messages.next.max(commit.next);
@@ -359,7 +361,9 @@ impl Opening {
 
     fn note_damage(&mut self, scan: &Scan, bytes: Range<usize>) {
         let (place, bytes) = (self.place(bytes.start), scan.bytes(bytes));
-        self.doubts.note_damage(bytes, scan.salt(), place);
+        let casualty = self.doubts.note_damage(bytes, scan.salt(), place);
+        let range = place.1..place.1 + length(bytes.len());
+        self.holes.add(FileNumber(place.0), range, casualty);
         let next = self.log.as_ref().map(|log| log.messages.next);
         self.damage = self.damage.or(next);
         if let Some(next) = self.damage {

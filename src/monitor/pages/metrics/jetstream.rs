@@ -132,6 +132,16 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
             labels.push(("stream_raft_group", text(stream, "/stream_raft_group")));
         }
         add_all(families, "stream", OF_STREAM, &labels, stream);
+        if let Some(sequences) = stream.pointer("/losses/sequences").and_then(Json::as_f64) {
+            let help = "Sequences in the list of a stream's losses";
+            let value = Value::Gauge(sequences);
+            families.add(
+                "trunkline_stream_lost_sequences",
+                help,
+                labels.clone(),
+                value,
+            );
+        }
         let left = CONSUMERS_MAX - consumers;
         for consumer in list(stream, "consumer_detail").take(left) {
             consumers += 1;

@@ -5,6 +5,7 @@ use super::family::{Families, Value, figure};
 use super::jetstream::STREAMS_MAX;
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
+use std::time::{Duration, UNIX_EPOCH};
 use trunkline_jetstream::api::PeerInfo;
 use trunkline_jetstream::cluster::report::ReplicaReport;
 
@@ -68,6 +69,15 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         let value = Value::Gauge(figure(value as u64));
         families.add(&format!("trunkline_{name}"), help, labels, value);
     }
+    let oldest = replicas.iter().filter_map(|(_, one)| one.scrubbed_at).min();
+    let oldest = oldest.map(|it| UNIX_EPOCH + Duration::from_nanos(it.nanos().unsigned_abs()));
+    let age = oldest.and_then(|oldest| context.now().duration_since(oldest).ok());
+    families.add(
+        "trunkline_scrub_oldest_pass_age_seconds",
+        "The longest time for which a replica on this server has not read all its messages",
+        vec![("server_id", info.server_id.clone())],
+        Value::Gauge(figure(age.unwrap_or_default().as_secs())),
+    );
     let budget = &context.server_state.capacity.replication;
     for (name, help, bytes) in [
         ("bytes", "Memory that replication takes now", budget.used()),

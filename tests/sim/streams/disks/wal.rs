@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use trunkline::base::rng::Rng;
 use trunkline::log::testing::Disk;
 use trunkline::log::{FileError, FileOp, FileResult, Ticket, Work};
+use trunkline::wal::testing::blank;
 use trunkline::wal::{
     ANCHOR_BYTES, BLOCK, Chore, Extent, FileName, Inheritance, Reader, Replay, Settings, eligible,
 };
@@ -36,6 +37,9 @@ pub(crate) struct WalDisk {
     /// For mutants.
     pub(crate) hides_power_cuts: bool,
     pub(crate) drops_early_writes: bool,
+    pub(crate) hides_damage: bool,
+    /// The place of the last write that has landed whole, and what was there before.
+    last_write: Option<(FileName, usize, Vec<u8>)>,
     rng: Rng,
 }
 
@@ -69,6 +73,16 @@ impl BatchSyncs {
     }
 }
 
+/// How much of a write reaches its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Landed {
+    Whole,
+    /// The write has failed, or its process is killed.
+    Prefix,
+    /// The power has failed.
+    AnySectors,
+}
+
 impl WalDisk {
     pub(crate) fn new(seed: u64) -> WalDisk {
         WalDisk {
@@ -79,6 +93,8 @@ impl WalDisk {
             page_cache: 1,
             hides_power_cuts: false,
             drops_early_writes: false,
+            hides_damage: false,
+            last_write: None,
             rng: Rng::from_seed(!seed),
         }
     }
@@ -134,7 +150,7 @@ impl WalDisk {
         segments: &mut impl Segments,
     ) -> Result<(), FileError> {
         if self.is_one_in(failures) {
-            self.execute(work, false, segments);
+            self.execute(work, Landed::Prefix, segments);
             return Err(*pick(&mut self.rng, &[FileError::Full, FileError::Failed]));
         }
         if let WalWork::Write(write) = work
@@ -144,15 +160,23 @@ impl WalDisk {
             let before = self.stored.files[&write.file][at..][..write.bytes().len()].to_vec();
             self.overwritten.push((write.file, at, before));
         }
-        (self.execute(work, true, segments).then_some(())).ok_or(FileError::Failed)
+        (self.execute(work, Landed::Whole, segments).then_some(())).ok_or(FileError::Failed)
     }
 
     /// Does all of the work, or any part. Returns `false` if its segment is gone.
-    fn execute(&mut self, work: &WalWork, is_whole: bool, segments: &mut impl Segments) -> bool {
+    fn execute(&mut self, work: &WalWork, landed: Landed, segments: &mut impl Segments) -> bool {
+        let is_whole = landed == Landed::Whole;
         let percent = match is_whole {
             true => 100,
             false => *pick(&mut self.rng, &[0, 50, 90, 100]),
         };
+        if let WalWork::Write(write) = work
+            && is_whole
+        {
+            let at = usize::try_from(write.offset).expect("small");
+            let before = &self.stored.files[&write.file][at..][..write.bytes().len()];
+            self.last_write = Some((write.file, at, before.to_vec()));
+        }
         let (files, rng) = (&mut self.stored.files, &mut self.rng);
         let mut put = |file: FileName, at: u64, bytes: &[u8]| {
             let at = usize::try_from(at).expect("small");
@@ -162,15 +186,17 @@ impl WalDisk {
             for (old, new) in sectors.zip(bytes.chunks(SECTOR)) {
                 if chance(rng, percent) {
                     old.copy_from_slice(new);
+                } else if landed == Landed::Prefix {
+                    break;
                 }
             }
         };
-        let zeros = |bytes: u64| vec![0; usize::try_from(bytes).expect("small")];
+
         match work {
             WalWork::Write(write) => put(write.file, write.offset, write.bytes()),
-            WalWork::Chore(_, Chore::Zero { file, bytes }) => put(*file, 0, &zeros(*bytes)),
+            WalWork::Chore(_, Chore::Zero { file, bytes }) => put(*file, 0, &blank(*bytes)),
             WalWork::Chore(_, Chore::Make { file, .. }) if is_whole => {
-                files.insert(*file, zeros(file.bytes()));
+                files.insert(*file, blank(file.bytes()));
             }
             WalWork::Chore(_, Chore::Make { .. }) => {}
             WalWork::Chore(_, Chore::Put { file, bytes }) => {
@@ -203,8 +229,12 @@ impl WalDisk {
     /// The server has ended. Call it before the disks of the streams lose anything.
     pub(crate) fn end(&mut self, has_power: bool, segments: &mut impl Segments) {
         for (_, work) in std::mem::take(&mut self.waiting) {
-            let is_whole = chance(&mut self.rng, 30);
-            self.execute(&work, is_whole, segments);
+            let landed = match chance(&mut self.rng, 30) {
+                true => Landed::Whole,
+                false if has_power || self.hides_power_cuts => Landed::Prefix,
+                false => Landed::AnySectors,
+            };
+            self.execute(&work, landed, segments);
         }
         self.page_cache += u64::from(!has_power && !self.hides_power_cuts);
         for (file, at, before) in std::mem::take(&mut self.cached).into_iter().rev() {
@@ -274,6 +304,29 @@ impl WalDisk {
             };
             shard.open_wal(settings, inheritance);
         }
+    }
+
+    /// Changes a bit of the last write, which a start could take for an unfinished one.
+    pub(crate) fn damage_last_write(&mut self) -> Option<String> {
+        let (name, start, before) = self.last_write.take()?;
+        let at = start + self.below(64);
+        let file = self.stored.files.get_mut(&name)?;
+        match self.hides_damage {
+            true => file[start..][..before.len()].copy_from_slice(&before),
+            false => file[at] ^= 1 << self.rng.below(8),
+        }
+        self.stored.is_spoiled = true;
+        Some(format!("the WAL file {name} has a wrong bit at {at}"))
+    }
+
+    /// Changes a bit of the first copy of these bytes.
+    pub(crate) fn flip_in(&mut self, bytes: &[u8]) -> Option<String> {
+        self.stored.is_spoiled = true;
+        self.stored.files.iter_mut().find_map(|(name, file)| {
+            let at = memchr::memmem::find(file, bytes)?;
+            file[at] ^= 1;
+            Some(format!("the WAL file {name} has a wrong bit at {at}"))
+        })
     }
 
     /// Changes a bit or a block of a batch, or shortens or removes a file or all. Says which.

@@ -43,6 +43,13 @@ impl Cluster {
         }
     }
 
+    /// Gives all servers `on_lost_majority: continue`, before they begin.
+    pub(super) fn continue_without_majority(&mut self) {
+        self.servers
+            .iter_mut()
+            .for_each(Server::continue_without_majority);
+    }
+
     /// Everything goes on a little. If nothing can, the time does.
     pub(super) fn step(&mut self) -> Checked {
         let (now, rngs) = (self.now, &mut self.rngs);

@@ -201,7 +201,7 @@ impl Run {
         Ok(())
     }
 
-    fn set_clocks(&mut self, places: &[usize], seconds_ahead: u32) -> Checked {
+    pub(super) fn set_clocks(&mut self, places: &[usize], seconds_ahead: u32) -> Checked {
         for place in places {
             self.cluster.servers[*place].set_clock(seconds_ahead, self.cluster.now);
         }

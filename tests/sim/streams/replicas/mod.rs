@@ -20,11 +20,13 @@
 //! | `world` | the run, and what is compared at its end |
 //! | `machines` | runs with stores from older copies, and with wrong clocks |
 //! | `power_cuts` | runs that lose what was written and not flushed |
+//! | `damage` | runs in which any file of any server is damaged |
 //! | `key_order` | runs with the workers of a consumer that keeps each key in order |
 
 mod answers;
 mod clients;
 mod cluster;
+mod damage;
 mod faults;
 mod key_order;
 mod ledger;

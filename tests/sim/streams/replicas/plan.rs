@@ -90,6 +90,8 @@ pub(super) enum Mutant {
     SamePageCache,
     /// No write of an early log reaches the kernel.
     AckInMemory,
+    /// A start takes a damaged last write for one that was never finished.
+    NoDoubt,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

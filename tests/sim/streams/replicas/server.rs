@@ -95,6 +95,7 @@ impl Server {
         };
         let mut store = Store::new(seed);
         store.wal.hides_power_cuts = plan.mutant == Mutant::SamePageCache;
+        store.wal.hides_damage = plan.mutant == Mutant::NoDoubt;
         store.wal.drops_early_writes = plan.mutant == Mutant::AckInMemory;
         // Routes are laid to any shard, as with `spread`.
         let file = OneFile(format!(
@@ -124,6 +125,11 @@ impl Server {
             narrow: (0, Now::ZERO),
             carried_at: Now::ZERO,
         }
+    }
+
+    pub(super) fn continue_without_majority(&mut self) {
+        let jetstream = self.options.jetstream.as_mut().expect("it is configured");
+        jetstream.continues_without_majority = true;
     }
 
     pub(super) fn is_up(&self) -> bool {

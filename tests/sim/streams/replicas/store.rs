@@ -16,8 +16,8 @@ use trunkline::jetstream::restored::{Outage, Restored, Unopened};
 use trunkline::jetstream::stream::UnloadedStream;
 use trunkline::log::testing::Disk;
 use trunkline::log::{
-    Change, Checkpoint, Copied, FileNumber, FileOp, Fit, MARK_STATE, Opened, Opening, Report, Step,
-    StreamDirectory, Work,
+    Change, Checkpoint, Copied, FileNumber, FileOp, Fit, Losses, MARK_STATE, Opened, Opening,
+    Report, Step, StreamDirectory, Work,
 };
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::wal::{Member, Replay};
@@ -69,6 +69,7 @@ pub(super) enum Directory {
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) messages: BTreeMap<u64, Vec<u8>>,
+    pub(super) losses: Losses,
     next: u64,
     /// By name: the value, and its changes.
     states: BTreeMap<String, Vec<Vec<u8>>>,
@@ -252,6 +253,30 @@ impl Store {
         }
         let numbers: Vec<u64> = self.folders.keys().copied().collect();
         let number = numbers.first().map(|_| *pick(&mut self.rng, &numbers))?;
+        self.damage_folder(number)
+    }
+
+    /// The same for the directory of one stream.
+    pub(super) fn damage_stream(&mut self, stream: &str) -> Option<String> {
+        let mut directories = self.folders.values().map(|it| &it.directory);
+        let number = directories.find(|it| it.stream == stream)?.number;
+        self.damage_folder(number)
+    }
+
+    /// Changes a bit of the first copy of these bytes, in a segment or else in a WAL.
+    pub(super) fn flip_in(&mut self, bytes: &[u8]) -> Option<String> {
+        for folder in self.folders.values_mut() {
+            for (file, _) in folder.disk.list() {
+                if let Some(at) = memchr::memmem::find(folder.disk.content(file)?, bytes) {
+                    folder.disk.flip_at(file, at);
+                    return Some(format!("{} has a wrong bit at {at}", file.name()));
+                }
+            }
+        }
+        self.wal.flip_in(bytes)
+    }
+
+    fn damage_folder(&mut self, number: u64) -> Option<String> {
         let folder = self.folders.get_mut(&number)?;
         let files = folder.disk.list();
         let (file, bytes) = files.first().map(|_| *pick(&mut self.rng, &files))?;
@@ -310,6 +335,7 @@ impl Store {
                 Change::Append(sequence, message) => Some((sequence, message.payload.to_vec())),
                 _ => None,
             });
+        let losses = Losses::among(&states);
         let states = states
             .into_iter()
             .filter(|(name, _)| **name != *MARK_STATE)
@@ -321,6 +347,7 @@ impl Store {
             });
         Some(Ok(Content {
             messages: messages.collect(),
+            losses,
             next,
             states: states.collect(),
             has_doubts: !report.doubts.is_empty(),

@@ -1,40 +1,48 @@
-//! Elections after a power cut, with `durability: written`. *Control path.*
+//! Elections among members whose logs may lack their ends. *Control path.*
 //!
-//! A *suspect* member may have lost entries that it had reported as written. It has all that Raft
-//! knows of, so it keeps its id. But its vote does not prove that a candidate has what was
-//! acknowledged. So a candidate counts such votes, its own among them, only in these cases:
+//! A *suspect* member could not prove at its start that its log is whole. It keeps its id, but its
+//! vote does not prove that a candidate has what was acknowledged. So a candidate counts such
+//! votes, its own among them, only in these cases:
 //!
 //! | who has voted for it | what follows |
 //! |---|---|
 //! | enough others to meet each majority | it has all that was acknowledged |
-//! | all voters | no log is longer than its own, but the end may be lost |
+//! | all voters, but for those whose servers have come back empty | no log is longer than its own |
 //! | after [`ABSENT_WAIT`], all that answer | the same, of the logs that are there |
+//!
+//! In the last two cases the end may be lost. But if no voter is absent, a [torn](Suspicion::Torn)
+//! write counts as one that was never acknowledged. Nothing tells it from damage to the same write
+//! on a majority, and each power cut under load would otherwise be reported as a loss.
 //!
 //! A member is suspect until it has flushed all up to a read index from after its start.
 //!
 //! This travels in the field `reject_hint`, which the library leaves at zero in elections. In a
-//! request it says that the candidate knows these rules, and in a vote that the voter is suspect.
+//! request it says that the candidate knows these rules, and in a vote it has the suspicion.
 //!
 //! Invariant: if acknowledged entries may be lost, the first entry of the term says so. No log has
 //! an entry of that term without it, so the news outlives this leader.
 
 use super::entry_cache::LAST_PART;
-use super::{Group, majority};
+use super::{Group, Member, Peer, majority};
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::Message;
 use raft::eraftpb::MessageType::{
-    MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse,
+    MsgAppend, MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse,
 };
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{Change, LOSS_STATE};
+use trunkline_log::{Change, LOSS_STATE, LossCause};
+use trunkline_wal::Suspicion;
 
 /// How long a majority waits for the other voters, one of which may have the longest log. After
 /// twice that time, any majority elects: a voter that answers may be unable to campaign.
-const ABSENT_WAIT: Duration = Duration::from_secs(60);
+pub const ABSENT_WAIT: Duration = Duration::from_secs(60);
 /// A voter that has said nothing for so long does not answer.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// No group has more members.
+const EMPTY_SERVERS_MAX: usize = 2048;
 
 /// The votes of a candidate.
 #[derive(Debug, Default)]
@@ -42,21 +50,59 @@ pub(super) struct Ballot {
     votes: Vec<Message>,
     /// Since when a majority is up, and has no leader.
     since: Option<Now>,
+    /// The servers that ask to join without any data, each with its new member.
+    empty_servers: Vec<(Peer, u64)>,
 }
 
-fn is_of_suspect(vote: &Message) -> bool {
-    vote.reject_hint == 1
+/// Release 0.5 knows only the value 1, and counts any other vote in full.
+fn hint_of(suspicion: Suspicion) -> u64 {
+    match suspicion {
+        Suspicion::None => 0,
+        Suspicion::Unflushed => 1,
+        Suspicion::Torn => 2,
+    }
+}
+
+fn suspicion_of(vote: &Message) -> Suspicion {
+    match vote.reject_hint {
+        0 => Suspicion::None,
+        2 => Suspicion::Torn,
+        _ => Suspicion::Unflushed,
+    }
+}
+
+/// The content of the first entry of a term that may lack acknowledged entries.
+fn loss_entry(cause: LossCause) -> Vec<u8> {
+    let mut data = vec![LAST_PART];
+    Change::PutState(LOSS_STATE, cause.as_state()).write(&mut data);
+    data
 }
 
 impl Ballot {
+    pub(super) fn note_join(&mut self, server: Peer, member: u64, is_empty: bool) {
+        self.empty_servers.retain(|(other, _)| *other != server);
+        if is_empty && self.empty_servers.len() < EMPTY_SERVERS_MAX {
+            self.empty_servers.push((server, member));
+        }
+    }
+
+    /// Whether a voter has no log anywhere, so that nothing is gained by waiting for it.
+    fn is_without_log(&self, voter: Member) -> bool {
+        let is_successor = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
+        voter.is_stand_in() || self.empty_servers.iter().any(is_successor)
+    }
     pub(super) fn note_majority(&mut self, is_up: bool, now: Now) {
         self.since = is_up.then(|| self.since.unwrap_or(now));
     }
 }
 
 impl Group {
-    pub fn is_suspect(&self) -> bool {
-        self.node.store().is_suspect
+    pub fn suspicion(&self) -> Suspicion {
+        self.node.store().suspicion
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        self.suspicion() != Suspicion::None
     }
 
     #[inline]
@@ -64,7 +110,7 @@ impl Group {
         match message.msg_type {
             MsgRequestPreVote | MsgRequestVote => message.reject_hint = 1,
             MsgRequestPreVoteResponse | MsgRequestVoteResponse => {
-                message.reject_hint = self.is_suspect().into()
+                message.reject_hint = hint_of(self.suspicion());
             }
             _ => {}
         }
@@ -79,14 +125,20 @@ impl Group {
         self.ballot.votes.clear();
         let _ = self.node.campaign();
         // The only voter has won already.
-        if self.is_leader() && self.is_suspect() {
-            self.record_loss();
+        if self.is_leader() && self.suspicion() == Suspicion::Unflushed {
+            self.record_loss(LossCause::PowerCut);
         }
     }
 
     /// Whether its election rests on a suspect member. One refusal then ends it.
     pub(super) fn has_suspect_votes(&self) -> bool {
-        self.is_suspect() || self.ballot.votes.iter().any(is_of_suspect)
+        self.suspicions().any(|it| it != Suspicion::None)
+    }
+
+    /// The suspicions of all that have voted for this member, and its own.
+    fn suspicions(&self) -> impl Iterator<Item = Suspicion> {
+        let others = self.ballot.votes.iter().map(suspicion_of);
+        others.chain([self.suspicion()])
     }
 
     /// Takes a vote or a pre-vote for this member, and gives the library those that count.
@@ -102,22 +154,28 @@ impl Group {
         let votes = &mut self.ballot.votes;
         votes.retain(|it| (it.msg_type, it.term) == round && it.from != vote.from);
         votes.push(vote);
-        let is_whole = !self.has_suspect_votes() || self.has_all_acknowledged();
+        let is_whole = !self.has_suspect_votes() || self.has_all_acknowledged(Suspicion::None);
         if !is_whole && !self.has_longest_log(now) {
             return;
         }
+        let is_whole = is_whole
+            || self.absent_voters().next().is_none() && self.has_all_acknowledged(Suspicion::Torn);
+        // Only what a power cut takes from early logs has a known bound.
+        let cause = match self.suspicions().any(|it| it == Suspicion::Torn) {
+            true => LossCause::LostMajority,
+            false => LossCause::PowerCut,
+        };
         for vote in self.ballot.votes.clone() {
             let _ = self.node.step(vote);
         }
         if self.is_leader() && !is_whole {
-            self.record_loss();
+            self.record_loss(cause);
         }
     }
 
-    /// Whether each majority has a member that has voted for this one, and is not suspect.
-    fn has_all_acknowledged(&self) -> bool {
-        let others = self.ballot.votes.iter().filter(|it| !is_of_suspect(it));
-        let whole = others.count() + usize::from(!self.is_suspect());
+    /// Whether each majority has a member that has voted for this one, and has no graver suspicion.
+    fn has_all_acknowledged(&self, tolerated: Suspicion) -> bool {
+        let whole = self.suspicions().filter(|it| *it <= tolerated).count();
         let voters = self.members().voters().count();
         // A change of the voters may be committed without its knowledge.
         let are_settled = self
@@ -135,18 +193,39 @@ impl Group {
                 .is_none_or(|it| it > SILENCE_MAX);
             waited >= ABSENT_WAIT * if is_silent { 1 } else { 2 }
         };
+        self.absent_voters().all(|it| is_given_up(it.id))
+    }
+
+    /// The voters that may have a log, and have not voted for this member.
+    fn absent_voters(&self) -> impl Iterator<Item = Member> {
         let has_voted =
             |id| id == self.identity().member || self.ballot.votes.iter().any(|it| it.from == id);
-        self.members()
-            .voters()
-            .all(|it| has_voted(it.id) || is_given_up(it.id))
+        let voters = self.members().voters();
+        voters.filter(move |it| !has_voted(it.id) && !self.ballot.is_without_log(*it))
+    }
+
+    /// Whether a leader has gone on after a loss, from a shorter log than this member's. Raft would
+    /// overwrite the rest, which may be the only copy of acknowledged messages.
+    pub(super) fn has_more_than_survivor(&self, message: &Message) -> bool {
+        let (index, term) = self.last();
+        if message.msg_type != MsgAppend || term >= message.term {
+            return false;
+        }
+        let marks = [LossCause::PowerCut, LossCause::LostMajority].map(loss_entry);
+        let mut before = message.log_term;
+        message.entries.iter().any(|entry| {
+            let survivor = (std::mem::replace(&mut before, entry.term), entry.index - 1);
+            term < entry.term
+                && (term, index) > survivor
+                && marks.iter().any(|it| entry.data == *it)
+        })
     }
 
     /// Fills the empty entry with which the library has just begun the term. It has not left yet.
-    fn record_loss(&mut self) {
-        let mut data = vec![LAST_PART];
-        Change::PutState(LOSS_STATE, b"").write(&mut data);
-        let (data, last, raft) = (Bytes::from(data), self.last(), &mut self.node.raft);
+    fn record_loss(&mut self, cause: LossCause) {
+        let data = Bytes::from(loss_entry(cause));
+        let last = self.last();
+        let raft = &mut self.node.raft;
         let unstable = &mut raft.r.raft_log.unstable;
         assert!(
             unstable.entries.last().is_some_and(|it| it.data.is_empty()),
@@ -176,7 +255,7 @@ impl Group {
             self.ask_for_read_index(now);
         } else if log.committed.min(log.persisted) >= self.whole_at {
             let cache = self.node.mut_store();
-            cache.is_suspect = false;
+            cache.suspicion = Suspicion::None;
             if let Some(log) = &mut self.raft_log {
                 log.append(cache.last().0, false);
             }

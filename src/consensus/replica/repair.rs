@@ -1,0 +1,364 @@
+//! Fetches the messages that damage has taken from a replica, and gives others theirs. *Control
+//! path.*
+//!
+//! This needs no leader, so three replicas that each lack another message all become whole. A
+//! replica asks all others for one message at a time, and takes the first answer that settles it.
+//! It gives a message up only when each of the others has said that it lacks it too.
+//!
+//! Invariants
+//! - A replica says that a message is removed only if that removal is committed.
+//! - Messages pass only between files of the same group, so they have one history.
+
+use crate::frames::{Body, Frame, RepairStep};
+use crate::peers::{Peer, Peers};
+use crate::raft_node::Group;
+use bytes::Bytes;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::{Change, Copied, Log, Position, Sequence};
+
+/// Both sides of the repair of one replica.
+#[derive(Debug, Default)]
+pub struct Repair {
+    fetch: Option<Fetch>,
+    /// The questions of other replicas that wait for a read or a commit. One for each server.
+    questions: Vec<Question>,
+    /// The servers that do not answer, and since when.
+    silent: Vec<(Peer, Now)>,
+    /// Messages that have come back since the owner last asked.
+    repaired: u64,
+}
+
+/// The search for one message.
+#[derive(Debug)]
+struct Fetch {
+    sequence: Sequence,
+    since: Now,
+    ask_at: Now,
+    /// The servers that lack it, each with the sequence up to which it lacks all.
+    lacking: Vec<(Peer, Sequence)>,
+    /// The server that sends it in pieces, and those that have come.
+    pieces: Option<(Peer, Vec<u8>)>,
+}
+
+#[derive(Debug)]
+struct Question {
+    from: (Peer, u64),
+    group: u64,
+    sequence: Sequence,
+    offset: u64,
+    is_urgent: bool,
+    /// A leader has found the message removed before this sequence, at this position of its log.
+    removed: Option<(Sequence, Position)>,
+}
+
+/// The other replicas of a stream, as a repair needs them.
+#[derive(Clone, Copy, Debug)]
+pub struct Donors<'a> {
+    pub servers: &'a [Peer],
+    pub known_peers: &'a Peers,
+    /// A server that is silent for so long counts as one that lacks the message.
+    pub patience: Option<Duration>,
+}
+
+const ASK_EVERY: Duration = Duration::from_millis(200);
+/// A replica that may be about to apply a message says after this time that it lacks it.
+const URGENT_AFTER: Duration = Duration::from_secs(10);
+/// A repair without an answer for so long counts as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+/// A longer message comes in pieces, as a snapshot does.
+const PIECE_BYTES: usize = 256 << 10;
+/// No change of one message is longer.
+const CHANGE_BYTES_MAX: u64 = trunkline_log::MESSAGE_BYTES_MAX as u64 + (1 << 17);
+
+impl Repair {
+    /// Takes a frame with a [`RepairStep`]. `log` is `None` while the files are not open.
+    pub fn handle_frame(&mut self, frame: Frame, log: Option<&mut Log>, now: Now) {
+        let Body::Repair(sequence, step) = frame.body else {
+            unreachable!("the owner has looked at it");
+        };
+        if let RepairStep::Ask {
+            group,
+            offset,
+            is_urgent,
+        } = step
+        {
+            let is_known = |it: &Question| {
+                (it.from.0, it.sequence, it.offset) == (frame.peer, sequence, offset)
+            };
+            let removed = self
+                .questions
+                .iter()
+                .find(|it| is_known(it))
+                .and_then(|it| it.removed);
+            self.questions.retain(|it| it.from.0 != frame.peer);
+            self.questions.push(Question {
+                from: (frame.peer, frame.from),
+                group,
+                sequence,
+                offset,
+                is_urgent,
+                removed,
+            });
+            return;
+        }
+        let Some(log) = log else {
+            return;
+        };
+        let is_wanted = log.wanted_message() == Some(sequence);
+        let Some(fetch) = self
+            .fetch
+            .as_mut()
+            .filter(|it| is_wanted && it.sequence == sequence)
+        else {
+            return;
+        };
+        self.silent.retain(|(peer, _)| *peer != frame.peer);
+        match step {
+            RepairStep::Removed { end } if end > sequence => {
+                log.note_removed(sequence, end);
+                self.fetch = None;
+            }
+            RepairStep::Lacks { end } => fetch.note_lack(frame.peer, end),
+            RepairStep::Piece {
+                offset,
+                length,
+                bytes,
+            } => {
+                let Some(whole) = fetch.add_piece(frame.peer, offset, length, &bytes, now) else {
+                    return;
+                };
+                match Change::read(&mut &whole[..]) {
+                    Some(Change::Append(at, message))
+                        if at == sequence && log.put_back(at, &message) =>
+                    {
+                        self.repaired += 1;
+                        self.fetch = None;
+                    }
+                    _ => fetch.note_lack(frame.peer, sequence + 1),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Asks for the next message that the log lacks, or gives it up.
+    pub fn ask(&mut self, log: &mut Log, group: &mut Group, donors: Donors<'_>, now: Now) {
+        while let Some(sequence) = log.wanted_message() {
+            self.fetch.take_if(|fetch| fetch.sequence != sequence);
+            let fetch = self.fetch.get_or_insert_with(|| Fetch {
+                sequence,
+                since: now,
+                ask_at: now,
+                lacking: Vec::new(),
+                pieces: None,
+            });
+            let others = donors
+                .servers
+                .iter()
+                .filter(|it| **it != donors.known_peers.me);
+            let awaited: Vec<Peer> = others
+                .filter(|it| !fetch.is_lacked_by(**it))
+                .copied()
+                .collect();
+            self.silent
+                .retain(|(peer, _)| donors.servers.contains(peer));
+            for peer in &awaited {
+                if self.silent.iter().all(|(other, _)| other != peer) {
+                    self.silent.push((*peer, now));
+                }
+            }
+            let is_given_up = |(peer, since): &(Peer, Now)| {
+                !awaited.contains(peer) || donors.patience.is_some_and(|it| now.since(*since) >= it)
+            };
+            if self.silent.iter().all(is_given_up) {
+                let ends = fetch.lacking.iter().map(|(_, end)| *end);
+                log.give_up(ends.min().unwrap_or(Sequence::MAX));
+                self.fetch = None;
+                continue;
+            }
+            if fetch.ask_at <= now {
+                fetch.send_questions(
+                    &awaited,
+                    log.applied().group,
+                    group,
+                    donors.known_peers,
+                    now,
+                );
+            }
+            return log.set_repair_stalled(now.since(fetch.since) >= STALLED_AFTER);
+        }
+        self.fetch = None;
+        log.set_repair_stalled(false);
+    }
+
+    /// Answers the questions of other replicas, as far as the log can now. `may_apply`: it has
+    /// entries that it has not applied.
+    pub fn answer(&mut self, log: &mut Log, group: &mut Group, may_apply: bool) {
+        self.questions.retain_mut(|question| {
+            let Some(step) = question.answer(log, may_apply) else {
+                return true;
+            };
+            let (peer, member) = question.from;
+            group.send_to(peer, member, Body::Repair(question.sequence, step));
+            false
+        });
+    }
+
+    /// Answers all questions of a replica that cannot read its files.
+    pub fn refuse(&mut self, group: &mut Group) {
+        for Question { from, sequence, .. } in self.questions.drain(..) {
+            let lacks = RepairStep::Lacks { end: Sequence::MAX };
+            group.send_to(from.0, from.1, Body::Repair(sequence, lacks));
+        }
+    }
+
+    /// Whether a question waits for the commit of the log's changes.
+    pub fn awaits_commit(&self) -> bool {
+        self.questions.iter().any(|it| it.removed.is_some())
+    }
+
+    /// The log is opened again, or has ceased to lead.
+    pub fn forget_log(&mut self) {
+        (self.fetch, self.questions) = (None, Vec::new());
+    }
+
+    /// The message of a stalled repair, and the servers that may have it.
+    pub fn stalled_at(&self, now: Now) -> Option<(Sequence, Vec<Peer>)> {
+        let fetch = self
+            .fetch
+            .as_ref()
+            .filter(|it| now.since(it.since) >= STALLED_AFTER)?;
+        let silent = self.silent.iter().map(|(peer, _)| *peer);
+        Some((
+            fetch.sequence,
+            silent.filter(|it| !fetch.is_lacked_by(*it)).collect(),
+        ))
+    }
+
+    /// The count of messages that have come back since the last call.
+    pub fn take_repaired(&mut self) -> u64 {
+        std::mem::take(&mut self.repaired)
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.fetch.is_none() && self.questions.is_empty()
+    }
+
+    /// When [`Repair::ask`] has something to do, if no frame comes first.
+    pub fn next_time(&self) -> Now {
+        self.fetch.as_ref().map_or(Now::NEVER, |fetch| fetch.ask_at)
+    }
+}
+
+impl Fetch {
+    fn is_lacked_by(&self, peer: Peer) -> bool {
+        self.lacking.iter().any(|(other, _)| *other == peer)
+    }
+
+    fn note_lack(&mut self, peer: Peer, end: Sequence) {
+        self.pieces.take_if(|(sender, _)| *sender == peer);
+        if !self.is_lacked_by(peer) {
+            self.lacking.push((peer, end.max(self.sequence + 1)));
+        }
+    }
+
+    /// Returns the change when it is whole.
+    fn add_piece(
+        &mut self,
+        peer: Peer,
+        offset: u64,
+        length: u64,
+        bytes: &[u8],
+        now: Now,
+    ) -> Option<Vec<u8>> {
+        let (sender, pieces) = self.pieces.get_or_insert_with(|| (peer, Vec::new()));
+        if *sender != peer || offset != pieces.len() as u64 || length > CHANGE_BYTES_MAX {
+            return None;
+        }
+        pieces.extend_from_slice(bytes);
+        if (pieces.len() as u64) < length {
+            (self.since, self.ask_at) = (now, now);
+            return None;
+        }
+        self.pieces.take().map(|(_, whole)| whole)
+    }
+
+    fn send_questions(
+        &mut self,
+        servers: &[Peer],
+        files: u64,
+        group: &mut Group,
+        known_peers: &Peers,
+        now: Now,
+    ) {
+        self.ask_at = now.after(ASK_EVERY);
+        let is_urgent = now.since(self.since) >= URGENT_AFTER;
+        self.pieces
+            .take_if(|(sender, _)| is_urgent || !known_peers.is_up(*sender));
+        let (servers, offset) = match &self.pieces {
+            Some((sender, pieces)) => (std::slice::from_ref(sender), pieces.len() as u64),
+            None => (servers, 0),
+        };
+        for peer in servers.iter().filter(|it| known_peers.is_up(**it)) {
+            let step = RepairStep::Ask {
+                group: files,
+                offset,
+                is_urgent,
+            };
+            group.send_to(*peer, 0, Body::Repair(self.sequence, step));
+        }
+    }
+}
+
+impl Question {
+    /// `None` while the answer is not known.
+    fn answer(&mut self, log: &mut Log, may_apply: bool) -> Option<RepairStep> {
+        let sequence = self.sequence;
+        let lacks = |end| Some(RepairStep::Lacks { end });
+        if let Some((end, position)) = self.removed {
+            let is_committed = log.replication().is_none_or(|it| it.is_committed(position));
+            return is_committed.then_some(RepairStep::Removed { end });
+        }
+        if log.applied().group != self.group || sequence == 0 {
+            return lacks(Sequence::MAX);
+        }
+        if sequence >= log.next_sequence() {
+            return lacks(Sequence::MAX).filter(|_| !may_apply || self.is_urgent);
+        }
+        if log.is_lost(sequence) {
+            return lacks(sequence + 1);
+        }
+        let mut change = Vec::new();
+        match log.copy_messages(&mut { sequence }, sequence + 1, usize::MAX, &mut change) {
+            Copied::Reading | Copied::More => None,
+            Copied::Damaged => lacks(sequence + 1),
+            Copied::All if change.is_empty() => {
+                self.removed = Some((end_of_removed(log, sequence), log.end()));
+                self.answer(log, may_apply)
+            }
+            Copied::All => {
+                let offset =
+                    usize::try_from(self.offset).map_or(change.len(), |it| it.min(change.len()));
+                Some(RepairStep::Piece {
+                    offset: self.offset,
+                    length: change.len() as u64,
+                    bytes: Bytes::copy_from_slice(
+                        &change[offset..change.len().min(offset + PIECE_BYTES)],
+                    ),
+                })
+            }
+        }
+    }
+}
+
+/// The first sequence behind a removed one that has a message, or whose message may be lost.
+fn end_of_removed(log: &Log, removed: Sequence) -> Sequence {
+    let next = log.next_sequence();
+    let lost = log.damage().into_iter().flat_map(|report| &report.lost);
+    let lost = lost
+        .map(|range| *range.start())
+        .filter(|first| *first > removed);
+    lost.chain(log.first_in(removed, next - 1))
+        .fold(next, Sequence::min)
+}

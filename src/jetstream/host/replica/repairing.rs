@@ -1,0 +1,209 @@
+//! Runs the repair of a replica's damaged messages, and tells its leader of a fork. *Control path.*
+//!
+//! | the damage | what mends it |
+//! |---|---|
+//! | records of messages | The replica fetches them from the others, and keeps its vote. |
+//! | a message on all replicas | The leader lists it as lost, and removes it. |
+//! | anything else | The replica goes stale, and gets a whole copy: `stages`. |
+
+use super::{Stage, StreamReplica};
+use crate::host::view::StreamView;
+use crate::stream::Role;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::replica::{Donors, Repair};
+use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep};
+use trunkline_log::Rest;
+
+/// What a replica keeps while it repairs itself, or helps another one.
+#[derive(Debug, Default)]
+pub(super) struct Repairs {
+    exchange: Repair,
+    /// What it waits for, as the log has said it.
+    pub(super) stall: Option<String>,
+    /// Since when it follows a leader, and lacks a message that the list of losses does not have.
+    unlisted_since: Option<Now>,
+    /// Since when it leads its group, and cannot serve before the repair is done.
+    elected_at: Option<Now>,
+}
+
+/// A leader lists a loss as soon as it has found it too.
+const LISTED_WITHIN: Duration = Duration::from_secs(5);
+
+const LEAD_HELD_UP_MAX: Duration = Duration::from_secs(2);
+
+impl Repairs {
+    pub(super) fn forget_log(&mut self) {
+        self.exchange.forget_log();
+    }
+
+    pub(super) fn awaits_commit(&self) -> bool {
+        self.exchange.awaits_commit()
+    }
+
+    /// To be asked while it leads its group, and cannot serve. Returns whether it should let
+    /// another member try now.
+    pub(super) fn holds_up_lead(&mut self, now: Now) -> bool {
+        let is_due = self.elected_at.get_or_insert(now).after(LEAD_HELD_UP_MAX) <= now;
+        self.elected_at.take_if(|_| is_due).is_some()
+    }
+
+    /// Whether its leader has a message that this replica has given up.
+    pub(super) fn lacks_message_of_leader(&self, now: Now) -> bool {
+        self.unlisted_since
+            .is_some_and(|since| since.after(LISTED_WITHIN) <= now)
+    }
+}
+
+impl StreamReplica {
+    /// Takes a frame with a step of a repair.
+    pub(super) fn handle_repair_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) {
+        let now = view.context.responder.time.now;
+        let stream = view
+            .slot
+            .recovered_stream()
+            .filter(|_| self.rollback.is_none());
+        match (&frame.body, &mut self.stage) {
+            (&Body::Repair(last, RepairStep::Fork { time }), _) => {
+                if let Some(stream) = stream.filter(|it| it.role() == Role::Leading)
+                    && let Some(member) = &mut self.member
+                    && stream.list_fork(last, time)
+                {
+                    let noted = Body::Repair(last, RepairStep::ForkNoted);
+                    member.group.send_to(frame.peer, frame.from, noted);
+                }
+            }
+            (Body::Repair(_, RepairStep::ForkNoted), Stage::Stale(stale)) => {
+                stale.note_listed_fork()
+            }
+            (_, Stage::Stale(stale)) if stale.has_forked() => {
+                // Its messages may be others than those that are asked for.
+                if let (&Body::Repair(sequence, RepairStep::Ask { .. }), Some(member)) =
+                    (&frame.body, &mut self.member)
+                {
+                    let lacks = Body::Repair(sequence, RepairStep::Lacks { end: u64::MAX });
+                    member.group.send_to(frame.peer, frame.from, lacks);
+                }
+            }
+            _ => {
+                let repairs = self.repairs.get_or_insert_default();
+                repairs
+                    .exchange
+                    .handle_frame(frame, stream.map(|it| it.log_mut()), now);
+            }
+        }
+    }
+
+    /// Does what is due of repairs. Returns when that is next.
+    #[inline]
+    pub(super) fn run_repairs(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
+        let is_open = self.member.is_some() && self.rollback.is_none();
+        let stream = view.slot.recovered_stream().filter(|_| is_open);
+        let Some(log) = stream.map(|it| it.log_mut()) else {
+            return self.answer_without_files(view);
+        };
+        log.begin_repairs();
+        if self.repairs.is_none() && log.damage().is_none() {
+            return Now::NEVER;
+        }
+        self.repair(view, rest)
+    }
+
+    /// A replica whose files cannot be opened has nothing to give.
+    fn answer_without_files(&mut self, view: &StreamView<'_>) -> Now {
+        if let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member)
+            && view.slot.failure().is_some_and(|it| it.is_lasting())
+        {
+            repairs.exchange.refuse(&mut member.group);
+        }
+        Now::NEVER
+    }
+
+    #[cold]
+    fn repair(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
+        let known_peers = Arc::clone(view.context.known_peers());
+        let now = view.context.responder.time.now;
+        // A stale replica is about to get a whole copy, unless the stream goes on from it.
+        let is_needed = matches!(self.stage, Stage::Member) || self.must_found(&known_peers);
+        let open = view.slot.as_open_mut().expect("it is open");
+        let group = &mut self.member.as_mut().expect("it has one").group;
+        let repairs = self.repairs.get_or_insert_default();
+        let log = open.stream.log_mut();
+        let was_waiting = log.awaits_messages();
+        let may_apply = group.last().0 > log.applied().index;
+        repairs.exchange.answer(log, group, may_apply);
+        if is_needed {
+            let donors = Donors {
+                servers: &self.assignment.wanted,
+                known_peers: &known_peers,
+                patience: known_peers
+                    .continues_without_majority
+                    .then_some(ABSENT_WAIT),
+            };
+            repairs.exchange.ask(log, group, donors, now);
+        }
+        if was_waiting && !log.awaits_messages() {
+            *rest = Rest::More;
+        }
+        let is_unlisted = group.leader().is_some_and(|it| it != known_peers.me)
+            && !self.accepts_damage
+            && !log.unlisted_losses().is_empty();
+        repairs.unlisted_since = is_unlisted.then(|| repairs.unlisted_since.unwrap_or(now));
+        let (is_repairing, must_be_reopened) = (log.is_repairing(), log.must_be_reopened());
+        if is_needed && is_repairing {
+            open.flush_soon();
+        } else if open.stream.role() == Role::Leading && open.stream.list_damage() {
+            *rest = Rest::More;
+        }
+        let name = self.assignment.name();
+        let stall = repairs.exchange.stalled_at(now).filter(|_| is_needed);
+        let stall = stall.map(|(sequence, servers)| stall_text(sequence, &servers, &known_peers));
+        if stall != repairs.stall {
+            if let Some(text) = &stall {
+                view.context.responder.report(name, text);
+            }
+            repairs.stall = stall;
+            // Readers that cannot wait get their error.
+            *rest = Rest::More;
+        }
+        let repaired = if is_repairing {
+            0
+        } else {
+            repairs.exchange.take_repaired()
+        };
+        if repaired > 0 {
+            let account = &self.assignment.account;
+            view.context.refusals.notices.push(format!(
+                "JetStream stream {name:?} of account {account:?} has repaired its damaged \
+                 messages from its other replicas: {repaired}"
+            ));
+        }
+        let listed_by = repairs
+            .unlisted_since
+            .map(|since| since.after(LISTED_WITHIN));
+        let wake = repairs
+            .exchange
+            .next_time()
+            .min(listed_by.unwrap_or(Now::NEVER));
+        if !(is_needed && is_repairing) && !is_unlisted && repairs.exchange.is_idle() {
+            self.repairs = None;
+        } else if is_needed && must_be_reopened {
+            self.reopen(view);
+            *rest = Rest::More;
+        }
+        wake
+    }
+}
+
+/// The rest of a sentence about a stream whose repair waits for these servers.
+fn stall_text(sequence: u64, servers: &[Peer], known_peers: &Peers) -> String {
+    let end = match known_peers.continues_without_majority {
+        true => "After a minute, the message counts as lost",
+        false => "To go on without that message, set `on_lost_majority: continue`, and reload",
+    };
+    format!(
+        "waits for {}, which may have the only sound copy of the damaged message {sequence}. {end}",
+        known_peers.names(servers)
+    )
+}

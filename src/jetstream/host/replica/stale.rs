@@ -1,0 +1,208 @@
+//! A *stale* replica: its data is damaged, or of an earlier group. *Control path.*
+//!
+//! It asks to join under a new id, and keeps its files until a leader offers a Raft snapshot. Until
+//! then it tells the catalog what it has, because the stream may have to go on from it.
+//!
+//! Invariant: files that may have a message which the leader lacks are set aside, and never
+//! deleted. They first get all that is left of the earlier member's entries.
+
+use crate::cluster::messages::ReplicaStatus;
+use crate::stream::Stream;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::replica::{Replica, StateMachine};
+use trunkline_consensus::{Body, Group, RepairStep, Suspicion};
+use trunkline_log::{Applied, Change, Forgotten, Log, Rest, Sequence};
+
+#[derive(Debug)]
+pub(super) struct Stale {
+    /// What its earlier member has known.
+    pub(super) status: ReplicaStatus,
+    earlier: Option<Replica>,
+    /// Its files are to be set aside.
+    is_kept: bool,
+    /// The stream has all that the earlier member's entries can give.
+    has_applied_all: bool,
+    /// It has passed a hole of the earlier member's log.
+    has_passed_hole: bool,
+    /// The ranges of sequences that such holes have had.
+    pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
+    /// Until when it tells its leader of its fork. `None` before it has begun to.
+    fork_told_until: Option<Now>,
+    /// As a founder, it has read its messages before this one.
+    pub(super) verified: Sequence,
+}
+
+/// A leader of an earlier release does not answer.
+const FORK_TOLD_FOR: Duration = Duration::from_secs(5);
+
+/// Takes only the messages and removals of entries. Behind a hole, the change of a state would rest
+/// on changes that are lost.
+struct BehindHole<'a> {
+    stream: &'a mut Stream,
+    lost: &'a mut Vec<(Sequence, Sequence)>,
+}
+
+impl StateMachine for BehindHole<'_> {
+    fn log(&mut self) -> &mut Log {
+        self.stream.log_mut()
+    }
+
+    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+        let next = self.stream.log().next_sequence();
+        match *change {
+            Change::PutState(..) | Change::ChangeState(..) | Change::RemoveState(_) => {
+                return Forgotten::All;
+            }
+            Change::Append(first, _) | Change::SkipTo(first, _) if first > next => {
+                self.lost.push((next, first - 1));
+            }
+            _ => {}
+        }
+        self.stream.apply(change)
+    }
+}
+
+impl Stale {
+    /// `is_sound`: the member has only been replaced by a later group.
+    pub(super) fn new(earlier: Option<Replica>, is_sound: bool) -> Box<Stale> {
+        let group = earlier.as_ref().map(|it| &it.group);
+        let mut status = group.map(status_of).unwrap_or_default();
+        let is_sure = |group: &Group| !group.is_broken() && !ends_with_hole(group);
+        status.log = status.log.filter(|_| group.is_some_and(is_sure));
+        status.is_whole = is_sound && group.is_some();
+        Box::new(Stale {
+            status,
+            is_kept: group.is_some_and(Group::has_forked),
+            earlier,
+            has_applied_all: false,
+            has_passed_hole: false,
+            lost_in_holes: Vec::new(),
+            fork_told_until: None,
+            verified: 1,
+        })
+    }
+
+    pub(super) fn has_forked(&self) -> bool {
+        self.earlier
+            .as_ref()
+            .is_some_and(|it| it.group.has_forked())
+    }
+
+    pub(super) fn is_kept(&self) -> bool {
+        self.is_kept
+    }
+
+    /// Lets the removal of the files set them aside. Returns whether they have all entries.
+    pub(super) fn keep(&mut self, log: &mut Log) -> bool {
+        self.is_kept = true;
+        log.keep_files();
+        self.has_applied_all && log.stored().index >= log.applied().index || log.fault().is_some()
+    }
+
+    pub(super) fn note_listed_fork(&mut self) {
+        self.fork_told_until = Some(Now::ZERO);
+    }
+
+    /// The earlier member, if its entries continue this log.
+    fn continuation(&self, log: &Log) -> Option<&Group> {
+        let Applied { group, index, .. } = log.applied();
+        let earlier = self.earlier.as_ref().map(|it| &it.group);
+        earlier.filter(|it| it.identity().group == group && index >= it.cache().0)
+    }
+
+    /// The term and the index of the last entry up to which it can give a stream all entries.
+    pub(super) fn reach(&self, log: &Log) -> Option<(u64, u64)> {
+        Some(self.continuation(log)?.reach(log.applied().index))
+    }
+
+    /// Does one slice of giving a stream all entries of the earlier member, committed or not.
+    pub(super) fn apply_all(&mut self, stream: &mut Stream) -> Rest {
+        if self.continuation(stream.log()).is_none() {
+            self.has_applied_all = true;
+            return Rest::Idle;
+        }
+        let earlier = self.earlier.as_mut().expect("it continues the log");
+        let last = earlier.group.last().0;
+        let lost = &mut self.lost_in_holes;
+        let rest = match self.has_passed_hole {
+            true => earlier.apply_up_to(last, &mut BehindHole { stream, lost }),
+            false => earlier.apply_up_to(last, stream),
+        };
+        let applied = stream.log().applied();
+        match earlier.group.hole_after(applied.index.min(last)) {
+            Some(hole) if rest == Rest::Idle && hole < last && !earlier.is_amid_entry() => {
+                self.has_passed_hole = true;
+                let index = hole;
+                stream
+                    .log_mut()
+                    .replicator()
+                    .set_applied(Applied { index, ..applied });
+                Rest::More
+            }
+            _ => {
+                self.has_applied_all = rest == Rest::Idle;
+                rest
+            }
+        }
+    }
+
+    /// The stream's files were opened again, so an entry that was half applied begins anew.
+    pub(super) fn forget_log(&mut self) {
+        self.earlier.iter_mut().for_each(Replica::forget_log);
+        self.has_applied_all = false;
+    }
+
+    /// A leader with these gaps offers a snapshot to the `joiner`. Returns whether the files can
+    /// make way for it now. The leader repeats its offer until then.
+    pub(super) fn may_be_replaced(
+        &mut self,
+        log: &mut Log,
+        gaps: &[(Sequence, Sequence)],
+        (joiner, leader): (&mut Group, u64),
+        now: Now,
+    ) -> bool {
+        let applied = log.applied().index;
+        let has_entries = self
+            .continuation(log)
+            .is_some_and(|it| it.last().0 > applied + u64::from(ends_with_hole(it)));
+        self.is_kept |= gaps.iter().any(|&(first, last)| {
+            log.first_in(first, last).is_some() || has_entries && log.next_sequence() <= last
+        });
+        if !self.is_kept {
+            return true;
+        }
+        if !self.keep(log) {
+            return false;
+        }
+        let until = *self.fork_told_until.get_or_insert(now.after(FORK_TOLD_FOR));
+        if self.has_forked() && now < until {
+            let state = log.state();
+            let time = state.last_time;
+            joiner.send(leader, Body::Repair(state.last, RepairStep::Fork { time }));
+            return false;
+        }
+        true
+    }
+}
+
+/// Whether any number of entries may be missing at the end of a member's log.
+fn ends_with_hole(group: &Group) -> bool {
+    let last = group.last().0;
+    last > group.cache().0 && group.hole_after(last - 1).is_some()
+}
+
+/// What a member tells the catalog while it knows no leader.
+pub(super) fn status_of(group: &Group) -> ReplicaStatus {
+    let (index, term) = group.last();
+    let identity = group.identity();
+    ReplicaStatus {
+        group: identity.group,
+        log: Some((identity.member, (term, index))),
+        members: group.members().clone(),
+        is_suspect: group.suspicion() == Suspicion::Unflushed,
+        is_torn: group.suspicion() == Suspicion::Torn,
+        last_members: group.at(index).map(|(_, members)| members),
+        ..ReplicaStatus::default()
+    }
+}

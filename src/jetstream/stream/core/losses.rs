@@ -1,0 +1,196 @@
+//! Writes each loss of a stream into its list. Only a leader does. *Control path.*
+//!
+//! Invariant: no sequence that may have been acknowledged ever names another message.
+
+use super::Core;
+use crate::api::Lost;
+use crate::consumer::Removal as Why;
+use crate::json::Time;
+use crate::stream::saved::STREAM;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use trunkline_log::{
+    EARLY_SEQUENCES_MAX, LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, Removal, Sequence,
+};
+
+/// Where nothing else bounds a loss, a stream is taken to have used so many sequences in each
+/// second since its last message. No group of replicas keeps up that rate.
+const SEQUENCES_A_SECOND_MAX: u64 = 1_000_000;
+/// That time is rounded up by this, for bursts and for clocks that differ.
+const SLACK_SECONDS: u64 = 60;
+
+impl Core {
+    /// The list of its losses, with the one that release 0.5 has kept in the configuration.
+    pub(in crate::stream) fn losses(&self) -> Losses {
+        let mut losses = self.log.losses();
+        if let Some(old) = self.damage.loss.as_deref().and_then(|it| it.to_listed())
+            && losses.all().iter().all(|it| it.sequences != old.sequences)
+        {
+            losses.add(old);
+        }
+        losses
+    }
+
+    /// What the stream's state shows of a list. `wall` is the time of day.
+    pub(in crate::stream) fn lost(&self, losses: &Losses, wall: u64) -> Option<Lost> {
+        // The damage of a replica is no loss while another one can repair it.
+        let damage = self.log.damage().filter(|_| !self.log.is_replicated());
+        Lost::new(losses, damage, self.state().first, wall)
+    }
+
+    /// Brings the list up to date when the stream begins to lead, before it stores anything.
+    /// `lost_end` is the value of [`LOSS_STATE`], if the log or its opening has that state.
+    pub(in crate::stream) fn review_losses(&mut self, lost_end: Option<&[u8]>) {
+        let before = self.log.losses();
+        let mut losses = self.losses();
+        // An operator may have put sound files back.
+        losses.retain(|loss| {
+            let (first, last) = loss.sequences.clone().into_inner();
+            let is_back = self
+                .log
+                .first_in(first, last)
+                .is_some_and(|it| !self.log.is_lost(it));
+            loss.cause != LossCause::Damage || !is_back
+        });
+        if losses != before {
+            self.log.put_state(LOSSES_STATE, &losses.to_state());
+        }
+        if self.damage.loss.take().is_some() {
+            self.save(STREAM);
+        }
+        self.list_damage();
+        if let Some(value) = lost_end {
+            self.skip_lost_end(LossCause::of_state(value));
+        }
+    }
+
+    /// Lists the damaged messages that no replica can give back. A replica also removes them, so
+    /// that its consumers and its copies go on. A single server keeps them for its operator.
+    /// Returns whether the log has changed.
+    pub(in crate::stream) fn list_damage(&mut self) -> bool {
+        let before = self.log.end();
+        let mut ranges = self.log.take_unlisted_losses();
+        ranges.sort_unstable_by_key(|range| *range.start());
+        ranges.dedup_by(|next, range| {
+            let is_adjacent = *next.start() <= range.end() + 1;
+            if is_adjacent {
+                *range = *range.start()..=*next.end().max(range.end());
+            }
+            is_adjacent
+        });
+        if let (Some(first), Some(last)) = (ranges.first(), ranges.last())
+            && self.log.is_replicated()
+        {
+            self.warnings.push(format!(
+                "has lost messages to damage, the first at {} and the last at {}: no replica has a \
+                 sound copy",
+                first.start(),
+                last.end()
+            ));
+        }
+        self.add_losses(LossCause::Damage, ranges);
+        for sequence in self.log.unrepairable_messages() {
+            // An index that must be read first lets the stream run again.
+            let _ = self.remove(sequence, Removal::Plain, Why::Single);
+        }
+        self.log.end() != before
+    }
+
+    /// Skips the sequences that messages behind the end of the log may have had.
+    pub(in crate::stream) fn skip_lost_end(&mut self, cause: LossCause) {
+        let state = self.state();
+        let (count, why) = match cause {
+            LossCause::PowerCut => (
+                EARLY_SEQUENCES_MAX,
+                "which were written and not flushed at a power cut",
+            ),
+            _ => (
+                self.sequences_since_last_message(),
+                "because a majority of its replicas could not vouch for their logs",
+            ),
+        };
+        let first = state.last + 1;
+        let next = first + count;
+        self.warnings.push(format!(
+            "may have lost messages from {first} on, {why}. The message before them is of {}. Its \
+             next sequence is {next}",
+            Time::since_epoch(state.last_time)
+        ));
+        self.add_losses(cause, vec![first..=next - 1]);
+        self.log.skip_to(next);
+        if self.log.states().contains_key(LOSS_STATE) {
+            self.log.remove_state(LOSS_STATE);
+        }
+    }
+
+    /// The most sequences that other replicas may have used since this log has ended. The bound
+    /// also covers the sequences that they have skipped by the same rule.
+    fn sequences_since_last_message(&self) -> u64 {
+        let losses = self.log.losses();
+        let skips = losses
+            .all()
+            .iter()
+            .filter(|it| it.cause == LossCause::LostMajority);
+        let known = self
+            .state()
+            .last_time
+            .max(self.created.nanos().try_into().unwrap_or(0));
+        let ended_at = skips.map(|loss| loss.found_at).fold(known, u64::max);
+        let seconds = Duration::from_nanos(self.time.wall.saturating_sub(ended_at)).as_secs();
+        (seconds + SLACK_SECONDS) * SEQUENCES_A_SECOND_MAX
+    }
+
+    /// A replica has had another history, whose last message has this sequence and this time.
+    /// Returns whether the list has all that this has cost.
+    pub(in crate::stream) fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
+        let losses = self.log.losses();
+        if last == 0 || losses.all().iter().any(|it| it.sequences.contains(&last)) {
+            return true;
+        }
+        if !self.log.is_indexed(last) {
+            return false;
+        }
+        let state = self.state();
+        let is_own_end = (state.last, state.last_time) == (last, time);
+        if is_own_end || self.log.time_of(last) == Some(time) {
+            return true;
+        }
+        // The other history has ended before this one went on.
+        let Some(first) = self.log.find_time(time.saturating_add(1)) else {
+            return false;
+        };
+        let first = first.min(last);
+        self.warnings.push(format!(
+            "has lost messages from {first} to {last} that only a forked replica has. Their \
+             sequences may name other messages now"
+        ));
+        self.add_losses(LossCause::Fork, vec![first..=last]);
+        if last > state.last {
+            self.log.skip_to(last + 1);
+        }
+        false
+    }
+
+    pub(in crate::stream) fn add_losses(
+        &mut self,
+        cause: LossCause,
+        ranges: Vec<RangeInclusive<Sequence>>,
+    ) {
+        if ranges.is_empty() {
+            return;
+        }
+        let mut losses = self.log.losses();
+        for sequences in ranges {
+            let loss = Loss {
+                cause,
+                sequences,
+                found_at: self.time.wall,
+                last_time: self.state().last_time,
+            };
+            losses.add(loss.clone());
+            self.untold_losses.get_or_insert_default().add(loss);
+        }
+        self.log.put_state(LOSSES_STATE, &losses.to_state());
+        self.log.require_flush();
+    }
+}

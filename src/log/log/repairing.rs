@@ -1,0 +1,327 @@
+//! Fills the holes of a replica with the messages of other replicas. *Control path.*
+//!
+//! The owner asks [`Log::wanted_message`] what the log lacks, and answers with
+//! [`Log::put_back`], [`Log::note_removed`] or [`Log::give_up`]. The log takes one hole at a time:
+//!
+//! ```text
+//! open ──► all its sequences have answers ──► its patches are written ──► whole
+//!                        │                                 └──► the log is opened again
+//!                        └──► parked ──► its loss is listed, or its message removed ──► open
+//! ```
+//!
+//! Invariants
+//! - A follower applies no entry while its index lacks a message that may come back. It would miss
+//!   the removal of that message.
+//! - No commit record and no removal of a file passes over a hole that may be filled.
+//! - A hole with a lost message is filled only when the files have that loss in their list.
+
+use super::Log;
+use crate::files::Files;
+use crate::files::holes::{Filler, Hole, HoleContent};
+use crate::format::record;
+use crate::losses::Losses;
+use crate::report::Report;
+use crate::{NewMessage, Sequence};
+use std::ops::RangeInclusive;
+
+impl Log {
+    /// The list of its losses.
+    pub fn losses(&self) -> Losses {
+        Losses::among(self.states())
+    }
+
+    /// From now on, a reader waits for a damaged message.
+    #[inline]
+    pub fn begin_repairs(&mut self) {
+        if let Some(files) = self.files.as_mut().filter(|it| !it.holes.has_repairer) {
+            files.holes.has_repairer = true;
+            // The owner has gone on without the headers of such a message.
+            files.holes.needs_reopening |= files.holes.open.iter().any(Hole::is_indexed);
+        }
+    }
+
+    /// Says whether readers that cannot wait should give up a damaged message.
+    pub fn set_repair_stalled(&mut self, is_stalled: bool) {
+        if let Some(files) = &mut self.files {
+            files.holes.is_stalled = is_stalled;
+        }
+    }
+
+    /// Whether a repair has steps left that need no decision of a leader.
+    #[inline]
+    pub fn is_repairing(&self) -> bool {
+        let holes = self.files.as_ref().map(|files| &files.holes);
+        holes.is_some_and(|it| !it.open.is_empty() || it.needs_reopening)
+    }
+
+    /// Whether its index lacks messages that may come back. It must not lead or follow then.
+    #[inline]
+    pub fn awaits_messages(&self) -> bool {
+        let is_missed = |hole: &Hole| !hole.is_indexed() && !hole.sequences.is_empty();
+        let holes = self.files.as_ref().map(|files| &files.holes);
+        holes.is_some_and(|it| it.needs_reopening || it.open.iter().any(is_missed))
+    }
+
+    /// Whether its files have, or may get, messages that the index lacks. No file may go then.
+    #[inline]
+    pub(super) fn keeps_holes(&self) -> bool {
+        let is_unlisted = |hole: &Hole| hole.content == HoleContent::Messages;
+        let mut parked = self.files.iter().flat_map(|files| &files.holes.parked);
+        self.is_replicated() && (self.awaits_messages() || parked.any(is_unlisted))
+    }
+
+    /// The sequence before which a commit record says that all messages are removed.
+    #[inline]
+    pub(super) fn first_kept(&self) -> Sequence {
+        let first = self.messages.state().first;
+        match &self.files {
+            Some(files) if self.keeps_holes() => first.min(files.holes.committed_first),
+            _ => first,
+        }
+    }
+
+    /// Whether the owner must open the files again, to find the messages that are back.
+    pub fn must_be_reopened(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| {
+            files.holes.needs_reopening
+                && files.holes.open.is_empty()
+                && (!self.files().has_lasting_damage() || files.checkpoints.is_voided())
+        })
+    }
+
+    /// Whether it has damage that only a whole copy mends.
+    pub fn needs_copy(&self) -> bool {
+        let Some((files, report)) = self.files.as_ref().zip(self.damage()) else {
+            return false;
+        };
+        let holes = || files.holes.open.iter().chain(&files.holes.parked);
+        let is_in_hole = |range: &RangeInclusive<Sequence>| {
+            holes()
+                .any(|it| it.sequences.start <= *range.start() && *range.end() < it.sequences.end)
+        };
+        let losses = self.losses();
+        let mut unplaced = report.lost.iter().filter(|range| !is_in_hole(range));
+        report.has_lost_structure()
+            || holes().any(|hole| hole.content == HoleContent::Unknown)
+            || !files.holes.needs_reopening && unplaced.any(|it| !losses.unlisted(it).is_empty())
+    }
+
+    /// The damaged or missing messages that no repair brings back, and that the list lacks.
+    pub fn unlisted_losses(&self) -> Vec<RangeInclusive<Sequence>> {
+        let are_listed = self.files.as_ref().is_none_or(|it| it.holes.are_listed);
+        let Some(report) = self
+            .damage()
+            .filter(|_| !are_listed && self.are_losses_known())
+        else {
+            return Vec::new();
+        };
+        let losses = self.losses();
+        report
+            .lost
+            .iter()
+            .flat_map(|range| losses.unlisted(range))
+            .collect()
+    }
+
+    /// The same for an owner that lists them now. It gets them once, even if its list is too short.
+    pub fn take_unlisted_losses(&mut self) -> Vec<RangeInclusive<Sequence>> {
+        let unlisted = self.unlisted_losses();
+        let are_known = self.are_losses_known();
+        if let Some(files) = &mut self.files {
+            files.holes.are_listed = are_known;
+        }
+        unlisted
+    }
+
+    fn are_losses_known(&self) -> bool {
+        !self.is_replicated() || !self.is_repairing()
+    }
+
+    /// The damaged messages that the index still has, and that no repair brings back.
+    pub fn unrepairable_messages(&self) -> Vec<Sequence> {
+        let parked = self.files.iter().flat_map(|files| &files.holes.parked);
+        let sequences = parked
+            .filter(|it| it.is_indexed())
+            .map(|it| it.sequences.start);
+        sequences
+            .filter(|it| self.is_lost(*it) && self.contains(*it))
+            .collect()
+    }
+
+    /// Whether damage has taken this message here, or may have.
+    pub fn is_lost(&self, sequence: Sequence) -> bool {
+        let mut lost = self.damage().into_iter().flat_map(|report| &report.lost);
+        lost.any(|range| range.contains(&sequence))
+    }
+
+    /// Takes the next steps of a repair. Returns the message that it needs from another replica.
+    pub fn wanted_message(&mut self) -> Option<Sequence> {
+        self.damage()?;
+        let losses = self.losses();
+        self.reopen_parked_holes(&losses);
+        loop {
+            let files = self.files.as_ref()?;
+            let hole = files.holes.open.front()?;
+            if files.holes.is_being_written {
+                if files.eraser.has_patches(&files.orders) {
+                    return None;
+                }
+                self.finish_hole();
+                continue;
+            }
+            let wanted = self.first_wanted(hole, files.holes.next, &losses);
+            if wanted.is_some() || !self.order_patches(&losses) {
+                return wanted;
+            }
+        }
+    }
+
+    /// The first message of a hole from `from` on that is missing, and not known to be lost.
+    fn first_wanted(&self, hole: &Hole, from: Sequence, losses: &Losses) -> Option<Sequence> {
+        let from = from.max(hole.sequences.start);
+        if hole.is_indexed() && !self.contains(from) {
+            return None;
+        }
+        let lost = self.damage()?.lost.iter();
+        let firsts = lost.filter_map(|range| {
+            let first = losses.first_unlisted(from.max(*range.start()));
+            range.contains(&first).then_some(first)
+        });
+        firsts.min().filter(|first| *first < hole.sequences.end)
+    }
+
+    /// Lets the parked holes go on that lack nothing any more.
+    fn reopen_parked_holes(&mut self, losses: &Losses) {
+        let Some(files) = &mut self.files else {
+            return;
+        };
+        for hole in std::mem::take(&mut files.holes.parked) {
+            let is_due = match hole.content {
+                HoleContent::Indexed { .. } => !self.contains(hole.sequences.start),
+                HoleContent::Messages => self.first_wanted(&hole, 0, losses).is_none(),
+                HoleContent::Unknown => false,
+            };
+            let holes = &mut self.files.as_mut().expect("it has holes").holes;
+            match is_due {
+                true => holes.open.push_back(hole),
+                false => holes.parked.push(hole),
+            }
+        }
+    }
+
+    /// Another replica has the wanted message. Returns whether it can be the one that stood here.
+    pub fn put_back(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
+        let holes = &mut self.files.as_mut().expect("it has a hole").holes;
+        let hole = holes.open.front().expect("it has wanted a message");
+        let mut record = Vec::new();
+        record::write_message(&mut record, message, sequence);
+        let used: usize = holes.records.iter().map(Vec::len).sum();
+        let fits = match hole.content {
+            HoleContent::Indexed { time } => {
+                time == message.time && record.len() as u64 == hole.bytes()
+            }
+            _ => (used + record.len()) as u64 <= hole.bytes(),
+        };
+        if fits {
+            holes.records.push(record);
+            holes.next = sequence + 1;
+        }
+        fits
+    }
+
+    /// Another replica has removed the wanted message, and the following ones before `end`.
+    pub fn note_removed(&mut self, sequence: Sequence, end: Sequence) {
+        let end = self.pass_wanted(end);
+        let report = self.files.as_mut().and_then(|files| files.report.as_mut());
+        report
+            .expect("it has a hole")
+            .remove_lost(&(sequence..=end - 1));
+    }
+
+    /// No replica has the wanted message, or the following ones before `end`.
+    pub fn give_up(&mut self, end: Sequence) {
+        self.pass_wanted(end);
+    }
+
+    fn pass_wanted(&mut self, end: Sequence) -> Sequence {
+        let holes = &mut self.files.as_mut().expect("it has a hole").holes;
+        let hole = holes.open.front().expect("it has wanted a message");
+        holes.next = end.min(hole.sequences.end);
+        holes.next
+    }
+
+    /// All sequences of the first hole have their answers. Returns `false` if it must wait.
+    fn order_patches(&mut self, losses: &Losses) -> bool {
+        let files = self.files.as_ref().expect("it has a hole");
+        let hole = files.holes.open.front().expect("it is being repaired");
+        let records = &files.holes.records;
+        let filler = match hole.content {
+            HoleContent::Unknown => Filler::Gap,
+            HoleContent::Indexed { .. } if records.is_empty() => {
+                match self.contains(hole.sequences.start) {
+                    true => Filler::DamagedMessage,
+                    false => Filler::Empty,
+                }
+            }
+            _ if self.wanted_count(hole, losses) > records.len() as u64 => Filler::DamagedMessage,
+            _ => Filler::Empty,
+        };
+        let is_worth = filler == Filler::Empty || !records.is_empty();
+        // An erasure must not be undone.
+        let is_removed = hole.is_indexed() && !self.contains(hole.sequences.start);
+        let records = if is_removed { &[] } else { &records[..] };
+        let patches = hole.patches(records, filler).filter(|_| is_worth);
+        // A checkpoint from before the damage has other messages in these places.
+        if patches.is_some() && !hole.is_indexed() && !files.checkpoints.is_voided() {
+            return false;
+        }
+        let (file, has_new_messages) = (hole.file, !hole.is_indexed() && !records.is_empty());
+        let files = self.files.as_mut().expect("it has a hole");
+        let Some(patches) = patches else {
+            let mut hole = files.holes.advance();
+            if is_worth {
+                hole.content = HoleContent::Unknown;
+            }
+            files.holes.parked.push(hole);
+            return true;
+        };
+        for patch in patches {
+            files.eraser.add_patch(file, patch, self.changes);
+        }
+        files.holes.is_being_written = true;
+        files.holes.needs_reopening |= has_new_messages;
+        self.flush();
+        true
+    }
+
+    /// How many messages of a hole are neither removed nor listed as lost.
+    fn wanted_count(&self, hole: &Hole, losses: &Losses) -> u64 {
+        let lost = self.damage().into_iter().flat_map(|report| &report.lost);
+        let unlisted = lost.flat_map(|range| losses.unlisted(range));
+        let within = unlisted.map(|range| {
+            let end = hole.sequences.end.min(range.end() + 1);
+            end.saturating_sub(hole.sequences.start.max(*range.start()))
+        });
+        within.sum()
+    }
+
+    /// The patches of the first hole are durable.
+    fn finish_hole(&mut self) {
+        let files: &mut Files = self.files.as_mut().expect("it has a hole");
+        let hole = files.holes.advance();
+        if hole.is_indexed() {
+            files.forget_damaged(&hole, &mut self.messages.segments);
+        }
+        // The next opening reports what is left.
+        if files.holes.needs_reopening {
+            return;
+        }
+        let report = files.report.as_mut().expect("it has had a hole");
+        if !hole.sequences.is_empty() {
+            report.remove_lost(&(hole.sequences.start..=hole.sequences.end - 1));
+        }
+        report.remove_damaged(hole.file, hole.bytes());
+        files.report.take_if(|report| **report == Report::default());
+        files.checkpoints.is_outdated = true;
+    }
+}

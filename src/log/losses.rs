@@ -1,0 +1,230 @@
+//! The list of a stream's losses. *Control path.*
+//!
+//! It is the state [`LOSSES_STATE`], so it is stored and replicated with the messages. Every cause
+//! of a loss writes into it, and all that tells of a loss reads from it.
+//!
+//! ```text
+//! sequences of the entries that have left the list, then for each loss:
+//! cause | first sequence | last sequence | when it was found | time of the last message then
+//! ```
+
+use crate::Sequence;
+use crate::format::checkpoint::SavedState;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use trunkline_base::codec::{Put, Take};
+
+/// The name of the state with the list.
+pub const LOSSES_STATE: &[u8] = b".losses";
+
+/// The name of a state which says that the last messages may be lost. The next leader skips their
+/// sequences, adds the loss to the list, and removes this state. Its value is
+/// [`LossCause::as_state`].
+pub const LOSS_STATE: &[u8] = b".loss";
+
+/// The list keeps the newest losses, and only counts the others.
+const LOSSES_MAX: usize = 256;
+
+const RECENT_NANOS: u64 = 24 * 3600 * 1_000_000_000;
+
+/// Messages that a stream may have acknowledged, and does not have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    pub cause: LossCause,
+    /// The lost messages are among these.
+    pub sequences: RangeInclusive<Sequence>,
+    /// In nanoseconds since the Unix epoch, as is the next field.
+    pub found_at: u64,
+    /// The time of the stream's last message when the loss was found.
+    pub last_time: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LossCause {
+    /// A power cut came before the flush, with `durability: written`.
+    PowerCut = 1,
+    /// The files were damaged or missing, and no replica had a sound copy.
+    Damage = 2,
+    /// The stream went on although a majority of its replicas could not vouch for their logs.
+    LostMajority = 3,
+    /// A replica had another history, so these sequences have named two messages.
+    Fork = 4,
+}
+
+impl LossCause {
+    /// The word for it in metrics and advisories.
+    pub fn name(self) -> &'static str {
+        match self {
+            LossCause::PowerCut => "power_cut",
+            LossCause::Damage => "damage",
+            LossCause::LostMajority => "lost_majority",
+            LossCause::Fork => "fork",
+        }
+    }
+
+    /// The value of [`LOSS_STATE`]. Release 0.5 writes an empty one, for a power cut.
+    pub fn as_state(self) -> &'static [u8] {
+        match self {
+            LossCause::PowerCut => b"",
+            _ => b"majority",
+        }
+    }
+
+    pub fn of_state(value: &[u8]) -> LossCause {
+        match value {
+            [] => LossCause::PowerCut,
+            _ => LossCause::LostMajority,
+        }
+    }
+
+    fn of_number(number: u64) -> LossCause {
+        match number {
+            1 => LossCause::PowerCut,
+            3 => LossCause::LostMajority,
+            4 => LossCause::Fork,
+            _ => LossCause::Damage,
+        }
+    }
+}
+
+impl Loss {
+    /// Whether it was found in the day before the time of day `wall`.
+    pub fn is_recent(&self, wall: u64) -> bool {
+        wall.saturating_sub(self.found_at) < RECENT_NANOS
+    }
+
+    /// How many sequences it has.
+    pub fn count(&self) -> u64 {
+        self.sequences.end() - self.sequences.start() + 1
+    }
+}
+
+/// The losses of a stream, the oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Losses {
+    list: Vec<Loss>,
+    /// The sequences of the losses for which the list has no room any more.
+    forgotten: u64,
+}
+
+impl Losses {
+    /// The list among the states of a log.
+    pub fn among(states: &BTreeMap<Box<[u8]>, SavedState>) -> Losses {
+        let mut rest = states.get(LOSSES_STATE).map_or(&[][..], |it| &it.value);
+        let forgotten = rest.number().unwrap_or(0);
+        let next = || {
+            let [cause, first, last, found_at, last_time] = rest.numbers()?;
+            (first <= last && last < u64::MAX).then(|| Loss {
+                cause: LossCause::of_number(cause),
+                sequences: first..=last,
+                found_at,
+                last_time,
+            })
+        };
+        Losses {
+            list: std::iter::from_fn(next).take(LOSSES_MAX).collect(),
+            forgotten,
+        }
+    }
+
+    /// The value of [`LOSSES_STATE`].
+    pub fn to_state(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.number(self.forgotten);
+        for loss in &self.list {
+            out.number(loss.cause as u64);
+            out.numbers(&[*loss.sequences.start(), *loss.sequences.end()]);
+            out.numbers(&[loss.found_at, loss.last_time]);
+        }
+        out
+    }
+
+    pub fn all(&self) -> &[Loss] {
+        &self.list
+    }
+
+    /// The sequences of all losses since the stream was created.
+    pub fn count(&self) -> u64 {
+        let counts = self.list.iter().map(Loss::count);
+        counts.fold(self.forgotten, u64::saturating_add)
+    }
+
+    pub fn add(&mut self, loss: Loss) {
+        assert!(!loss.sequences.is_empty(), "a loss has a sequence");
+        self.list.push(loss);
+        if self.list.len() > LOSSES_MAX {
+            let oldest = self.list.remove(0);
+            self.forgotten = self.forgotten.saturating_add(oldest.count());
+        }
+    }
+
+    /// Takes back the losses that are none any more.
+    pub fn retain(&mut self, is_lost: impl FnMut(&Loss) -> bool) {
+        self.list.retain(is_lost);
+    }
+
+    /// The ranges in which the stream has no message. Those of a fork name other messages now.
+    pub fn gaps(&self) -> impl Iterator<Item = &RangeInclusive<Sequence>> + Clone {
+        let losses = self.list.iter().filter(|it| it.cause != LossCause::Fork);
+        losses.map(|loss| &loss.sequences)
+    }
+
+    /// The first sequence from `from` on that is in no gap.
+    pub fn first_unlisted(&self, mut from: Sequence) -> Sequence {
+        while let Some(gap) = self.gaps().find(|gap| gap.contains(&from)) {
+            from = gap.end() + 1;
+        }
+        from
+    }
+
+    /// The parts of a range that are in no gap, ascending.
+    pub fn unlisted(&self, range: &RangeInclusive<Sequence>) -> Vec<RangeInclusive<Sequence>> {
+        let mut parts = Vec::new();
+        let mut first = self.first_unlisted(*range.start());
+        while first <= *range.end() {
+            let starts = self.gaps().map(|gap| *gap.start());
+            let next_listed = starts.filter(|start| *start > first).min();
+            let last = next_listed.map_or(*range.end(), |next| (next - 1).min(*range.end()));
+            parts.push(first..=last);
+            first = self.first_unlisted(last + 1);
+        }
+        parts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn loss(sequences: RangeInclusive<Sequence>) -> Loss {
+        Loss {
+            cause: LossCause::Damage,
+            sequences,
+            found_at: 7,
+            last_time: 5,
+        }
+    }
+
+    #[test]
+    fn a_full_list_still_counts_its_oldest_losses() {
+        let mut losses = Losses::default();
+        (0..300).for_each(|number| losses.add(loss(10 * number + 1..=10 * number + 2)));
+        let state = SavedState {
+            value: losses.to_state(),
+            changes: Vec::new(),
+        };
+        let read = Losses::among(&BTreeMap::from([(LOSSES_STATE.into(), state)]));
+        assert_eq!(read, losses);
+        assert_eq!((read.all().len(), read.count()), (LOSSES_MAX, 600));
+    }
+
+    #[test]
+    fn a_range_is_cut_around_the_listed_losses() {
+        let mut losses = Losses::default();
+        for range in [8..=9, 3..=4, 5..=5] {
+            losses.add(loss(range));
+        }
+        assert_eq!(losses.unlisted(&(1..=12)), [1..=2, 6..=7, 10..=12]);
+        assert!(losses.unlisted(&(3..=5)).is_empty());
+    }
+}

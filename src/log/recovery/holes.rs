@@ -1,0 +1,74 @@
+//! Gathers the holes that an opening finds, for the repair of a replica. *Control path.*
+
+use crate::Sequence;
+use crate::files::holes::{Hole, HoleContent};
+use crate::format::file_op::FileNumber;
+use crate::recovery::suspect_states::Casualty;
+use crate::report::Report;
+use std::collections::VecDeque;
+use std::ops::Range;
+
+#[derive(Debug, Default)]
+pub(crate) struct FoundHoles {
+    /// Each with the gravest record that it may have had.
+    all: Vec<(Hole, Casualty)>,
+    /// So many of them know their sequences. The others lie since the last sound message or commit.
+    closed: usize,
+}
+
+impl FoundHoles {
+    pub(crate) fn add(&mut self, file: FileNumber, place: Range<u32>, casualty: Casualty) {
+        match self.all[self.closed..].last_mut() {
+            _ if place.is_empty() => {}
+            Some((hole, gravest)) if hole.file == file => {
+                hole.places.push(place);
+                *gravest = casualty.max(*gravest);
+            }
+            _ => {
+                let hole = Hole {
+                    file,
+                    places: vec![place],
+                    sequences: 0..0,
+                    content: HoleContent::Messages,
+                };
+                self.all.push((hole, casualty));
+            }
+        }
+    }
+
+    /// A sound record shows which messages are missing since the damage began.
+    pub(crate) fn close(&mut self, sequences: Range<Sequence>) {
+        match &mut self.all[self.closed..] {
+            [(hole, _)] => hole.sequences = sequences,
+            // Nothing says which of the segments has had which message.
+            _ => self.all.truncate(self.closed),
+        }
+        self.closed = self.all.len();
+    }
+
+    /// `erasures` are the places that a torn erasure explains.
+    pub(crate) fn finish(
+        self,
+        report: &Report,
+        erasures: &[(FileNumber, Range<u32>)],
+    ) -> VecDeque<Hole> {
+        let is_erasure = |hole: &Hole| {
+            let mut own = erasures.iter().filter(|(file, _)| *file == hole.file);
+            own.any(|(_, it)| hole.places.iter().any(|own| own.start == it.start))
+        };
+        let holes = self.all.into_iter().filter(|(hole, _)| !is_erasure(hole));
+        let holes = holes.map(|(mut hole, casualty)| {
+            let is_harmless = match casualty {
+                Casualty::Messages => true,
+                // A later value may have replaced the record.
+                Casualty::State => report.doubts.is_empty(),
+                Casualty::Unknown => false,
+            };
+            if !is_harmless {
+                hole.content = HoleContent::Unknown;
+            }
+            hole
+        });
+        holes.collect()
+    }
+}

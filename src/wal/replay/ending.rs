@@ -1,0 +1,61 @@
+//! Whether a WAL has had batches behind its newest valid one.
+//!
+//! A write that a crash has torn was never acknowledged, and a write that damage has hit may have
+//! been. Both leave an invalid batch, so the verdict rests on the end block of the write:
+//!
+//! | the newest end block is that of | the page cache since then | verdict |
+//! |---|---|---|
+//! | the newest valid batch | any | whole |
+//! | the next batch | the same | damaged: a process that is killed leaves no gap in a write |
+//! | the next batch | another one | torn: the disk may have taken the sectors in any order |
+//! | a later batch | any | damaged: the batches before that one were durable |
+//! | an earlier batch, or there is none | any | torn |
+
+use super::{File, Read};
+use crate::format::{EndBlock, Head};
+
+/// The verdict on the end of a WAL. An end block names the streams of the one batch in question.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Ending<'a> {
+    Whole,
+    Torn(Option<&'a EndBlock>),
+    Damaged(Option<&'a EndBlock>),
+}
+
+impl Read {
+    /// `page_cache` is the one through which the files are read, or 0 if that is unknown.
+    pub(super) fn ending(&self, page_cache: u64) -> Ending<'_> {
+        let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
+            return Ending::Whole;
+        };
+        // No batch is begun before the one in front of it is durable.
+        if !self.has_all_ends(newest) || self.begun.saturating_sub(newest.number) > 1 {
+            return Ending::Damaged(None);
+        }
+        let Some(end) = (self.end_block.as_ref()).filter(|end| end.number >= newest.number) else {
+            return match newest.has_end_block {
+                true => Ending::Torn(None),
+                false => Ending::Whole,
+            };
+        };
+        match end.number - newest.number {
+            0 => Ending::Whole,
+            1 if page_cache != 0 && end.page_cache == page_cache => Ending::Damaged(Some(end)),
+            1 => Ending::Torn(Some(end)),
+            _ => Ending::Damaged(None),
+        }
+    }
+
+    /// Whether all files are whole that could have a batch behind the newest one.
+    fn has_all_ends(&self, newest: Head) -> bool {
+        // An end block in a file without a head tells what that file has had.
+        let is_told = (self.end_block.as_ref()).is_some_and(|end| end.number > newest.number);
+        let has_head = |file: &&File| file.has_head || is_told || !newest.has_end_block;
+        let whole = self.files.iter().filter(|file| file.is_whole);
+        let slots = whole.filter(has_head).fold(0, |slots, file| {
+            slots | 1_u64.wrapping_shl(file.name.slot.into())
+        });
+        let is_cut = |file: &File| file.newest == newest.number && !file.is_whole;
+        newest.spares & !slots == 0 && !self.files.iter().any(is_cut)
+    }
+}
