@@ -6,6 +6,7 @@
 )]
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// `W` holds the work that waits.
 #[derive(Debug, Default)]
@@ -35,6 +36,20 @@ impl<W> WorkQueue<W> {
     pub fn close(&self) {
         self.lock().is_closed = true;
         self.filled.notify_all();
+    }
+
+    /// Lets the one who brings work wait for its result, which the thread announces with
+    /// [`WorkQueue::wake_one`].
+    pub fn wait_while<'a>(
+        &self,
+        waiting: MutexGuard<'a, Waiting<W>>,
+        at_most: Duration,
+        goes_on: impl Fn(&W) -> bool,
+    ) -> MutexGuard<'a, Waiting<W>> {
+        let woken = self
+            .filled
+            .wait_timeout_while(waiting, at_most, |it| goes_on(&it.work));
+        woken.unwrap_or_else(PoisonError::into_inner).0
     }
 
     /// Waits until `take` finds something. `None` when no more can come.

@@ -31,7 +31,7 @@ use trunkline_base::clock::Now;
 const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
 /// A mark goes when its stream has been idle for one such period.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
-/// After a failed or slow write, owners wait for their flushes for so long.
+/// After a failed write, owners wait for their flushes for so long.
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]

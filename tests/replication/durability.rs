@@ -1,6 +1,7 @@
 //! `durability: written` with real processes. A copy of a store has another page cache, so it
 //! stands for a power cut here. `scripts/power-cuts` makes real ones.
 
+use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY, payload, stream_config, text};
 use super::files;
 use super::repeats::Repeats;
@@ -12,6 +13,7 @@ use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use trunkline::wal::FileName;
 
 const LOSS: &str = "may have lost messages from";
@@ -57,6 +59,39 @@ fn publish_and_end(cluster: &mut Cluster, signal: &str) -> u64 {
     let last = client.store("S.a", &[], "the last one");
     cluster.stop_all(signal);
     last
+}
+
+#[test]
+fn a_stalled_write_to_the_early_log_holds_up_no_shard() {
+    let is_stalled = AtomicBool::new(false);
+    let has_stalled = AtomicBool::new(false);
+    let must_wait = |call: &Call| {
+        let name = call
+            .path
+            .file_name()
+            .and_then(|it| FileName::parse(it.to_str()?));
+        let is_early = call.kind == Kind::Write && name.is_some_and(FileName::is_early_log);
+        let waits = is_early && is_stalled.load(SeqCst);
+        has_stalled.fetch_or(waits, SeqCst);
+        waits
+    };
+    calls::stall(must_wait, || {
+        let cluster = start(3, "durability: written");
+        let mut client = cluster[0].client();
+        client.add_stream("S", json!({}));
+        eventually("all servers write early", || {
+            client.store("S.a", &[], "earlier");
+            require(cluster.members.iter().all(writes_early), "")
+        });
+        is_stalled.store(true, SeqCst);
+        // The flush answers in its place, which takes the shards of two servers.
+        eventually("a write stalls", || {
+            client.store("S.a", &[], "later");
+            require(has_stalled.load(SeqCst), "")
+        });
+        client.store("S.a", &[], "the last one");
+        is_stalled.store(false, SeqCst);
+    });
 }
 
 pub(super) fn lose_page_cache(member: &Member) {

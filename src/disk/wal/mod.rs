@@ -7,12 +7,14 @@
 //! | `witness` | the file by which a start knows that a WAL is missing |
 //! | `page_cache` | whether the kernel still has what was not flushed |
 //! | `chores` | does the work that a WAL gives to the workers |
-//! | `writer` | has the open files of one shard's WAL, and the thread that may write its batches |
+//! | `writer` | has the open files of one shard's WAL, and says who writes each batch |
+//! | `thread` | writes the batches of one shard's WAL, or those of its early log |
 
 pub(crate) mod chores;
 pub(crate) mod directory;
 mod file;
 mod page_cache;
+pub(crate) mod thread;
 pub(crate) mod witness;
 pub(crate) mod writer;
 

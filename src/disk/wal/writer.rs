@@ -1,51 +1,23 @@
 //! The disk as the WAL of one shard sees it. *Hot path, on the shard.* Nothing here waits for the
-//! disk, unless the kernel makes a write to its page cache do so.
+//! disk.
 //!
 //! In a cluster, a shard writes on its ring if it can. Otherwise a thread does, which a shard gets
 //! when it first needs one. That thread also repeats a write that has failed on the ring, so it
 //! alone deals with errors and with the reserve. The workers write the first batch, and all others
 //! for as long as no thread can be started.
 
+use super::WalFile;
 use super::chores::{ChoreDone, ChoreJob};
-use super::directory::path_of;
-use super::{WalFile, witness};
+use super::thread::{self, Handover, WriteJob};
 use crate::figures::Kind;
-use crate::job::Disk;
-use crate::work::meaning;
 use crate::workers::{Done, Shared, Task};
 use std::collections::BTreeMap;
-use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
-use trunkline_base::log::{Level, Record};
 use trunkline_log::{FileError, StreamDirectory};
-use trunkline_os::clock::Clock;
-use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::{Chore, ChoreId, FileName, Write};
-
-/// A write to the page cache takes microseconds, but a busy machine may interrupt it for long.
-const EARLY_WRITE_MAX: Duration = Duration::from_millis(250);
-
-/// The way to the thread of a shard.
-pub(crate) type Handover = WorkQueue<WriterThread>;
-
-#[derive(Debug, Default)]
-pub(crate) struct WriterThread {
-    pub(crate) is_running: bool,
-    waiting: Option<WriteJob>,
-}
-
-/// A batch on its way to a thread.
-#[derive(Debug)]
-pub(crate) struct WriteJob {
-    file: Arc<WalFile>,
-    write: Write,
-    /// No batch of its WAL is durable yet.
-    pub(crate) is_first: bool,
-}
 
 /// The files of one WAL, and the accounts of its writes.
 #[derive(Debug)]
@@ -54,6 +26,8 @@ pub struct WalWriter {
     shared: Arc<Shared>,
     files: BTreeMap<FileName, Arc<WalFile>>,
     thread: Arc<Handover>,
+    /// The early log has its own, because the other one spends its time in flushes.
+    early_thread: Arc<Handover>,
     has_written: bool,
     /// When the write that is out has begun.
     begun: Now,
@@ -69,6 +43,7 @@ impl WalWriter {
             shared,
             files: BTreeMap::new(),
             thread: Arc::default(),
+            early_thread: Arc::default(),
             has_written: false,
             begun: Now::ZERO,
             figures: trunkline_wal::Figures::default(),
@@ -108,45 +83,25 @@ impl WalWriter {
             .filter(|_| is_replicated && self.has_written)
     }
 
-    /// Writes a batch of the early log at once. One that was slow counts as failed, so that the WAL
-    /// spares the shard the next ones for a while.
-    pub fn write_early(&self, write: &Write, clock: Clock) -> Result<(), FileError> {
-        let begun = clock.now();
-        let error = match self
-            .file_of(write)
-            .write_cached(write.bytes(), write.offset)
-        {
-            Ok(()) if clock.now().since(begun) < EARLY_WRITE_MAX => return Ok(()),
-            Ok(()) => io::Error::other("it has held up a shard"),
-            Err(error) => error,
-        };
-        let disk = &self.shared.disk;
-        let path = path_of(disk.store.path(), write.file);
-        let text = format!(
-            "Store: acknowledgements wait for the flush for a while, after a write to {}: {error}",
-            path.display()
-        );
-        disk.logger.log(Record::new(Level::Warn, text));
-        Err(meaning(&error))
+    /// Has a thread write a batch of the early log, and gives it the shard's core for a moment.
+    /// Without a result here, it comes as a [`Done::Written`].
+    pub fn write_early(&mut self, write: Write) -> Option<Done> {
+        let job = WriteJob::new(self.file_of(&write), write, false);
+        self.give(job, &self.early_thread, true)
     }
 
     /// Has the thread write a batch. The result is a [`Done::Written`].
     pub fn write_on_thread(&mut self, write: Write) {
-        let job = WriteJob {
-            file: Arc::clone(self.file_of(&write)),
-            write,
-            is_first: !self.has_written,
-        };
-        let mut thread = self.thread.lock();
-        if !thread.work.is_running {
-            drop(thread);
-            let task = Task::Write(self.shard, job, Arc::clone(&self.thread));
-            return self.shared.give_to_worker(task);
-        }
-        let earlier = thread.work.waiting.replace(job);
-        assert!(earlier.is_none(), "one batch is out at a time");
-        drop(thread);
-        self.thread.wake_one();
+        let job = WriteJob::new(self.file_of(&write), write, !self.has_written);
+        self.give(job, &self.thread, false);
+    }
+
+    fn give(&self, job: WriteJob, thread: &Arc<Handover>, is_awaited: bool) -> Option<Done> {
+        thread::give(thread, job, is_awaited).unwrap_or_else(|job| {
+            let task = Task::Write(self.shard, job, Arc::clone(thread));
+            self.shared.give_to_worker(task);
+            None
+        })
     }
 
     /// Has a worker do a chore. The result is a [`Done::Chore`].
@@ -212,37 +167,6 @@ impl WalWriter {
 impl Drop for WalWriter {
     fn drop(&mut self) {
         self.thread.close();
-    }
-}
-
-/// The life of the thread that writes the batches of a shard.
-pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done)) {
-    while let Some(job) = handover.next(|thread| thread.waiting.take()) {
-        done(job.perform(disk));
-    }
-}
-
-impl WriteJob {
-    pub(crate) fn perform(self, disk: &Disk) -> Done {
-        let WriteJob {
-            file,
-            write,
-            is_first,
-        } = self;
-        let attempt = || file.write(write.bytes(), write.offset);
-        let result = attempt().or_else(|_| {
-            let result = disk.attempt(&path_of(disk.store.path(), write.file), attempt);
-            disk.reserve.note_change();
-            result
-        });
-        // The worker that removes the file must be the one that closes it.
-        drop(file);
-        if is_first && result.is_ok() {
-            // A failure is logged. It must not keep a member on a full disk from voting.
-            let (store, id) = (disk.store.path(), (write.file.run, write.file.wal));
-            let _ = disk.attempt(store, || witness::create(store, id));
-            disk.reserve.note_change();
-        }
-        Done::Written(write, result.map_err(|it| meaning(&it)))
+        self.early_thread.close();
     }
 }

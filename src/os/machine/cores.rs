@@ -131,6 +131,11 @@ impl Core {
     pub fn numbered(number: usize) -> Core {
         Core(number)
     }
+
+    /// The one on which the calling thread runs.
+    pub fn current() -> Core {
+        Core(rustix::thread::sched_getcpu())
+    }
 }
 
 impl fmt::Display for Core {

@@ -41,12 +41,14 @@ impl Pump {
         self.show_wal();
     }
 
-    /// Writes a batch on the ring, or has a thread do it. One of the early log needs neither.
+    /// Writes a batch on the ring, or has a thread do it.
     pub(super) fn begin_write(&mut self, write: Write) {
         let wal = &mut existing(&mut self.store).wal;
         if write.file.is_early_log() {
-            let result = wal.write_early(&write, self.io.clock);
-            return self.io.shard.wal_written(write, result);
+            if let Some(done) = wal.write_early(write) {
+                self.take_stored(done);
+            }
+            return;
         }
         wal.begin(&write, self.io.now);
         let ring = self.io.driver.ring();
@@ -74,6 +76,9 @@ impl Pump {
                 for done in works {
                     self.io.shard.file_done(done);
                 }
+            }
+            Done::Written(write, result) if write.file.is_early_log() => {
+                self.io.shard.wal_written(write, result);
             }
             Done::Written(write, result) => self.end_write(write, result),
             Done::Chore(done) => {

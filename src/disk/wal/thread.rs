@@ -1,0 +1,161 @@
+//! A thread that writes the batches of one shard's WAL, or those of its early log. *Hot path.*
+//!
+//! Even a write to the page cache can wait for the disk: for a page that the kernel has dropped,
+//! for the journal, or while the file system is frozen. So the early log has a thread too. That
+//! runs on the shard's core while the shard waits, which costs a third of a wake-up on another
+//! core.
+
+use super::directory::path_of;
+use super::{WalFile, witness};
+use crate::job::Disk;
+use crate::work::meaning;
+use crate::workers::Done;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::log::{Level, Record};
+use trunkline_os::machine::cores::{self, Core};
+use trunkline_os::work_queue::WorkQueue;
+use trunkline_wal::Write;
+
+/// The longest time for which a shard waits for a write to the page cache, which takes
+/// microseconds. Until a slower one is done, acknowledgements wait for the flush.
+const WAIT_MAX: Duration = Duration::from_millis(1);
+
+/// The way to a thread.
+pub(crate) type Handover = WorkQueue<WriterThread>;
+
+#[derive(Debug, Default)]
+pub(crate) struct WriterThread {
+    pub(crate) is_running: bool,
+    waiting: Option<WriteJob>,
+    shard: Shard,
+    /// For the shard that waits.
+    result: Option<Done>,
+}
+
+/// What the shard does while its batch is out.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Shard {
+    #[default]
+    GoesOn,
+    /// It has woken the thread, and looks for the result next.
+    Looks(Core),
+    Sleeps(Core),
+}
+
+/// A batch on its way to a thread.
+#[derive(Debug)]
+pub(crate) struct WriteJob {
+    file: Arc<WalFile>,
+    write: Write,
+    /// No batch of its WAL is durable yet.
+    pub(crate) is_first: bool,
+}
+
+/// Gives a batch to a thread. If it `is_awaited`, returns the result of a quick write.
+///
+/// # Errors
+/// Gives the batch back if the thread does not run.
+pub(super) fn give(
+    handover: &Handover,
+    job: WriteJob,
+    is_awaited: bool,
+) -> Result<Option<Done>, WriteJob> {
+    let mut thread = handover.lock();
+    if !thread.work.is_running {
+        return Err(job);
+    }
+    let earlier = thread.work.waiting.replace(job);
+    assert!(earlier.is_none(), "one batch is out at a time");
+    let core = is_awaited.then(Core::current);
+    thread.work.shard = core.map_or(Shard::GoesOn, Shard::Looks);
+    drop(thread);
+    handover.wake_one();
+    let Some(core) = core else {
+        return Ok(None);
+    };
+    let mut thread = handover.lock();
+    thread.work.shard = Shard::Sleeps(core);
+    let mut thread = handover.wait_while(thread, WAIT_MAX, |it| it.result.is_none());
+    thread.work.shard = Shard::GoesOn;
+    Ok(thread.work.result.take())
+}
+
+/// The life of a thread.
+pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done)) {
+    let mut own_core = None;
+    let take = |thread: &mut WriterThread| Some((thread.waiting.take()?, thread.shard));
+    while let Some((job, shard)) = handover.next(take) {
+        if let Shard::Looks(core) | Shard::Sleeps(core) = shard
+            && own_core.replace(core) != Some(core)
+        {
+            // On another core, it is only slower.
+            let _ = cores::pin_this_thread(core);
+        }
+        let result = job.perform(disk);
+        let mut thread = handover.lock();
+        let shard = thread.work.shard;
+        if shard == Shard::GoesOn {
+            drop(thread);
+            done(result);
+            continue;
+        }
+        thread.work.result = Some(result);
+        drop(thread);
+        if matches!(shard, Shard::Sleeps(_)) {
+            handover.wake_one();
+        }
+    }
+}
+
+impl WriteJob {
+    pub(super) fn new(file: &Arc<WalFile>, write: Write, is_first: bool) -> WriteJob {
+        let file = Arc::clone(file);
+        WriteJob {
+            file,
+            write,
+            is_first,
+        }
+    }
+
+    pub(crate) fn perform(self, disk: &Disk) -> Done {
+        let result = match self.write.file.is_early_log() {
+            true => self.write_cached(disk),
+            false => self.write_durably(disk),
+        };
+        // The worker that removes the file must be the one that closes it.
+        drop(self.file);
+        Done::Written(self.write, result.map_err(|it| meaning(&it)))
+    }
+
+    fn write_cached(&self, disk: &Disk) -> io::Result<()> {
+        let write = &self.write;
+        let result = self.file.write_cached(write.bytes(), write.offset);
+        result.inspect_err(|error| {
+            let path = path_of(disk.store.path(), write.file);
+            let text = format!(
+                "Store: acknowledgements wait for the flush for a while, after a write to {}: {error}",
+                path.display()
+            );
+            disk.logger.log(Record::new(Level::Warn, text));
+        })
+    }
+
+    fn write_durably(&self, disk: &Disk) -> io::Result<()> {
+        let (write, store) = (&self.write, disk.store.path());
+        let attempt = || self.file.write(write.bytes(), write.offset);
+        attempt().or_else(|_| {
+            let result = disk.attempt(&path_of(store, write.file), attempt);
+            disk.reserve.note_change();
+            result
+        })?;
+        if self.is_first {
+            // A failure is logged. It must not keep a member on a full disk from voting.
+            let id = (write.file.run, write.file.wal);
+            let _ = disk.attempt(store, || witness::create(store, id));
+            disk.reserve.note_change();
+        }
+        Ok(())
+    }
+}
