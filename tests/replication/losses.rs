@@ -3,12 +3,13 @@
 use super::client::{Client, EMPTY, list};
 use super::files;
 use super::repeats::Repeats;
+use super::samples::{pack, sample_of};
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::http;
 use crate::trunkline;
 use serde_json::{Value, json};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const ONLY_ON_TWO: &str = "the message that two servers have";
@@ -241,4 +242,30 @@ fn a_suspect_replica_does_not_wait_for_a_server_that_is_back_empty() {
     cluster.members.iter_mut().for_each(Member::start);
     led(&mut cluster[1].client());
     assert!(begun.elapsed() < trunkline::consensus::ABSENT_WAIT);
+}
+
+/// `tests/store/11-losses.tar.gz` has a list of losses, and WALs with end blocks.
+/// `WRITE_STORE=DIR` writes it.
+#[test]
+fn stores_with_a_list_of_losses_are_read() {
+    let _repeats = Repeats::allow();
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let mut cluster = lose_two_stores("on_lost_majority: continue");
+        assert_goes_on_with_a_loss(&cluster);
+        cluster.client().store("S.a", &[], "the last one");
+        cluster.stop_all("KILL");
+        return pack(&cluster, &Path::new(&folder).join("11-losses.tar.gz"));
+    }
+    let mut cluster = sample_of("11-losses");
+    cluster.start_all();
+    let mut client = cluster.client();
+    let last = led(&mut client)["state"]["last_seq"]
+        .as_u64()
+        .expect("a sequence");
+    assert_eq!(client.get("S", json!({"seq": last})), "the last one");
+    assert_eq!(client.store("S.a", &[], "later"), last + 1);
+    cluster.settled("S", 3);
+    for member in &cluster.members {
+        assert_eq!(causes(member), ["lost_majority"]);
+    }
 }
