@@ -10,7 +10,7 @@ import random
 import shutil
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -226,6 +226,52 @@ async def remove_wal(load: Workload, number: int) -> None:
     await lose_files(load, number, remove)
 
 
+def flip_bit(file: Path, offset: int) -> str:
+    content = bytearray(file.read_bytes())
+    content[offset] ^= 1 << random.randrange(8)
+    file.write_bytes(content)
+    return f"flipped a bit at {offset} in {file}"
+
+
+def find_text(files: Iterable[Path], text: bytes) -> list[tuple[Path, int]]:
+    places = [(file, file.read_bytes().rfind(text)) for file in files if file.is_file()]
+    return [(file, offset) for file, offset in places if offset >= 0]
+
+
+async def last_write(load: Workload, _: int) -> None:
+    """Only a paused leader has a sound copy of the last message, and the other two are a majority."""
+    cluster, leader = load.cluster, await load.leader(load.log.name)
+    absent, victim = random.sample(cluster.others(leader), 2)
+    cluster.kill(absent)
+    await load.await_progress(leader)
+    leader.signal(signal.SIGSTOP)
+    cluster.kill(victim)
+    files = [file for folder in raft_folders(victim.store) for file in folder.rglob("*")]
+    ids = sorted(load.log.sizes, key=lambda name: -load.log.sent_at[name])
+    newest = next(filter(None, (find_text(files, f"{name} {name} ".encode()) for name in ids)), [])
+    for file, offset in newest:
+        cluster.note(flip_bit(file, offset))
+    cluster.start(absent, victim)
+    await asyncio.sleep(random.uniform(1, 8))
+    leader.signal(signal.SIGCONT)
+    await cluster.await_health()
+
+
+async def flip_everywhere(load: Workload, _: int) -> None:
+    """Each server loses another message, so none has a whole copy."""
+    cluster = load.cluster
+    ids = list(load.log.sizes)
+    # Segments follow the write-ahead log late.
+    await asyncio.sleep(8)
+    cluster.kill(*cluster.servers)
+    for server, name in zip(cluster.servers, random.sample(ids, 3), strict=True):
+        segments = server.store.glob("jetstream/*/streams/LOG*/*.seg")
+        for file, offset in find_text(segments, f"{name} {name} ".encode()):
+            cluster.note(flip_bit(file, offset))
+    cluster.start(*cluster.servers)
+    await cluster.await_health()
+
+
 async def full_disk(load: Workload, number: int) -> None:
     """The others must go on, and the server must recover without a restart when there is room."""
     cluster = load.cluster
@@ -356,7 +402,7 @@ SCENARIOS = {
         ),
         *(
             Scenario(one, audits_each_round=True)
-            for one in [wipe, flip_bytes, shorten_file, remove_file, remove_wal]
+            for one in [wipe, flip_bytes, shorten_file, remove_file, remove_wal, last_write, flip_everywhere]
         ),
         Scenario(full_disk, audits_each_round=True, has_small_disks=True),
     ]

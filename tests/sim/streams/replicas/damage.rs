@@ -168,7 +168,7 @@ impl Story<'_> {
         while self.run.cluster.now < end {
             let payload = self.next_payload();
             let ack = self.run.ask("s.0", &payload)?;
-            if let Some(sequence) = ack.and_then(|it| it["seq"].as_u64()) {
+            if let Some(sequence) = ack.and_then(|it| it["seq"].as_u64().filter(|it| *it > 0)) {
                 self.note(sequence, payload)?;
             }
             self.run.pass(Duration::from_millis(700))?;
