@@ -181,6 +181,8 @@ impl Story<'_> {
 
     /// The scrub begins a minute after a start, with the streams that are some hours old.
     fn await_scrub(&mut self) -> Checked {
+        // A stream that moves to another shard may miss a round.
+        self.run.cluster.are_streams_moved = false;
         (0..3).for_each(|place| self.end(place));
         self.run.cluster.heal(None);
         self.run.settle()?;
