@@ -34,6 +34,7 @@ pub use self::{commands::health, commands::top, os::logger};
 /// The crate `trunkline_jetstream`, with other paths to its services for code outside this
 /// repository.
 pub mod jetstream {
+    pub use trunkline_coordinator as coordinator;
     pub use trunkline_jetstream::*;
     #[doc(hidden)]
     pub use {trunkline_mqtt as mqtt, trunkline_stan as streaming};
@@ -49,7 +50,7 @@ pub mod jetstream {
 
     #[doc(hidden)]
     pub mod foreign {
-        pub use trunkline_jetstream::snapshot::nats_files::*;
+        pub use trunkline_jetstream::backup::nats_files::*;
         pub use trunkline_migration::nats_mqtt::format as mqtt;
         pub use trunkline_migration::nats_server::{sealing, sources, survey};
         pub use trunkline_migration::streaming_server as streaming;

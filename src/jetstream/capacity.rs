@@ -274,12 +274,12 @@ impl Pool {
         self.max.load(Relaxed).saturating_sub(taken)
     }
 
-    pub(crate) fn max(&self) -> u64 {
+    pub fn max(&self) -> u64 {
         self.max.load(Relaxed)
     }
 
     /// As [`Pool::free`], but negative beyond the limit.
-    pub(crate) fn left(&self) -> i64 {
+    pub fn left(&self) -> i64 {
         signed(self.max()) - signed(self.taken.load(Relaxed))
     }
 

@@ -43,7 +43,7 @@ pub struct Unopened {
 impl Restored {
     /// The stream's saved states, if its files could be opened. Those of an unread stream are
     /// decoded at each call.
-    pub(crate) fn states(&self) -> Option<Cow<'_, BTreeMap<Box<[u8]>, SavedState>>> {
+    pub fn states(&self) -> Option<Cow<'_, BTreeMap<Box<[u8]>, SavedState>>> {
         match self {
             Restored::Read(opened) => Some(Cow::Borrowed(&opened.states)),
             Restored::Unread(checkpoint, _) => Some(Cow::Owned(checkpoint.states())),

@@ -14,10 +14,10 @@ use std::sync::{Arc, OnceLock};
 use trunkline_consensus::{Members, Peer, majority};
 
 /// More bytes than any server has. Sums of a few such numbers do not overflow.
-pub(crate) const UNLIMITED: i64 = 1 << 58;
+pub const UNLIMITED: i64 = 1 << 58;
 
 /// The place of file storage in arrays by the kind of storage. Memory comes first.
-pub(crate) const FILES: usize = 1;
+pub const FILES: usize = 1;
 
 /// Further servers count as having room.
 const PEERS_MAX: usize = 256;
@@ -35,60 +35,60 @@ pub struct Rooms {
     /// They are taken from the front, and never given back.
     peers: OnceLock<Box<[PeerRoom]>>,
     /// Some server is so near its limit that leaders must look at each message.
-    pub(crate) is_short: [AtomicBool; 2],
+    pub is_short: [AtomicBool; 2],
     /// The growth of all streams here since the last report, and the one that is worth another.
-    pub(crate) unreported: [AtomicI64; 2],
-    pub(crate) report_step: [AtomicU64; 2],
+    pub unreported: [AtomicI64; 2],
+    pub report_step: [AtomicU64; 2],
     /// The room of this server when its followers have caught up. It may be negative.
-    pub(crate) slack: [AtomicI64; 2],
+    pub slack: [AtomicI64; 2],
     /// How far a follower goes beyond the limit while its group has no majority without it.
-    pub(crate) reserve: [AtomicI64; 2],
+    pub reserve: [AtomicI64; 2],
     /// The disk has room for all that the followers here lack, whatever `max_file_store` says.
-    pub(crate) does_disk_suffice: AtomicBool,
+    pub does_disk_suffice: AtomicBool,
     /// The room for entries on the disk, as the last report has it.
-    pub(crate) reported_disk: AtomicU64,
+    pub reported_disk: AtomicU64,
 }
 
 /// Another server.
 #[derive(Debug, Default)]
-pub(crate) struct PeerRoom {
+pub struct PeerRoom {
     peer: AtomicU64,
     /// The streams that lead here and have a member there, and the reverse.
-    pub(crate) led: [Tally; 2],
-    pub(crate) followed: [Tally; 2],
-    pub(crate) has_reported: AtomicBool,
-    pub(crate) is_down: AtomicBool,
+    pub led: [Tally; 2],
+    pub followed: [Tally; 2],
+    pub has_reported: AtomicBool,
+    pub is_down: AtomicBool,
     /// Its limits are reached when [`Tally::grown`] of `led` reaches these.
-    pub(crate) ceiling: [AtomicI64; 2],
-    pub(crate) disk_ceiling: AtomicI64,
+    pub ceiling: [AtomicI64; 2],
+    pub disk_ceiling: AtomicI64,
     /// The room for entries on its disk. Removals add to it only when their files are gone.
-    pub(crate) disk: AtomicI64,
+    pub disk: AtomicI64,
     /// Its own [`Rooms::slack`].
-    pub(crate) slack: [AtomicI64; 2],
+    pub slack: [AtomicI64; 2],
 }
 
 /// The bytes of some streams.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub struct Tally {
     /// The bytes with which streams have come, less those with which streams have gone.
-    pub(crate) brought: AtomicI64,
+    pub brought: AtomicI64,
     /// By how much they have grown in between.
-    pub(crate) grown: AtomicI64,
+    pub grown: AtomicI64,
     /// Stands for the set of these streams.
-    pub(crate) digest: AtomicU64,
+    pub digest: AtomicU64,
 }
 
 /// The room that a majority of a group has for new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MajorityRoom {
+pub struct MajorityRoom {
     /// Within `max_file_store` or `max_memory_store`.
-    pub(crate) store: u64,
-    pub(crate) disk: u64,
+    pub store: u64,
+    pub disk: u64,
 }
 
 /// The part of one open stream in the sums.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub struct Claim {
     rooms: Arc<Rooms>,
     kind: usize,
     digest: u64,
@@ -112,7 +112,7 @@ enum Leader {
     At(usize),
 }
 
-pub(crate) fn signed(bytes: u64) -> i64 {
+pub fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).map_or(UNLIMITED, |bytes| bytes.min(UNLIMITED))
 }
 
@@ -136,7 +136,7 @@ impl Rooms {
 
     /// The disk has this room for entries now. Returns whether the other servers should hear of it
     /// before the next beat: entries give room back when they are stored, and no stream shrinks.
-    pub(crate) fn note_disk_room(&self, bytes: u64) -> bool {
+    pub fn note_disk_room(&self, bytes: u64) -> bool {
         let reported = self.reported_disk.load(Relaxed);
         let is_news = bytes.saturating_sub(reported) > (reported / 8).max(STEP);
         if is_news {
@@ -145,11 +145,11 @@ impl Rooms {
         is_news
     }
 
-    pub(crate) fn of(&self, peer: Peer) -> Option<&PeerRoom> {
+    pub fn of(&self, peer: Peer) -> Option<&PeerRoom> {
         Some(&self.table()[self.place_of(peer)?])
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = (Peer, &PeerRoom)> {
+    pub fn all(&self) -> impl Iterator<Item = (Peer, &PeerRoom)> {
         let all = self.table().iter().map(|one| (one.peer(), one));
         all.take_while(|(peer, _)| peer.0 != 0)
     }
@@ -168,7 +168,7 @@ impl PeerRoom {
     }
 
     /// Its room when it has all that the leaders here have, and `untold` bytes more.
-    pub(crate) fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
+    pub fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
         if !self.has_reported.load(Relaxed) {
             return MajorityRoom::UNLIMITED;
         }
@@ -186,7 +186,7 @@ impl PeerRoom {
 }
 
 impl Tally {
-    pub(crate) fn bytes(&self) -> i64 {
+    pub fn bytes(&self) -> i64 {
         self.brought.load(Relaxed) + self.grown.load(Relaxed)
     }
 }
@@ -200,7 +200,7 @@ impl MajorityRoom {
 
 impl Claim {
     /// That of a stream with this number, kind of storage and size, which has no group so far.
-    pub(crate) fn new(rooms: &Arc<Rooms>, number: u64, kind: usize, bytes: u64) -> Claim {
+    pub fn new(rooms: &Arc<Rooms>, number: u64, kind: usize, bytes: u64) -> Claim {
         Claim {
             rooms: Arc::clone(rooms),
             kind,
@@ -221,7 +221,7 @@ impl Claim {
     }
 
     /// Follows the leader and the members of its group.
-    pub(crate) fn set_group(&mut self, me: Peer, leader: Option<Peer>, members: &Members) {
+    pub fn set_group(&mut self, me: Peer, leader: Option<Peer>, members: &Members) {
         let ids = members.0.iter().map(|it| it.id ^ u64::from(it.is_voter));
         let shape = ids.fold(leader.map_or(0, |it| it.0), |shape, id| mix(shape) ^ id);
         if std::mem::replace(&mut self.shape, shape) == shape {
@@ -270,7 +270,7 @@ impl Claim {
     /// The stream has so many bytes now. Unless `is_exact`, a small change is told later. Returns
     /// whether the other servers should hear of it before the next beat.
     #[inline]
-    pub(crate) fn resize(&mut self, bytes: u64, is_exact: bool) -> bool {
+    pub fn resize(&mut self, bytes: u64, is_exact: bool) -> bool {
         let change = bytes.abs_diff(self.bytes);
         let is_due = change >= AMPLE_STEP || change >= STEP && self.is_short();
         (is_due || is_exact && change > 0) && self.tell(bytes)
@@ -294,7 +294,7 @@ impl Claim {
 
     /// For a leader with so many bytes: the room of the followers that complete its majority.
     #[inline]
-    pub(crate) fn majority_room(&self, bytes: u64) -> MajorityRoom {
+    pub fn majority_room(&self, bytes: u64) -> MajorityRoom {
         match self.leader == Leader::Here && self.majority > 1 && self.is_short() {
             true => self.find_majority_room(signed(bytes) - signed(self.bytes)),
             false => MajorityRoom::UNLIMITED,
@@ -341,7 +341,7 @@ impl Claim {
     ///
     /// A voter whose replica `is_lost` never comes back, nor does one that is no longer `wanted`.
     /// Nothing but this member can end the wait for them, so it goes as far as its disk allows.
-    pub(crate) fn must_keep_to_limit(
+    pub fn must_keep_to_limit(
         &self,
         me: Peer,
         wanted: &[Peer],

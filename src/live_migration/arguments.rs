@@ -6,10 +6,10 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use trunkline_api::config::is_asset_name;
 use trunkline_configuration::config::arguments::{option, switch};
 use trunkline_configuration::config::duration::parse_duration;
 use trunkline_configuration::config::size::parse_size;
-use trunkline_jetstream::config::is_asset_name;
 
 #[derive(Debug)]
 pub(crate) struct Arguments {

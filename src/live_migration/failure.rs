@@ -1,7 +1,7 @@
 //! Why a step has failed, and whether another attempt can succeed.
 
 use std::fmt;
-use trunkline_jetstream::errors::{self, ApiError};
+use trunkline_api::errors::{self, ApiError};
 
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 

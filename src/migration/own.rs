@@ -9,6 +9,7 @@ use trunkline_disk::offline::copying::{list_whole, read_messages};
 use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_disk::replay::Replay;
 use trunkline_jetstream::portable::PortableStream;
+use trunkline_jetstream::stream::{read_portable, save_portable};
 use trunkline_log::EARLY_SEQUENCES_MAX;
 use trunkline_log::{Log, NewMessage, Sequence, StreamDirectory};
 use trunkline_os::clock::unix_seconds;
@@ -80,7 +81,7 @@ impl OwnStore {
         for fault in replay.faults().chain(&faults).chain(&unflushed_end) {
             findings.lose(fault)?;
         }
-        let Some(mut stream) = PortableStream::of(&log, trunkline_disk::SERVICES) else {
+        let Some(mut stream) = read_portable(&log, trunkline_disk::SERVICES) else {
             return Ok(None);
         };
         if unflushed_end.is_some() {
@@ -136,6 +137,6 @@ impl Writer for StreamWriter<'_> {
     }
 
     fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure> {
-        self.finish_with(|log| stream.save(log, unix_seconds().unsigned_abs()))
+        self.finish_with(|log| save_portable(stream, log, unix_seconds().unsigned_abs()))
     }
 }

@@ -20,8 +20,9 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = "docs/reference/errors.md"
 
 REPLIES = "src/protocols/protocol/reply.rs"
-API_ERRORS = "src/jetstream/errors.rs"
+API_ERRORS = "src/api/errors.rs"
 # These files have statuses without the `NATS/1.0` that begins a block of headers.
+JETSTREAM_CRATES = ["src/api", "src/jetstream", "src/coordinator"]
 BARE_STATUSES = ["src/jetstream/consumer/status.rs", "src/jetstream/stream/request.rs"]
 
 STRING = r'"((?:[^"\\]|\\.)*)"'
@@ -53,7 +54,8 @@ def protocol_errors() -> list[Error]:
 
 def statuses() -> list[Error]:
     found = set()
-    for path in [ROOT / REPLIES, *(ROOT / "src/jetstream").rglob("*.rs")]:
+    sources = [path for crate in JETSTREAM_CRATES for path in (ROOT / crate).rglob("*.rs")]
+    for path in [ROOT / REPLIES, *sources]:
         if not any(part.endswith(("tests", "tests.rs")) for part in path.relative_to(ROOT).parts):
             found.update(re.findall(r'"NATS/1\.0 (\d{3}) ?([^"\\]*)\\r', source(path)))
     for name in BARE_STATUSES:

@@ -8,7 +8,7 @@ use crate::support::{Launch, Server};
 use serde_json::json;
 use std::convert::identity;
 use std::time::Duration;
-use trunkline::jetstream::snapshot::{Next, Reader};
+use trunkline::jetstream::backup::{Next, Reader};
 use trunkline::wire::s2::S2;
 
 const CHACHA: &str = "key: secret";

@@ -47,16 +47,16 @@ fn arrows_that_point_up_are_found() {
 #[test]
 fn rooms_of_one_level_do_not_use_each_other() {
     assert_found(
-        &arrows_of("src/jetstream/host/mod.rs", "use super::coordinator;"),
-        &["`coordinator`"],
+        &arrows_of("src/api/advisory/mod.rs", "use super::backup;"),
+        &["`backup`"],
     );
 }
 
 #[test]
 fn each_crate_has_its_own_order() {
-    let text = "use crate::account::Accounts;\nuse crate::config::Options;\n";
+    let text = "use crate::account::Accounts;\nuse crate::room::Claim;\n";
     assert_found(&arrows_of("src/routing/interest/mod.rs", text), &[]);
-    assert_found(&arrows_of("src/jetstream/interest.rs", text), &["`config`"]);
+    assert_found(&arrows_of("src/jetstream/interest.rs", text), &["`room`"]);
     assert_found(&arrows_of("src/stan/interest.rs", text), &[]);
 }
 

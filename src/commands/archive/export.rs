@@ -12,8 +12,8 @@ use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
 use trunkline_disk::offline::copying::failure;
 use trunkline_disk::offline::staging::create_directories;
+use trunkline_jetstream::backup::Entry;
 use trunkline_jetstream::portable::PortableStream;
-use trunkline_jetstream::snapshot::Entry;
 use trunkline_jetstream::{config, json};
 use trunkline_log::{LogState, Storage};
 use trunkline_os::clock::unix_seconds;
@@ -97,7 +97,7 @@ fn write_snapshot(
         progress.add(message.payload.len());
         Ok(())
     })?;
-    let (request, mut writer) = stream.begin_snapshot(&state, unix_seconds().unsigned_abs());
+    let (request, mut writer) = stream.begin_backup(&state, unix_seconds().unsigned_abs());
     let failed = failure(to);
     let mut file = create_directories(to)
         .and_then(|()| File::create(to.join(CONTENT_FILE)))

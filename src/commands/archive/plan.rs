@@ -14,6 +14,7 @@ use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
 use trunkline_jetstream::config::Storage;
 use trunkline_jetstream::portable::PortableStream;
+use trunkline_jetstream::stream::read_portable;
 use trunkline_log::{Applied, Change, Log, Sequence};
 
 /// By account and name.
@@ -194,7 +195,7 @@ pub(super) fn definition(point: &Point) -> Result<PortableStream, String> {
     let mut log = Log::in_memory(1, 0);
     log.replicate(Applied::default(), None);
     save(point, &mut log);
-    PortableStream::of(&log, trunkline_disk::SERVICES).ok_or_else(|| {
+    read_portable(&log, trunkline_disk::SERVICES).ok_or_else(|| {
         format!(
             "{} has a configuration that this version cannot read",
             title(point)

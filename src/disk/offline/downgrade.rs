@@ -22,7 +22,7 @@ use trunkline_configuration::config::mqtt::further_store_of;
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::legacy_logs;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
-use trunkline_jetstream::portable::PortableStream;
+use trunkline_jetstream::stream::read_portable;
 use trunkline_log::Log;
 use trunkline_os::logger::Logger;
 use trunkline_wal::Member;
@@ -78,7 +78,7 @@ fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
             },
         )
         .opened;
-        let stream = opened.and_then(|it| PortableStream::of(&it.log, crate::SERVICES));
+        let stream = opened.and_then(|it| read_portable(&it.log, crate::SERVICES));
         if let Some(stream) = &stream
             && let Some(consumer) = stream.consumers_with_key_order().next()
         {

@@ -4,7 +4,7 @@ use crate::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
 use crate::patterns::{Comparison, Patterns};
 
 #[derive(Debug, Default)]
-pub(crate) struct Claims(Patterns);
+pub struct Claims(Patterns);
 
 /// No search asks which stream has a subject.
 const OWNER: u32 = 0;
@@ -15,11 +15,7 @@ impl Claims {
     /// # Errors
     /// If one of them overlaps with another stream's, or at the limit of the comparison. Then none
     /// is claimed.
-    pub(crate) fn add(
-        &mut self,
-        subjects: &[String],
-        comparison: Comparison<'_>,
-    ) -> Result<(), ApiError> {
+    pub fn add(&mut self, subjects: &[String], comparison: Comparison<'_>) -> Result<(), ApiError> {
         for subject in subjects {
             if self
                 .0
@@ -33,13 +29,13 @@ impl Claims {
     }
 
     /// Claims subjects that a stream had before, without a comparison.
-    pub(crate) fn put_back(&mut self, subjects: &[String]) {
+    pub fn put_back(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.insert(subject.as_bytes(), OWNER);
         }
     }
 
-    pub(crate) fn remove(&mut self, subjects: &[String]) {
+    pub fn remove(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.remove(subject.as_bytes(), OWNER);
         }

@@ -20,7 +20,7 @@ use super::json::{self, Time};
 use super::patterns::Comparison;
 use super::stream::{Request, UnloadedStream};
 use crate::config::channel::channel_of;
-pub(crate) use claims::Claims;
+pub use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ use trunkline_log::SavedState;
 pub(crate) use placement::{Placed, Placement};
 
 /// Names in one answer.
-pub(crate) const NAMES_SHOWN: usize = 1024;
+pub const NAMES_SHOWN: usize = 1024;
 /// About what a mirror or a source takes in a list, beside its subjects.
 const ORIGIN_SHOWN_BYTES: usize = 512;
 /// Streams in one answer.
-pub(crate) const STREAMS_SHOWN: usize = 256;
+pub const STREAMS_SHOWN: usize = 256;
 
 /// The streams of one account.
 #[derive(Debug, Default)]
@@ -449,7 +449,7 @@ impl Catalog {
 
 /// The configuration in a request that creates or restores a stream, after the checks that need no
 /// other one.
-pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
+pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
     let (name, is_restore) = (request.call.stream, request.call.kind == Kind::Restore);
     let mut config: StreamConfig = match is_restore {
         true if json::is_empty(request.body) => return Err(errors::BAD_REQUEST),
@@ -481,7 +481,7 @@ pub(crate) fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamC
 }
 
 /// The bytes of a configuration that clients choose.
-pub(crate) fn shown_bytes(config: &StreamConfig) -> usize {
+pub fn shown_bytes(config: &StreamConfig) -> usize {
     let origins = config
         .origins()
         .map(|it| ORIGIN_SHOWN_BYTES + 2 * it.selection().len());
@@ -491,7 +491,7 @@ pub(crate) fn shown_bytes(config: &StreamConfig) -> usize {
 }
 
 /// The bytes that a stream reserves. The default limits of NATS Streaming would reserve 102 GB.
-pub(crate) fn reservation(config: &StreamConfig) -> u64 {
+pub fn reservation(config: &StreamConfig) -> u64 {
     let limit = StreamConfig::limit(config.max_bytes);
     limit.filter(|_| channel_of(config).is_none()).unwrap_or(0)
 }
@@ -513,6 +513,6 @@ impl Reserved {
     }
 }
 
-pub(crate) fn read<T: DeserializeOwned>(body: &[u8], server: &Server) -> Result<T, ApiError> {
+pub fn read<T: DeserializeOwned>(body: &[u8], server: &Server) -> Result<T, ApiError> {
     json::read(body, server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
 }

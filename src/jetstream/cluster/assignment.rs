@@ -14,58 +14,58 @@ use trunkline_log::LossCause;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Assignment {
-    pub(crate) account: String,
+pub struct Assignment {
+    pub account: String,
     /// Names its directory on each server.
-    pub(crate) number: u64,
-    pub(crate) config: StreamConfig,
-    pub(crate) created: Time,
-    pub(crate) phase: Phase,
+    pub number: u64,
+    pub config: StreamConfig,
+    pub created: Time,
+    pub phase: Phase,
     /// Counts the changes of `config` and of `wanted`.
-    pub(crate) revision: u64,
+    pub revision: u64,
     /// The configuration before an update that the stream's leader has not confirmed.
-    pub(crate) previous: Option<StreamConfig>,
-    pub(crate) wanted: Vec<Peer>,
+    pub previous: Option<StreamConfig>,
+    pub wanted: Vec<Peer>,
     /// The servers that run a replica.
-    pub(crate) active: Vec<Peer>,
+    pub active: Vec<Peer>,
     /// The servers that may have files of it.
-    pub(crate) holders: Vec<Peer>,
+    pub holders: Vec<Peer>,
     /// As its leader has last reported them, without stand-ins.
-    pub(crate) voters: Vec<Peer>,
+    pub voters: Vec<Peer>,
     /// An index of its group that was committed with these voters.
-    pub(crate) committed: u64,
+    pub committed: u64,
     /// The number of its Raft group. 0: it has always had one replica.
-    pub(crate) group: u64,
+    pub group: u64,
     /// While it restarts without some voters: the group that has served last, and is closed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) closed_group: Option<u64>,
+    pub closed_group: Option<u64>,
     /// The server that begins the stream or its group, and the only start of it that may.
-    pub(crate) founder: Option<(Peer, u64)>,
+    pub founder: Option<(Peer, u64)>,
     /// Where it was before a move or a scaling that is not over, and its configuration then.
-    pub(crate) origin: Option<(Vec<Peer>, StreamConfig)>,
+    pub origin: Option<(Vec<Peer>, StreamConfig)>,
     /// While its founder fills it from a snapshot: the reply subject of that request.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) restore_for: Option<Base64Bytes>,
+    pub restore_for: Option<Base64Bytes>,
     /// If it was adopted: its last sequence then.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) adopted_at: Option<u64>,
+    pub adopted_at: Option<u64>,
     /// While its group begins anew: what the founder may lack.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) loss: Option<LostEnd>,
+    pub loss: Option<LostEnd>,
     /// The holders that were away when it went on with a loss. They set their files aside.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) bypassed: Vec<Peer>,
+    pub bypassed: Vec<Peer>,
     /// An operator has given up a replica while the stream had no leader.
-    pub(crate) is_forced: bool,
+    pub is_forced: bool,
     /// If it was created with replicas: the lowest number that no other stream had then. All
     /// servers derive its shard from it. Earlier versions neither set nor keep it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) ordinal: Option<u32>,
+    pub ordinal: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Phase {
+pub enum Phase {
     /// No client has heard of it.
     #[default]
     Creating,
@@ -79,7 +79,7 @@ pub(crate) enum Phase {
 /// What the founder of a new group may lack at the end of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum LostEnd {
+pub enum LostEnd {
     /// Only messages that were acknowledged before their flush.
     Unflushed,
     Unknown,
@@ -95,7 +95,21 @@ impl LostEnd {
 }
 
 impl Assignment {
-    pub(crate) fn name(&self) -> &str {
+    /// The subjects that it claims.
+    pub fn subjects(&self) -> Vec<String> {
+        let mut all: Vec<String> = self
+            .previous
+            .iter()
+            .chain([&self.config])
+            .flat_map(|config| &config.subjects)
+            .cloned()
+            .collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    pub fn name(&self) -> &str {
         &self.config.name
     }
 
@@ -106,7 +120,7 @@ impl Assignment {
         }
     }
 
-    pub(crate) fn replicas(&self) -> usize {
+    pub fn replicas(&self) -> usize {
         usize::try_from(self.config.num_replicas)
             .unwrap_or(1)
             .clamp(1, 5)
@@ -123,24 +137,24 @@ impl Assignment {
     }
 
     /// Whether a server must run a replica.
-    pub(crate) fn is_active_on(&self, server: Peer) -> bool {
+    pub fn is_active_on(&self, server: Peer) -> bool {
         self.phase != Phase::Deleted && self.active.contains(&server)
     }
 
     /// Whether a server has lost its replica while it was away, and may have more than the others.
-    pub(crate) fn has_bypassed(&self, server: Peer) -> bool {
+    pub fn has_bypassed(&self, server: Peer) -> bool {
         self.phase != Phase::Deleted
             && self.bypassed.contains(&server)
             && !self.active.contains(&server)
     }
 
     /// Whether its replicas are where they should be.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         self.active.len() == self.wanted.len() && self.origin.is_none()
     }
 
     /// Changes the wanted servers. `boot_of` names the present start of a server.
-    pub(crate) fn move_to(&mut self, wanted: Vec<Peer>, boot_of: impl Fn(Peer) -> u64) {
+    pub fn move_to(&mut self, wanted: Vec<Peer>, boot_of: impl Fn(Peer) -> u64) {
         let is_same =
             wanted.len() == self.wanted.len() && wanted.iter().all(|it| self.wanted.contains(it));
         if is_same {
@@ -178,7 +192,7 @@ impl Assignment {
     }
 
     /// The assignment after a report. `None` if that changes nothing.
-    pub(crate) fn after(&self, report: &LeaderReport) -> Option<Assignment> {
+    pub fn after(&self, report: &LeaderReport) -> Option<Assignment> {
         let is_current = (report.group, report.revision) == (self.group, self.revision);
         if !is_current || self.phase == Phase::Deleted {
             return None;

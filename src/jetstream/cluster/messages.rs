@@ -21,42 +21,42 @@ use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Any bytes, as Base64.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Base64Bytes(pub(crate) Vec<u8>);
+pub struct Base64Bytes(pub Vec<u8>);
 
 /// A client's request on its way through the cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ClientRequest {
+pub struct ClientRequest {
     /// It is a pull that has waited at an earlier leader of this stream.
-    pub(crate) pull_of: Option<String>,
-    pub(crate) account: String,
+    pub pull_of: Option<String>,
+    pub account: String,
     /// The client's server.
-    pub(crate) origin: Peer,
+    pub origin: Peer,
     /// Without the domain.
-    pub(crate) subject: String,
-    pub(crate) reply: Base64Bytes,
-    pub(crate) headers: Base64Bytes,
-    pub(crate) body: Base64Bytes,
+    pub subject: String,
+    pub reply: Base64Bytes,
+    pub headers: Base64Bytes,
+    pub body: Base64Bytes,
     /// Who asks, if the request is reported with its answer.
-    pub(crate) audited: Option<Box<ClientInfo>>,
+    pub audited: Option<Box<ClientInfo>>,
     /// Those of the account. The catalog's leader may not have loaded it.
-    pub(crate) limits: Vec<i64>,
-    pub(crate) counts: ApiCounts,
+    pub limits: Vec<i64>,
+    pub counts: ApiCounts,
     /// The catalog has decided it. The stream answers when it has this revision.
-    pub(crate) revision: u64,
+    pub revision: u64,
     /// That decision has changed something, so there is an advisory.
-    pub(crate) is_change: bool,
+    pub is_change: bool,
     /// Its stream has no leader, so a follower may show it.
-    pub(crate) is_for_any_replica: bool,
+    pub is_for_any_replica: bool,
     /// How often a server has passed it on.
-    pub(crate) hops: u8,
+    pub hops: u8,
     /// The number under which its front awaits a receipt. 0 for none, as from earlier versions.
-    pub(crate) ticket: u64,
+    pub ticket: u64,
 }
 
 /// A message for a coordinator.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum ControlMessage {
+pub enum ControlMessage {
     /// For the catalog's leader.
     Request(Box<ClientRequest>),
     /// For the client's server. `true` for a refusal.
@@ -74,7 +74,7 @@ pub(crate) enum ControlMessage {
 
 /// A message for a replica.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum ToReplica {
+pub enum ToReplica {
     Request(Box<ClientRequest>),
     /// Answered with [`ControlMessage::Surveyed`].
     Survey {
@@ -92,7 +92,7 @@ pub(crate) enum ToReplica {
 
 /// What a server tells the catalog. It is repeated until the catalog shows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum StatusUpdate {
+pub enum StatusUpdate {
     Report(LeaderReport),
     #[serde(rename = "Standing")]
     Replica(ReplicaStatus),
@@ -107,93 +107,110 @@ pub(crate) enum StatusUpdate {
 /// What the leader of a stream has done about a revision of its assignment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct LeaderReport {
-    pub(crate) number: u64,
-    pub(crate) group: u64,
-    pub(crate) revision: u64,
-    pub(crate) voters: Vec<Peer>,
-    pub(crate) committed: u64,
+pub struct LeaderReport {
+    pub number: u64,
+    pub group: u64,
+    pub revision: u64,
+    pub voters: Vec<Peer>,
+    pub committed: u64,
     /// Enough of the wanted servers vote for it to serve.
-    pub(crate) is_established: bool,
+    pub is_established: bool,
     /// All of them vote, and there is no other member.
-    pub(crate) is_done: bool,
+    pub is_done: bool,
     /// Why it cannot take the configuration.
-    pub(crate) refusal: Option<ApiError>,
+    pub refusal: Option<ApiError>,
 }
 
 /// Consumers of which the catalog has another definition than the leader of their stream.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct DefinitionChanges {
+pub struct DefinitionChanges {
     /// Of the stream.
-    pub(crate) number: u64,
-    pub(crate) group: u64,
+    pub number: u64,
+    pub group: u64,
     /// Names and definitions. `None`: the consumer is gone.
-    pub(crate) consumers: Vec<(String, Option<Base64Bytes>)>,
+    pub consumers: Vec<(String, Option<Base64Bytes>)>,
 }
 
 /// What a replica without a leader has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ReplicaStatus {
-    pub(crate) number: u64,
+pub struct ReplicaStatus {
+    pub number: u64,
     /// The revision and the group of the assignment that it knows.
-    pub(crate) knows: (u64, u64),
+    pub knows: (u64, u64),
     /// The group of its data, and the entries that its stream has. 0 entries: it has no data.
-    pub(crate) group: u64,
-    pub(crate) applied: u64,
+    pub group: u64,
+    pub applied: u64,
     /// Its id in that group, and the term and the index of its last entry, unless they are lost.
-    pub(crate) log: Option<(u64, (u64, u64))>,
-    pub(crate) members: Members,
+    pub log: Option<(u64, (u64, u64))>,
+    pub members: Members,
     /// The members as of its last entry, which may be committed. `None` from earlier versions.
-    pub(crate) last_members: Option<Members>,
+    pub last_members: Option<Members>,
     /// Its files have no damage, and it votes under that id.
-    pub(crate) is_whole: bool,
+    pub is_whole: bool,
     /// It may have lost entries that were acknowledged before their flush.
-    pub(crate) is_suspect: bool,
+    pub is_suspect: bool,
     /// The last write of its server is incomplete. Most likely, that was never acknowledged.
-    pub(crate) is_torn: bool,
+    pub is_torn: bool,
     /// The term and the index of the last entry up to which it can give a new group all entries.
     /// `None` if its files do not fit its Raft log, and from releases before 0.6.
-    pub(crate) reach: Option<(u64, u64)>,
+    pub reach: Option<(u64, u64)>,
     /// Its files have damage that no repair mends.
-    pub(crate) is_damaged: bool,
+    pub is_damaged: bool,
     /// It is the founder that the catalog has chosen, and will not establish the group.
-    pub(crate) has_given_up_founding: bool,
+    pub has_given_up_founding: bool,
     /// It has found a leader, so all statuses of its stream are void. Its `knows` is zero then,
     /// which makes releases before 0.6 ignore it.
-    pub(crate) has_leader: bool,
+    pub has_leader: bool,
     /// Its stream is open.
-    pub(crate) can_found: bool,
+    pub can_found: bool,
+}
+
+impl ReplicaStatus {
+    /// Orders replicas by how much of the history they can give a new group.
+    pub fn rank(&self) -> (bool, u64, Option<(u64, u64)>, u64) {
+        (self.applied > 0, self.group, self.reach(), self.applied)
+    }
+
+    pub fn reach(&self) -> Option<(u64, u64)> {
+        // Releases before 0.6 do not tell it.
+        let whole_log = self.log.filter(|_| self.is_whole);
+        self.reach.or(whole_log.map(|(_, last)| last))
+    }
+
+    pub fn is_voter_of(&self, members: &Members) -> bool {
+        self.log.is_some_and(|(id, _)| members.is_voter(id))
+    }
 }
 
 /// What one replica of a stream holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StreamUsage {
-    pub(crate) number: u64,
-    pub(crate) bytes: u64,
-    pub(crate) consumers: usize,
+pub struct StreamUsage {
+    pub number: u64,
+    pub bytes: u64,
+    pub consumers: usize,
     /// The group and the term of the leader that tells them.
-    pub(crate) lead: (u64, u64),
+    pub lead: (u64, u64),
 }
 
 /// Bytes of one replica of some streams: by their number of replicas, in memory and in files.
-pub(crate) type BytesByTier = [[u64; 2]; 6];
+pub type BytesByTier = [[u64; 2]; 6];
 
 /// A message from a host for the coordinator of its server.
 #[derive(Debug)]
 pub struct ToCoordinator {
     pub account: AccountId,
     pub shard: ShardId,
-    pub(crate) news: HostEvent,
+    pub news: HostEvent,
 }
 
 /// A command of the coordinator for a host on its server.
 #[derive(Debug)]
-pub struct FromCoordinator(pub(crate) HostCommand);
+pub struct FromCoordinator(pub HostCommand);
 
 #[derive(Debug)]
-pub(crate) enum HostEvent {
+pub enum HostEvent {
     /// No stream's leader has taken it.
     Request(Box<ClientRequest>),
     Status(StatusUpdate),
@@ -223,7 +240,7 @@ pub(crate) enum HostEvent {
 
 /// A message from the coordinator for a host.
 #[derive(Debug)]
-pub(crate) enum HostCommand {
+pub enum HostCommand {
     Peers(Arc<Peers>),
     /// With what the start has found of it, the first time, and its mirrors.
     Assign(
@@ -254,11 +271,11 @@ pub(crate) enum HostCommand {
 
 /// The files of a stream at a start.
 #[derive(Debug)]
-pub(crate) struct FoundFiles {
-    pub(crate) directory: Arc<StreamDirectory>,
-    pub(crate) restored: Restored,
+pub struct FoundFiles {
+    pub directory: Arc<StreamDirectory>,
+    pub restored: Restored,
     /// Its member in the write-ahead log, unless that is lost.
-    pub(crate) member: Option<trunkline_wal::Member>,
+    pub member: Option<trunkline_wal::Member>,
 }
 
 impl ClientRequest {
@@ -273,14 +290,14 @@ impl ClientRequest {
     }
 
     /// About its memory.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         1000 + self.subject.len() + self.reply.0.len() + self.headers.0.len() + self.body.0.len()
     }
 }
 
 impl DefinitionChanges {
     /// About its memory.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let of = |(name, value): &(String, Option<Base64Bytes>)| {
             100 + name.len() + value.as_ref().map_or(0, |it| it.0.len())
         };
@@ -288,16 +305,16 @@ impl DefinitionChanges {
     }
 }
 
-pub(crate) fn write(message: &impl Serialize) -> Vec<u8> {
+pub fn write(message: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(message).expect("all keys are texts")
 }
 
-pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(bytes).ok()
 }
 
 /// Whether a message is JSON, and no frame of a group.
-pub(crate) fn is_control(bytes: &[u8]) -> bool {
+pub fn is_control(bytes: &[u8]) -> bool {
     bytes.starts_with(b"{")
 }
 

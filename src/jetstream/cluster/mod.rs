@@ -19,13 +19,13 @@
 
 mod assignment;
 pub mod detach;
-pub(crate) mod messages;
-pub(crate) mod replica_report;
+pub mod messages;
+pub mod replica_report;
 pub mod report;
-pub(crate) mod stepdown;
-pub(crate) mod subjects;
+pub mod stepdown;
+pub mod subjects;
 
-pub(crate) use assignment::{Assignment, LostEnd, Phase};
+pub use assignment::{Assignment, LostEnd, Phase};
 pub use messages::{FromCoordinator, ToCoordinator};
 pub use subjects::PREFIX;
 
@@ -34,18 +34,18 @@ use crate::config::Storage;
 use std::time::Duration;
 
 /// How often each server tells the others that it is there.
-pub(crate) const BEAT_EVERY: Duration = Duration::from_millis(250);
+pub const BEAT_EVERY: Duration = Duration::from_millis(250);
 
 /// The place of a kind of storage in a pair.
-pub(crate) fn storage_index(storage: Storage) -> usize {
+pub fn storage_index(storage: Storage) -> usize {
     usize::from(storage == Storage::File)
 }
 
 /// Whether the leader of a stream answers a request.
-pub(crate) fn is_for_stream(call: &Call<'_>) -> bool {
+pub fn is_for_stream(call: &Call<'_>) -> bool {
     call.handler() == Handler::Host || call.is_stepdown()
 }
 
 /// Takes the place of the opening brace in the definition of a consumer that was deleted while its
 /// stream was offline. The stream deletes the consumer when it is back.
-pub(crate) const DELETED_MARK: &[u8] = br#"{"deleted":true,"#;
+pub const DELETED_MARK: &[u8] = br#"{"deleted":true,"#;

@@ -12,11 +12,12 @@ use trunkline_consensus::{Peer, Peers};
 const LAG_MAX: u64 = 8;
 
 /// Makes the figures of a replica into the values of the API.
-pub(crate) struct ReplicaView<'a>(pub(crate) &'a Replica);
+#[derive(Debug)]
+pub struct ReplicaView<'a>(pub &'a Replica);
 
 impl ReplicaView<'_> {
     /// The `cluster` of a stream or of the catalog. `servers` have a replica, or are meant to.
-    pub(crate) fn describe(
+    pub fn describe(
         &self,
         name: String,
         servers: &[Peer],
@@ -119,7 +120,7 @@ impl ReplicaView<'_> {
         })
     }
 
-    pub(crate) fn report(
+    pub fn report(
         &self,
         name: String,
         applied: u64,

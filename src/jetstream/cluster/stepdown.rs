@@ -20,7 +20,7 @@ struct StepdownRequest {
 ///
 /// # Errors
 /// nats-server's, if the request cannot be read or no member suits it.
-pub(crate) fn successor(
+pub fn successor(
     group: &Group,
     body: &[u8],
     known_peers: &Peers,

@@ -10,25 +10,25 @@ use trunkline_consensus::Peer;
 /// All of them begin with this.
 pub const PREFIX: &str = REPLICATION_PREFIX;
 
-pub(crate) const BEATS: &str = "$NRG.TL.beat";
+pub const BEATS: &str = "$NRG.TL.beat";
 
 /// Nothing is sent here. The subscription ends with the links of its server, which is how the
 /// others notice that at once.
-pub(crate) fn presence(boot: u64) -> String {
+pub fn presence(boot: u64) -> String {
     format!("{PREFIX}up.{boot:x}")
 }
 
-pub(crate) fn coordinator(cluster: u64, server: Peer) -> String {
+pub fn coordinator(cluster: u64, server: Peer) -> String {
     format!("{PREFIX}{cluster:x}.{:x}", server.0)
 }
 
 /// For the frames of a stream's group.
-pub(crate) fn replica(cluster: u64, server: Peer, stream: u64) -> String {
+pub fn replica(cluster: u64, server: Peer, stream: u64) -> String {
     format!("{PREFIX}{cluster:x}.{:x}.{stream:x}", server.0)
 }
 
 /// For requests about a stream. Only its leader subscribes.
-pub(crate) fn leader(cluster: u64, account: &str, stream: &str) -> String {
+pub fn leader(cluster: u64, account: &str, stream: &str) -> String {
     format!(
         "{PREFIX}{cluster:x}.leader.{:x}.{stream}",
         fnv_1a_64(account.as_bytes())

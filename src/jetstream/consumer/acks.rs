@@ -7,9 +7,10 @@ use super::ack::Ack;
 use super::bulk::Bulk;
 use super::config::AckPolicy;
 use super::dead_letters::Cause;
-use super::output::{Event, Output};
+use super::output::Output;
 use super::pending::Unacked;
-use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, Progress, say};
+use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, SequencePair, say};
+use crate::advisory::Event;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
@@ -196,7 +197,7 @@ impl Consumer {
         if sequence > self.floor.stream_sequence {
             let acked = self.pending.get(sequence);
             let before = self.floor.consumer_sequence;
-            self.floor = Progress {
+            self.floor = SequencePair {
                 consumer_sequence: acked.map_or(0, |entry| entry.consumer_sequence).max(before),
                 stream_sequence: sequence,
             };
@@ -273,7 +274,7 @@ impl Consumer {
         self.floor = match self.pending.first() {
             // An ack of a later one has settled it, and it is about to be taken out.
             Some(first) if first.sequence <= self.floor.stream_sequence => return,
-            Some(first) => Progress {
+            Some(first) => SequencePair {
                 consumer_sequence: first.consumer_sequence - 1,
                 stream_sequence: first.sequence - 1,
             },

@@ -2,11 +2,12 @@
 //! *Appends and removals: hot path.*
 
 use super::config::{self, ConsumerConfig, DeliverPolicy};
-use super::output::REMOVED_UNACKED;
-use super::output::{Event, Output};
+use super::output::Output;
 use super::pending::AckWaits;
 use super::progress_log::Origin;
-use super::{Action, Consumer, Moment, Progress, Side, filter_of, say};
+use super::{Action, Consumer, Moment, SequencePair, Side, filter_of, say};
+use crate::advisory::Event;
+use crate::advisory::REMOVED_UNACKED;
 use crate::config::memory_of;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::json::Time;
@@ -256,7 +257,7 @@ impl Consumer {
         self.reset_from = self.reset_from.max(self.cursor.next());
         self.cursor.restart(next);
         self.begin_keys();
-        self.delivered = Progress {
+        self.delivered = SequencePair {
             consumer_sequence: 0,
             stream_sequence: next - 1,
         };

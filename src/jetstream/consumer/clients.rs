@@ -2,7 +2,8 @@
 
 use super::BULK_CLIENT_PREFIX;
 use super::config::AckPolicy;
-use super::output::{Output, ReplySubject};
+use super::delivery::ReplySubject;
+use super::output::Output;
 use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};

@@ -6,13 +6,14 @@
 
 use super::config::AckPolicy;
 use super::cursor::Next;
+use super::delivery::ReplySubject;
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::displaced::MessageCopy;
-use super::output::{Output, ReplySubject};
+use super::output::Output;
 use super::progress_log::Origin;
 use super::{
-    Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
-    say, say_ended,
+    Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, SequencePair, Side, Status,
+    ack_subject, say, say_ended,
 };
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -461,7 +462,7 @@ impl Consumer {
             time,
             ..
         } = candidate.numbers;
-        self.delivered = Progress {
+        self.delivered = SequencePair {
             consumer_sequence,
             stream_sequence: self.delivered.stream_sequence.max(sequence),
         };

@@ -3,10 +3,12 @@
 
 use super::ack_subject::DeliveryNumbers;
 use super::displaced::MessageCopy;
-use super::output::ReplySubject;
 use std::ops::Range;
 use std::sync::Arc;
 use trunkline_log::Sequence;
+
+/// A subject that a client has chosen for answers. Many outputs go to the same one.
+pub type ReplySubject = Arc<[u8]>;
 
 /// Messages in stream order. The subject of each is its own, and its reply subject is that of its
 /// numbers. Only first deliveries come in delivery batches of more than one.

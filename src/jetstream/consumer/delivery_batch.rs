@@ -13,7 +13,9 @@ use super::deliver::{Amount, DeliveryFormat};
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::in_order::{InOrder, Outcome};
 use super::requests::Ended;
-use super::{Action, Consumer, DeliveryNumbers, Interest, Output, Progress, Side, say, say_ended};
+use super::{
+    Action, Consumer, DeliveryNumbers, Interest, Output, SequencePair, Side, say, say_ended,
+};
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
@@ -255,7 +257,7 @@ impl Consumer {
     /// The first `late` of its messages were deferred.
     fn note_batch(&mut self, batch: &DeliveryBatch, late: u64, now: Now) {
         let (count, last) = (batch.amount.messages, batch.sequences.last());
-        self.delivered = Progress {
+        self.delivered = SequencePair {
             consumer_sequence: self.delivered.consumer_sequence + count,
             stream_sequence: self.delivered.stream_sequence.max(last),
         };

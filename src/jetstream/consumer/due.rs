@@ -1,10 +1,12 @@
 //! What a consumer does because of the time: messages whose wait is over, heartbeats, requests that
 //! expire, and its own end. *Off the hot path.*
 
-use super::output::{Event, Output, ReplySubject};
+use super::delivery::ReplySubject;
+use super::output::Output;
 use super::{
     Action, Consumer, Interest, Moment, Side, Status, ack_subject, say, say_ended, say_status,
 };
+use crate::advisory::Event;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;

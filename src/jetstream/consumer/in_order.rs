@@ -16,8 +16,8 @@ use super::deliver::Stop;
 use super::delivery_batch::Source;
 use super::keys::{Keys, Turn};
 use super::pending::Unacked;
-use super::state::ConsumerState;
-use super::{Consumer, DeliveryNumbers, Moment, Progress, Rest};
+use super::{Consumer, DeliveryNumbers, Moment, Rest, SequencePair};
+use trunkline_api::progress::state::ConsumerState;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
@@ -346,14 +346,14 @@ impl Consumer {
 
     /// The ack floor. Messages leave in another order than the stream's, so each of its two numbers
     /// has its own first message.
-    pub(super) fn floor_in_order(&self, keys: &Keys) -> Progress {
+    pub(super) fn floor_in_order(&self, keys: &Keys) -> SequencePair {
         let pending = self.pending.first().map(|entry| entry.sequence);
         let first = [pending, keys.first_unpinned()].into_iter().flatten().min();
         let below = |first: Option<u64>, last: u64| match first {
             Some(first) => first.saturating_sub(1).min(last),
             None => last,
         };
-        Progress {
+        SequencePair {
             stream_sequence: below(first, self.delivered.stream_sequence),
             consumer_sequence: below(
                 self.pending.first_consumer_sequence(),

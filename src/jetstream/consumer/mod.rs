@@ -36,16 +36,14 @@
 //!
 //! | saved progress | |
 //! |---|---|
-//! | `state` | the state that the log has of a consumer, and its records |
 //! | `progress_log` | when the progress is written to the log |
 //! | `restart` | the progress that a consumer takes over after a restart |
-//! | `archived`, `portable` | the progress as nats-server has it, for backups and for migrations |
 //!
 //! | other files | |
 //! |---|---|
-//! | `config` | the configuration of a consumer |
 //! | `stall` | why a consumer with work to do makes no progress, for operators |
-//! | `chain`, `ranges` | linked lists through a slab; a set of sequences |
+//! | `info` | the consumer as requests show it |
+//! | `chain` | linked lists through a slab |
 //!
 //! How to use a [`Consumer`]
 //! - The stream tells it what happens to messages that [`Consumer::filter`] lets through, with
@@ -72,13 +70,11 @@ mod ack_batch;
 mod ack_subject;
 mod acks;
 mod activity;
-mod archived;
 mod bulk;
 mod chain;
 mod changes;
 mod claims;
 mod clients;
-pub mod config;
 mod cursor;
 mod dead_letters;
 mod deliver;
@@ -87,46 +83,47 @@ mod delivery_batch;
 mod displaced;
 mod due;
 mod in_order;
+mod info;
 mod keys;
 mod output;
 mod pending;
 mod pin;
 mod plain_ack;
-mod portable;
 mod progress_log;
 mod pull_request;
 mod push;
-mod ranges;
 mod replay;
 mod requests;
 mod restart;
 mod stall;
-mod state;
 mod status;
 
+pub use crate::advisory::Event;
 pub use ack_subject::{
     AckForm, AckTemplate, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control,
 };
 pub use activity::{LOOK_EVERY_MIN, LastActive};
-pub use archived::ArchivedProgress;
 pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
 pub use claims::{Claim, Claims};
 pub use dead_letters::{DeadLetter, LetterFailure};
 pub use deliver::Rest;
-pub use delivery::{Delivery, Recipients, Sequences};
+pub use delivery::{Delivery, Recipients, ReplySubject, Sequences};
 pub(crate) use displaced::KEEPING_UP_LEFT_MAX;
 pub use displaced::MessageCopy;
 pub use in_order::{BlockedKey, KeyCounts};
-pub use output::{Action, Event, Output, ReplySubject};
+pub use output::{Action, Output};
 pub use plain_ack::{AckPrefix, PlainAck};
-pub use portable::{PortablePending, PortableProgress};
-pub use ranges::SequenceSet;
 pub use requests::Interest;
 pub use restart::ClientAck;
-pub use stall::{PendingMessage, Stall};
-pub use state::{ConsumerState, Malformed, Progress, SavedKeys};
+pub use stall::PendingMessage;
 pub use status::{Status, Unfilled};
+pub use trunkline_api::consumer_config as config;
+pub use trunkline_api::progress::{
+    BackupProgress, ConsumerState, Malformed, PortablePending, PortableProgress, SavedKeys,
+    SequencePair, SequenceSet,
+};
+pub use trunkline_api::requests::Stall;
 
 use activity::Activity;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
@@ -223,8 +220,8 @@ pub struct Consumer {
     /// Sampled acks in percent, and how far the next one is.
     sampling: (u32, u32),
     cursor: Cursor,
-    delivered: Progress,
-    floor: Progress,
+    delivered: SequencePair,
+    floor: SequencePair,
     pending: Pending,
     /// Pending messages of an earlier receiver that the present one has yet to get, last first.
     inherited: Vec<Sequence>,
@@ -269,8 +266,8 @@ enum Side {
 /// What tools show of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerCounts {
-    pub delivered: Progress,
-    pub ack_floor: Progress,
+    pub delivered: SequencePair,
+    pub ack_floor: SequencePair,
     pub ack_pending: usize,
     pub redelivered: u64,
     pub waiting: usize,
@@ -357,8 +354,8 @@ impl Consumer {
             redelivery: config::Redelivery::default(),
             sampling: (0, 0),
             cursor,
-            delivered: Progress::default(),
-            floor: Progress::default(),
+            delivered: SequencePair::default(),
+            floor: SequencePair::default(),
             pending: Pending::default(),
             inherited: Vec::new(),
             given_up: SequenceSet::default(),

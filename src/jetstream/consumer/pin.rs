@@ -4,7 +4,7 @@
 
 use super::Moment;
 use super::config::ConsumerConfig;
-use super::output::Event;
+use crate::advisory::Event;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;

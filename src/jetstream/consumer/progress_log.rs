@@ -6,10 +6,10 @@
 
 use super::output::{Action, Output};
 use super::pending::{Unacked, Wait};
-use super::state::{self, Changes, Delivered, Marks, NotedWait};
 use super::{Consumer, Moment};
 use crate::config::Retention;
 use std::time::Duration;
+use trunkline_api::progress::state::{self, Changes, Delivered, Marks, NotedWait};
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position, Sequence};
 

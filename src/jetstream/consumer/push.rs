@@ -2,7 +2,7 @@
 //! client allows. *Hot path.*
 
 use super::config::ConsumerConfig;
-use super::output::ReplySubject;
+use super::delivery::ReplySubject;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 

@@ -3,9 +3,9 @@
 
 use super::cursor::Next;
 use super::pending::{Wait, nanos};
-use super::state::{ConsumerState, NotedWait};
 use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
 use std::collections::VecDeque;
+use trunkline_api::progress::state::{ConsumerState, NotedWait};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Filter, Log, Sequence};

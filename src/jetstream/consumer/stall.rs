@@ -4,6 +4,7 @@ use super::pending::Unacked;
 use super::{Consumer, Moment, Side};
 use serde::Serialize;
 use std::time::Duration;
+use trunkline_api::requests::Stall;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence};
 
@@ -13,25 +14,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const DELIVERIES_TO_STALL: u32 = 3;
 /// It also does if its client is silent about it for so long, and acknowledges others.
 const SILENCE_TO_STALL: Duration = Duration::from_secs(600);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stall {
-    Paused,
-    /// Its owner has lost a grant, which this text names.
-    Forbidden(Box<str>),
-    /// No client pulls, or subscribes to its deliveries.
-    NoClient,
-    /// `max_ack_pending` is reached, and no ack comes.
-    AckPending,
-    /// Most of its pending messages are delivered again and again.
-    Redelivering,
-    /// Its dead letters are not stored, for this reason.
-    DeadLetters(String),
-    /// Its first pending message gets no ack after so many deliveries, while others may.
-    AckFloor {
-        deliveries: u32,
-    },
-}
 
 /// A delivered message without an ack, as operators see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

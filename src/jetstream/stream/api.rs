@@ -52,7 +52,7 @@ impl Stream {
                     .map(|job| self.begin(Job::Purge(Box::new(job)))),
                 Kind::MessageGet => Get::new(request, &self.core.server)
                     .map(|job| self.begin(Job::Get(Box::new(job)))),
-                Kind::Snapshot => self.transfers().begin_snapshot(request),
+                Kind::Backup => self.transfers().begin_backup(request),
                 Kind::MessageDelete => Delete::new(&self.core, request)
                     .map(|job| self.begin(Job::Delete(Box::new(job)))),
                 // The catalog answers those that are not about consumers.
@@ -171,7 +171,7 @@ impl Stream {
             };
             // One slice of its count, which is all that most consumers need.
             consumer.prepare(&self.core.log);
-            let mut info = ConsumerInfo::new(&self.core.config.name, &consumer, own.created, time);
+            let mut info = consumer.info(own.created, time);
             info.cluster = self.core.cluster.as_deref().cloned();
             Some(info)
         });
@@ -196,6 +196,6 @@ fn saves_state(kind: Kind) -> bool {
             | Kind::DurableCreate
             | Kind::ConsumerPause
             | Kind::ConsumerReset
-            | Kind::Snapshot
+            | Kind::Backup
     )
 }

@@ -13,7 +13,7 @@ pub enum StreamSubscription {
     /// A mirror that answers direct gets hears here of a new origin with consistent reads.
     ConsistentOrigin,
     /// The acks of the snapshot with this number.
-    Snapshot(u8),
+    Backup(u8),
     Restore,
     Service(ServiceSubscription),
     /// The acknowledgements of dead letters.

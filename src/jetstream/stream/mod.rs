@@ -108,7 +108,9 @@ pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub(crate) use gets::{GET_WEIGHT, read_bytes_of_gets};
 pub use intake::Intake;
 pub use messages::{MessageBatch, Outgoing, Publication};
-pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
+pub use offline::{
+    RepairedStates, States, UnloadedStream, is_readable, read_portable, save_portable,
+};
 pub use outlet::Outlet;
 pub use replica::UnloggedState;
 pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};

@@ -5,9 +5,9 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use trunkline_jetstream::config::{External, StreamConfig, SubjectTransform};
-use trunkline_jetstream::consumer::config::ConsumerConfig;
-use trunkline_jetstream::json::{self, Time, UnknownFields};
+use trunkline_api::config::{External, StreamConfig, SubjectTransform};
+use trunkline_api::consumer_config::ConsumerConfig;
+use trunkline_api::json::{self, Time, UnknownFields};
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]

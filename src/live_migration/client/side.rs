@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use tokio::sync::Mutex;
-use trunkline_jetstream::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+use trunkline_api::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 
 pub(crate) struct Side {
     /// "the old side" or "the new side".

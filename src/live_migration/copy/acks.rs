@@ -188,7 +188,7 @@ fn delay_of(options: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_jetstream::json::Time;
+    use trunkline_api::json::Time;
 
     const SECOND: u64 = 1_000_000_000;
 

@@ -7,9 +7,9 @@ use super::Sides;
 use crate::client::StreamInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use trunkline_jetstream::config::StreamConfig;
-use trunkline_jetstream::config::filling::FILLING_KEY;
-use trunkline_jetstream::json::Time;
+use trunkline_api::config::StreamConfig;
+use trunkline_api::config::filling::FILLING_KEY;
+use trunkline_api::json::Time;
 
 const FENCE_KEY: &str = "moved_to_trunkline";
 

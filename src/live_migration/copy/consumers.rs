@@ -12,12 +12,10 @@ use crate::client::{ConsumerInfo, StreamInfo};
 use crate::failure::Result;
 use crate::tasks::wall_nanos;
 use serde_json::Value;
-use trunkline_jetstream::api::{FillOrder, FillRecord};
-use trunkline_jetstream::config::set_required_level;
-use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use trunkline_jetstream::consumer::{
-    ArchivedProgress, PortablePending, PortableProgress, Progress,
-};
+use trunkline_api::config::set_required_level;
+use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use trunkline_api::progress::{BackupProgress, PortablePending, PortableProgress, SequencePair};
+use trunkline_api::requests::{FillOrder, FillRecord};
 
 /// A consumer as the copy has got it.
 #[derive(Debug)]
@@ -91,7 +89,7 @@ impl StreamCopy {
             let level = level.and_then(|it| it.parse().ok()).unwrap_or(0);
             set_required_level(&mut config.metadata, level);
             session.write(&FillRecord::Order(Box::new(FillOrder::Consumer {
-                progress: ArchivedProgress::of_portable(&progress, &config),
+                progress: BackupProgress::of_portable(&progress, &config),
                 config,
                 created: consumer.created,
             })));
@@ -143,7 +141,7 @@ async fn progress_of(
     clock: NewClock,
 ) -> Result<(PortableProgress, Differences)> {
     let (config, known) = (&consumer.config.known, consumer.num_ack_pending);
-    let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| Progress {
+    let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| SequencePair {
         consumer_sequence: it.consumer_seq,
         stream_sequence: it.stream_seq,
     });

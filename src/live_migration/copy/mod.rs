@@ -27,10 +27,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
-use trunkline_jetstream::api::{FillOrder, FillRecord, FillShown};
-use trunkline_jetstream::config::StreamConfig;
-use trunkline_jetstream::config::filling::{FILLED, FILLING_KEY};
-use trunkline_jetstream::errors::{MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG, STREAM_NOT_FOUND};
+use trunkline_api::config::StreamConfig;
+use trunkline_api::config::filling::{FILLED, FILLING_KEY};
+use trunkline_api::errors::{MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG, STREAM_NOT_FOUND};
+use trunkline_api::requests::{FillOrder, FillRecord, FillShown};
 use trunkline_log::Change;
 
 pub(crate) use acks::{Acks, StreamAcks};

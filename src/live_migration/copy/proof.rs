@@ -13,7 +13,7 @@ use serde_json::json;
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 use tokio::time::Instant;
-use trunkline_jetstream::api::FillRecord;
+use trunkline_api::requests::FillRecord;
 use trunkline_log::Change;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

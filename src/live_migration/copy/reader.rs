@@ -17,9 +17,9 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use trunkline_api::config::Retention;
+use trunkline_api::requests::FillRecord;
 use trunkline_base::subject::Subject;
-use trunkline_jetstream::api::FillRecord;
-use trunkline_jetstream::config::Retention;
 use trunkline_jetstream::consumer::read_ack;
 use trunkline_log::{Change, NewMessage};
 

@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
+use trunkline_api::config::filling::FILLING_KEY;
+use trunkline_api::config::{Storage, StreamConfig};
+use trunkline_api::requests::{FillOrder, FillRecord, FillShown, FoundMessages};
 use trunkline_base::subject::is_publishable;
-use trunkline_jetstream::api::{FillOrder, FillRecord, FillShown, FoundMessages};
-use trunkline_jetstream::config::filling::FILLING_KEY;
-use trunkline_jetstream::config::{Storage, StreamConfig};
 
 pub(super) struct Session {
     connection: Rc<Connection>,

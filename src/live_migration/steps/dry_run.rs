@@ -14,8 +14,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
+use trunkline_api::config::{PersistMode, Storage, StreamConfig, overlap};
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_jetstream::config::{PersistMode, Storage, StreamConfig, overlap};
 
 /// How long it listens for publishers that want no acknowledgement.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use crate::failure::{Result, unless_absent};
 use crate::tasks::{all, persist};
 use serde_json::{Value, json};
 use std::time::Duration;
-use trunkline_jetstream::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
+use trunkline_api::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 
 /// No user chooses this time, so any run can tell the pauses of a migration from a user's.
 const PAUSED_UNTIL: &str = "2222-02-22T22:22:22Z";

@@ -13,7 +13,7 @@ use crate::copy::{StreamCopy, configs};
 use crate::tasks::{WIDTH, side_by_side};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_jetstream::config::{Retention, StreamSource};
+use trunkline_api::config::{Retention, StreamSource};
 
 /// The last sequence of each stream that is finished.
 pub(super) type Finished = BTreeMap<String, u64>;
@@ -153,8 +153,7 @@ fn is_level(info: &SourceInfo, since: Duration) -> bool {
 }
 
 fn info_of<'a>(stream: &'a StreamInfo, source: &StreamSource) -> Option<&'a SourceInfo> {
-    let api =
-        |it: &Option<trunkline_jetstream::config::External>| it.as_ref().map(|it| it.api.clone());
+    let api = |it: &Option<trunkline_api::config::External>| it.as_ref().map(|it| it.api.clone());
     stream.sources.iter().find(|it| {
         (&it.name, api(&it.external)) == (&source.name, api(&source.external))
             && it.filter_subject == source.filter_subject

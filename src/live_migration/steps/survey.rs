@@ -8,10 +8,10 @@ use crate::tasks::{all, persist, persist_aloud};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use trunkline_api::config::{self, AccountLimits, ServerLimits};
+use trunkline_api::consumer_config::{self as consumers, Surroundings};
+use trunkline_api::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
-use trunkline_jetstream::consumer::config::{self as consumers, Surroundings};
-use trunkline_jetstream::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
 
 /// The chosen streams, each in one of the lists.
 #[derive(Default)]

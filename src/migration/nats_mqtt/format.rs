@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use trunkline_jetstream::backup::nats_files::meta;
 use trunkline_jetstream::json::{self, Time};
 use trunkline_jetstream::portable::PortableStream;
-use trunkline_jetstream::snapshot::nats_files::meta;
 use trunkline_log::NewMessage;
 use trunkline_protocols::protocol::headers;
 

@@ -1,5 +1,5 @@
 //! The store of nats-server. A restore reads some of its files too, so the formats of blocks,
-//! indexes, configurations and consumers are in [`trunkline_jetstream::snapshot::nats_files`].
+//! indexes, configurations and consumers are in [`trunkline_jetstream::backup::nats_files`].
 //!
 //! | file | what is in it |
 //! |---|---|

@@ -5,8 +5,8 @@
 //! 1 | count u64 | the first sequence that it does not know u64 | each: key, position, identity
 //! ```
 
+use trunkline_jetstream::backup::nats_files::take_array;
 use trunkline_jetstream::portable::SourcePositions;
-use trunkline_jetstream::snapshot::nats_files::take_array;
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 

@@ -6,9 +6,9 @@
 //! message, and each limit ends with the messages that it keeps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_jetstream::backup::nats_files::block::{Content, Record};
 use trunkline_jetstream::config::{Discard, StreamConfig};
 use trunkline_jetstream::consumer::SequenceSet;
-use trunkline_jetstream::snapshot::nats_files::block::{Content, Record};
 use trunkline_log::{NewMessage, Sequence, Storage};
 use trunkline_protocols::protocol::headers;
 

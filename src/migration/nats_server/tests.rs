@@ -6,9 +6,9 @@ use super::survey::Survey;
 use proptest::prelude::*;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::{StoreCipher, StoreKeys};
+use trunkline_jetstream::backup::nats_files::block::{Content, Record};
 use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::portable::SourcePositions;
-use trunkline_jetstream::snapshot::nats_files::block::{Content, Record};
 use trunkline_log::NewMessage;
 
 fn message(subject: &str) -> NewMessage<'_> {

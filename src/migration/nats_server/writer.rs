@@ -13,8 +13,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_disk::offline::staging::create_directories;
+use trunkline_jetstream::backup::nats_files::{Checksum, block, meta, progress};
 use trunkline_jetstream::portable::PortableStream;
-use trunkline_jetstream::snapshot::nats_files::{Checksum, block, meta, progress};
 use trunkline_log::{NewMessage, Sequence, Storage};
 
 /// nats-server reads a block whole, and closes its own at 2 to 8 MiB.

@@ -8,11 +8,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Seek};
 use std::time::Duration;
+use trunkline_jetstream::backup::nats_files::meta::new_consumer;
 use trunkline_jetstream::config::StreamConfig;
-use trunkline_jetstream::consumer::{PortablePending, PortableProgress, Progress};
+use trunkline_jetstream::consumer::{PortablePending, PortableProgress, SequencePair};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::portable::PortableConsumer;
-use trunkline_jetstream::snapshot::nats_files::meta::new_consumer;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_stan::mapping::Identity;
 
@@ -148,7 +148,7 @@ fn add_member<'a>(
     last_sent: Sequence,
     pending: impl Iterator<Item = &'a Sequence>,
 ) {
-    let at = |sequence| Progress {
+    let at = |sequence| SequencePair {
         consumer_sequence: sequence,
         stream_sequence: sequence,
     };

@@ -10,7 +10,7 @@
 
 use super::records::{BUFFER_BYTES, Crc, Flaw, Framing, HEAD_BYTES, Record, Records, VERSION};
 use std::io::{self, BufReader, ErrorKind, Read, Seek};
-use trunkline_jetstream::snapshot::nats_files::take_array;
+use trunkline_jetstream::backup::nats_files::take_array;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_stan::protocol::Delivery;
 

@@ -111,8 +111,8 @@ fn explain_mapped(
 }
 
 fn depends_on_body(kind: Kind) -> bool {
+    use Kind::{Backup, StreamCreate, StreamPurge, StreamUpdate};
     use Kind::{ConsumerCreate, DirectGet, DurableCreate, MessageGet};
-    use Kind::{Snapshot, StreamCreate, StreamPurge, StreamUpdate};
     matches!(
         kind,
         ConsumerCreate
@@ -122,7 +122,7 @@ fn depends_on_body(kind: Kind) -> bool {
             | StreamPurge
             | StreamCreate
             | StreamUpdate
-            | Snapshot
+            | Backup
     )
 }
 

@@ -37,7 +37,7 @@ pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
         | Kind::StreamPurge
         | Kind::MessageDelete
         | Kind::OfCluster
-        | Kind::Snapshot
+        | Kind::Backup
         | Kind::Restore
         | Kind::Fill => &[Manage],
     }
@@ -74,7 +74,7 @@ impl Judge<'_> {
             Kind::StreamDelete | Kind::MessageDelete | Kind::OfCluster => {
                 self.check_manages_all(stream).map(|()| Ruling::Route)
             }
-            Kind::Snapshot => self.snapshot(stream, body),
+            Kind::Backup => self.snapshot(stream, body),
             Kind::Restore => Err(refuse(
                 "a user with grants cannot restore a backup, whose settings cannot be checked",
             )),

@@ -8,7 +8,7 @@ use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_configuration::model::AssetKind;
 use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
 use trunkline_jetstream::api::{
-    Call, InfoRequest, Kind, MessageRequest, PurgeRequest, SnapshotRequest,
+    BackupRequest, Call, InfoRequest, Kind, MessageRequest, PurgeRequest,
 };
 use trunkline_jetstream::config::{StreamConfig, StreamSource, is_asset_name};
 use trunkline_jetstream::errors::BAD_REQUEST;
@@ -128,7 +128,7 @@ impl<'a> Judge<'a> {
 
     pub(super) fn snapshot(&self, stream: &str, body: &[u8]) -> Judged {
         self.check_snapshot(stream)?;
-        let to = read::<SnapshotRequest>(body)?.deliver_subject;
+        let to = read::<BackupRequest>(body)?.deliver_subject;
         self.check_outlet(Outlet::Reply, "deliver_subject", to.as_bytes())?;
         let inbox = user_inbox(self.grants).qualified(to.as_bytes());
         Ok(inbox.map_or(Ruling::Route, |inbox| {

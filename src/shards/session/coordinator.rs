@@ -18,7 +18,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
+use trunkline_coordinator::{Coordinator, Network, Output};
 use trunkline_jetstream::file_work::WalNews;
 use trunkline_jetstream::host::HostMessage;
 use trunkline_jetstream::ids::StreamId;

@@ -92,7 +92,7 @@ use std::ops::{Deref, DerefMut};
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_jetstream::coordinator::Coordinator;
+use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::{LinkFacts, ReplicaLinkFacts};

@@ -3,8 +3,8 @@
 //! They lie in three parts, in stream order: those whose sequences are known, those that are only
 //! counted, and, during a count, those that are not even that.
 
-use crate::consumer::state::SavedKey;
 use std::collections::VecDeque;
+use trunkline_api::progress::state::SavedKey;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 

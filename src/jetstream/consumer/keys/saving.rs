@@ -5,7 +5,7 @@
 
 use super::Keys;
 use super::backlog::Backlog;
-use crate::consumer::state::{SavedKey, SavedKeys};
+use trunkline_api::progress::state::{SavedKey, SavedKeys};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 

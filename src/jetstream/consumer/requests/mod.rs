@@ -14,11 +14,12 @@ mod round;
 
 use super::chain::{Chain, Linked, Links};
 use super::config::{ConsumerConfig, PriorityPolicy};
-use super::output::{Event, ReplySubject};
+use super::delivery::ReplySubject;
 use super::pin::Pins;
 use super::pull_request::PullRequest;
 use super::status::{Status, Unfilled};
 use super::{FEW, FEW_REPLY_BYTES, Moment, Rest};
+use crate::advisory::Event;
 use crate::json::Nanos;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -409,7 +409,7 @@ fn ack(world: &mut World, model: &mut Model, numbers: &DeliveryNumbers, body: &s
 
 fn counts(world: &World) -> ((u64, u64), (u64, u64), usize, u64, usize, u64) {
     let counts = world.consumer.counts(moment(world.millis));
-    let pair = |progress: Progress| (progress.consumer_sequence, progress.stream_sequence);
+    let pair = |progress: SequencePair| (progress.consumer_sequence, progress.stream_sequence);
     (
         pair(counts.delivered),
         pair(counts.ack_floor),

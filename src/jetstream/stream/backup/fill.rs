@@ -13,7 +13,7 @@ use super::restore::{check_consumer, check_subject, failure, lack_of_room, room_
 use super::{Backups, Transfers};
 use crate::api::{self, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
-use crate::consumer::{ArchivedProgress, ConsumerState, PortableProgress, Removal as Why};
+use crate::consumer::{BackupProgress, ConsumerState, PortableProgress, Removal as Why};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
 use crate::stream::consumer_api::{Definitions, Watch};
@@ -315,7 +315,7 @@ impl FillTarget<'_> {
         &mut self,
         mut config: ConsumerConfig,
         created: Time,
-        progress: &ArchivedProgress,
+        progress: &BackupProgress,
         bytes: usize,
     ) -> Result<(), ApiError> {
         let stream = &mut *self.follower.core;

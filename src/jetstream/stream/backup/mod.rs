@@ -1,38 +1,35 @@
-//! Backups through the API: a stream sends its snapshot to a client, or is made from one. *Off the
+//! Backups through the API: a stream sends its backup to a client, or is made from one. *Off the
 //! hot path.*
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `snapshot` | sends the snapshot of a stream in chunks |
-//! | `restore` | fills a new stream from the chunks of a snapshot |
+//! | `sending` | sends the backup of a stream in chunks |
+//! | `restore` | fills a new stream from the chunks of a backup |
 //! | `fill` | takes the records of a live migration |
-//! | `offline` | begins the snapshot of a stream that does not run |
-//! | `older` | restores the snapshots of nats-server 2.10 to 2.14 |
+//! | `older` | restores the backups of nats-server 2.10 to 2.14 |
 //! | `patience` | decides how long a transfer waits for its client |
 //!
 //! Invariants
-//! - A snapshot has the messages and the consumers of the moment of its request, and leaves when
+//! - A backup has the messages and the consumers of the moment of its request, and leaves when
 //!   that is durable.
 //! - A stream that is restored takes and shows nothing until it is whole. Its saved configuration
 //!   says so meanwhile, and a start that finds it deletes the stream.
 
 mod fill;
-mod offline;
 mod older;
 mod patience;
 mod restore;
-mod snapshot;
+mod sending;
 
 use super::core::Core;
 use super::{Publication, StreamEffect, StreamSubscription};
 use crate::advisory::Transfer;
-use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{ArchivedProgress, Moment};
+use crate::backup::{BackupConsumer, CONSUMER_ENTRY, STATE_ENTRY};
+use crate::consumer::Moment;
 use crate::errors::CLUSTER_NOT_AVAILABLE;
 use fill::Fill;
 use restore::Restore;
-use serde::{Deserialize, Serialize};
-use snapshot::Snapshot;
+use sending::OutgoingBackup;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use trunkline_base::clock::Now;
@@ -40,25 +37,16 @@ use trunkline_base::clock::Now;
 pub(super) use fill::FillTarget;
 pub(super) use restore::RestoreProgress;
 
-/// The state of a stream's running snapshots, restore and fill session.
+/// The state of a stream's running backups, restore and fill session.
 #[derive(Debug, Default)]
 pub(super) struct Backups {
-    snapshots: BTreeMap<u8, Snapshot>,
+    backups: BTreeMap<u8, OutgoingBackup>,
     restore: Option<Box<Restore>>,
     fill: Option<Box<Fill>>,
     pub(super) effects: VecDeque<StreamEffect>,
     events: VecDeque<Transfer>,
 }
 
-/// The entry of a consumer.
-#[derive(Debug, Serialize, Deserialize)]
-struct ArchivedConsumer {
-    config: ConsumerConfig,
-    state: ArchivedProgress,
-}
-
-const STATE_ENTRY: &[u8] = b"state.json";
-const CONSUMER_ENTRY: &str = "consumers/";
 /// The bytes of a chunk, unless a client chooses others.
 const CHUNK_BYTES_DEFAULT: usize = 128 << 10;
 
@@ -66,13 +54,13 @@ impl Backups {
     /// When a transfer has something to do, if no event comes first.
     pub(super) fn next_time(&self) -> Now {
         let restore = self.restore.as_ref().map(|it| it.next_time());
-        let all = self.snapshots.values().map(|it| it.wake).chain(restore);
+        let all = self.backups.values().map(|it| it.wake).chain(restore);
         let all = all.chain(self.fill.as_ref().map(|it| it.next_time()));
         all.min().unwrap_or(Now::NEVER)
     }
 }
 
-/// Begins, feeds and ends the snapshots and the restore of a stream.
+/// Begins, feeds and ends the backups and the restore of a stream.
 #[derive(Debug)]
 pub struct Transfers<'a> {
     core: &'a mut Core,
@@ -97,7 +85,7 @@ impl<'a> Transfers<'a> {
             return;
         };
         match subscription {
-            StreamSubscription::Snapshot(number) => own.take_ack(number, time.now),
+            StreamSubscription::Backup(number) => own.take_ack(number, time.now),
             _ if own.restore.is_none() => own.take_fill_chunk(self.core, message),
             _ => own.take_chunk(self.core, message),
         }
@@ -116,7 +104,7 @@ impl<'a> Transfers<'a> {
     pub fn next_transfer(&mut self) -> Option<Transfer> {
         let event = self.backups.as_mut()?.events.pop_front();
         self.backups.take_if(|own| {
-            own.snapshots.is_empty()
+            own.backups.is_empty()
                 && own.restore.is_none()
                 && own.fill.is_none()
                 && own.effects.is_empty()

@@ -1,23 +1,23 @@
-//! Restores a snapshot of nats-server 2.10 to 2.14, which has the files of a stream's directory:
+//! Restores a backup of nats-server 2.10 to 2.14, which has the files of a stream's directory:
 //! its configuration, its blocks in order, its index, and then its consumers. Early versions of
 //! 2.10 have the index before the blocks.
 //!
 //! Tombstones remove messages as they come. The index then removes those that have left no trace.
-//! One that is newer than the blocks does not: the snapshot lacks what has replaced its messages.
+//! One that is newer than the blocks does not: the backup lacks what has replaced its messages.
 //!
-//! Invariant: a name in the snapshot is compared, and never used as a path.
+//! Invariant: a name in the backup is compared, and never used as a path.
 
-use super::ArchivedConsumer;
+use super::BackupConsumer;
 use super::restore::{Content, failure, refusal};
-use crate::api::ArchivedState;
-use crate::consumer::ArchivedProgress;
+use crate::api::BackupState;
+use crate::backup::Entry;
+use crate::backup::nats_files::block::{self, Records};
+use crate::backup::nats_files::index::Index;
+use crate::backup::nats_files::{meta, progress};
+use crate::consumer::BackupProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::snapshot::Entry;
-use crate::snapshot::nats_files::block::{self, Records};
-use crate::snapshot::nats_files::index::Index;
-use crate::snapshot::nats_files::{meta, progress};
 use crate::stream::Rest;
 use crate::stream::core::Core;
 use crate::stream::follower::Follower;
@@ -117,8 +117,8 @@ impl Older {
         };
         let progress =
             progress::read(state).ok_or_else(|| refusal(&name, &"its state is damaged"))?;
-        let own = ArchivedConsumer {
-            state: ArchivedProgress::of_portable(&progress, &config),
+        let own = BackupConsumer {
+            state: BackupProgress::of_portable(&progress, &config),
             config,
         };
         content.add_consumer(stream, &name, own, state.len())
@@ -209,15 +209,15 @@ impl Older {
         Ok(Rest::More)
     }
 
-    /// The snapshot has ended.
+    /// The backup has ended.
     pub(super) fn finish(mut self, content: &mut Content, stream: &Core) -> Result<(), ApiError> {
         self.add_consumer(content, stream, &[])?;
         let indexed = self.index.map(|index| (index.last, index.last_time));
         let (last_seq, time) = self.last.max(indexed.unwrap_or_default());
-        content.state = Some(ArchivedState {
+        content.state = Some(BackupState {
             last_seq,
             last_ts: Time::since_epoch(time),
-            ..ArchivedState::default()
+            ..BackupState::default()
         });
         Ok(())
     }

@@ -1,21 +1,19 @@
-//! Fills a new stream from the chunks of a snapshot.
+//! Fills a new stream from the chunks of a backup.
 //!
 //! Messages go into the log as on a follower: no limit removes any before the end. A chunk is
 //! answered when it is read and the disk keeps up. The last answer waits until all is durable.
 
 use super::older::Older;
 use super::patience::Patience;
-use super::{
-    ArchivedConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers,
-};
+use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
 use crate::advisory::Transfer;
-use crate::api::{self, ArchivedState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
+use crate::api::{self, BackupState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
+use crate::backup::{Entry, Next, Reader};
 use crate::config::{Storage, is_asset_name, memory_of};
 use crate::consumer::config::{self, ConsumerConfig};
 use crate::consumer::{Moment, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
-use crate::snapshot::{Entry, Next, Reader};
 use crate::stream::admission::STORED_TOKENS_MAX;
 use crate::stream::consumer_api::Definitions;
 use crate::stream::core::Core;
@@ -36,7 +34,7 @@ pub(super) struct Restore {
     step: Step,
     reader: Reader,
     content: Content,
-    /// If the snapshot is one of nats-server 2.14 or older.
+    /// If the backup is one of nats-server 2.14 or older.
     older: Option<Box<Older>>,
     /// The reply subjects of the chunks that are not answered. After the empty chunk, its own.
     owed: Vec<Vec<u8>>,
@@ -51,7 +49,7 @@ pub(super) struct Restore {
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Entries,
-    /// The snapshot has ended, and its consumers are added.
+    /// The backup has ended, and its consumers are added.
     Consumers,
     /// The stream is whole, and waits until it may serve.
     Whole,
@@ -71,8 +69,8 @@ pub(in crate::stream) enum RestoreProgress {
 /// What the entries have told so far, beside the messages.
 #[derive(Debug, Default)]
 pub(super) struct Content {
-    pub(super) state: Option<ArchivedState>,
-    consumers: BTreeMap<String, ArchivedConsumer>,
+    pub(super) state: Option<BackupState>,
+    consumers: BTreeMap<String, BackupConsumer>,
     consumers_bytes: usize,
     positions: Learned,
 }
@@ -92,7 +90,7 @@ pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
 }
 
 impl Transfers<'_> {
-    /// Lets a new stream wait for its snapshot, and tells the client where to send that.
+    /// Lets a new stream wait for its backup, and tells the client where to send that.
     pub(in crate::stream) fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         let subject = format!(
             "$JS.SNAPSHOT.RESTORE.{}.{}",
@@ -465,7 +463,7 @@ impl Content {
         if entry.name != STATE_ENTRY {
             return Err(failure("expected state.json first"));
         }
-        let state: ArchivedState = serde_json::from_slice(entry.payload)
+        let state: BackupState = serde_json::from_slice(entry.payload)
             .map_err(|error| failure(format_args!("error in state.json: {error}")))?;
         if state.last_seq >= CHOSEN_SEQUENCE_MAX || state.first_seq > state.last_seq + 1 {
             return Err(failure(
@@ -489,12 +487,12 @@ impl Content {
         self.add_consumer(stream, name, own, entry.payload.len())
     }
 
-    /// `bytes` is its length in the snapshot.
+    /// `bytes` is its length in the backup.
     pub(super) fn add_consumer(
         &mut self,
         stream: &Core,
         name: &str,
-        mut own: ArchivedConsumer,
+        mut own: BackupConsumer,
         bytes: usize,
     ) -> Result<(), ApiError> {
         // The stream may have fewer replicas than it had.

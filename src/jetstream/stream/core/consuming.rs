@@ -87,8 +87,7 @@ impl Core {
     ) -> Option<ConsumerInfo> {
         let created = self.consumers.created(name)?;
         let consumer = self.consumers.get(name)?;
-        let stream = &self.config.name;
-        let mut info = ConsumerInfo::new(stream, consumer, created, time);
+        let mut info = consumer.info(created, time);
         info.cluster = self.cluster.as_deref().cloned();
         if self.config.max_age.0 > 0 && !self.keeps_last {
             info.backlog_age = consumer.age_of_backlog(&self.log, time);

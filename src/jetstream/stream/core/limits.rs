@@ -4,7 +4,6 @@
 //! they remove any while a migration fills the stream.
 
 use crate::config::{Discard, StreamConfig};
-use crate::json::Nanos;
 use crate::stream::saved::Damage;
 use crate::stream::scan::{Unread, need_entry};
 use std::fmt::Debug;
@@ -106,13 +105,5 @@ impl<'a> Limits<'a> {
             freed = log.sizes(first).next().map_or(0, |(_, _, bytes)| bytes);
         }
         Ok((freed < size).then_some("maximum bytes exceeded"))
-    }
-}
-
-impl StreamConfig {
-    /// How many seconds delete markers stay, if the stream has them.
-    pub(in crate::stream) fn marker_seconds(&self) -> Option<u64> {
-        let lifetime = self.subject_delete_marker_ttl;
-        (lifetime > Nanos::ZERO).then(|| lifetime.duration().as_secs())
     }
 }

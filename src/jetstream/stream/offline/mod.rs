@@ -12,6 +12,7 @@ use crate::consumer::config::ConsumerConfig;
 use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{LOSS_STATE, LOSSES_STATE, MARK_STATE, SavedState};
 
+pub use portable::{read_portable, save_portable};
 pub use repair::{RepairedStates, States};
 pub use unloaded::UnloadedStream;
 

@@ -5,80 +5,77 @@ use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
-use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
+use crate::portable::{PortableConsumer, PortableStream};
 use crate::stream::saved::{Created, STREAM, config_of, read, safe_progress};
 use crate::stream::service::Services;
 use crate::stream::sourcing::{MARK_KEY, POSITIONS};
-use trunkline_base::codec::{Put, Take};
 use trunkline_log::{Change, Log};
 
-impl PortableStream {
-    /// The stream in a log, without the states that cannot be read: `store check` names those.
-    /// `None` if its configuration is one of them.
-    pub fn of(log: &Log, services: Services) -> Option<PortableStream> {
-        let states = log.states();
-        let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
-        let mut stream = PortableStream::new(own.config, own.created);
-        (stream.last, stream.last_time) = (log.state().last, log.last_time());
-        let consumers = states.iter().filter_map(|(state, saved)| {
-            let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
-            let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
-            // A mirror or a source makes it anew. An older nats-server would refuse its stream.
-            if own.config.direct {
-                return None;
-            }
-            let progress = match states.get(name.as_bytes()) {
-                Some(saved) => {
-                    let doubt = log.damage().and_then(|it| it.doubts.get(name.as_bytes()));
-                    Some(PortableProgress::of(
-                        &safe_progress(saved, doubt.copied())?.0,
-                        &own.config,
-                    ))
-                }
-                None => None,
-            };
-            let consumer = PortableConsumer {
-                config: own.config,
-                created: own.created,
-                progress,
-            };
-            Some((name.to_owned(), consumer))
-        });
-        stream.consumers = consumers.collect();
-        if let Some(saved) = states.get(POSITIONS) {
-            for run in std::iter::once(&saved.value).chain(&saved.changes) {
-                stream.sources.add_run(run);
-            }
-            stream.sources.0.remove(MARK_KEY.as_bytes());
+/// The stream in a log, without the states that cannot be read: `store check` names those.
+/// `None` if its configuration is one of them.
+pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
+    let states = log.states();
+    let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
+    let mut stream = PortableStream::new(own.config, own.created);
+    (stream.last, stream.last_time) = (log.state().last, log.last_time());
+    let consumers = states.iter().filter_map(|(state, saved)| {
+        let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
+        let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
+        // A mirror or a source makes it anew. An older nats-server would refuse its stream.
+        if own.config.direct {
+            return None;
         }
-        for (name, saved) in states
-            .iter()
-            .filter(|(name, _)| services.of_state(name).is_some())
-        {
-            let notes = [saved.value.clone(), saved.changes.concat()].concat();
-            stream.sessions.insert(name.clone(), notes);
+        let progress = match states.get(name.as_bytes()) {
+            Some(saved) => {
+                let doubt = log.damage().and_then(|it| it.doubts.get(name.as_bytes()));
+                Some(PortableProgress::of(
+                    &safe_progress(saved, doubt.copied())?.0,
+                    &own.config,
+                ))
+            }
+            None => None,
+        };
+        let consumer = PortableConsumer {
+            config: own.config,
+            created: own.created,
+            progress,
+        };
+        Some((name.to_owned(), consumer))
+    });
+    stream.consumers = consumers.collect();
+    if let Some(saved) = states.get(POSITIONS) {
+        for run in std::iter::once(&saved.value).chain(&saved.changes) {
+            stream.sources.add_run(run);
         }
-        stream.fit_consumers();
-        Some(stream)
+        stream.sources.0.remove(MARK_KEY.as_bytes());
     }
+    for (name, saved) in states
+        .iter()
+        .filter(|(name, _)| services.of_state(name).is_some())
+    {
+        let notes = [saved.value.clone(), saved.changes.concat()].concat();
+        stream.sessions.insert(name.clone(), notes);
+    }
+    stream.fit_consumers();
+    Some(stream)
+}
 
-    /// Writes it into a log that has its messages. `now_seconds` is the time of day.
-    pub fn save(&self, log: &mut Log, now_seconds: u64) {
-        log.apply(&Change::SkipTo(self.last + 1, self.last_time));
-        log.put_state(STREAM, &with_time(&self.config, self.created));
-        for (name, consumer) in &self.consumers {
-            let config = &consumer.config;
-            log.put_state(&config_of(name), &with_time(config, consumer.created));
-            if let Some(progress) = &consumer.progress {
-                log.put_state(name.as_bytes(), &progress.to_state(config, now_seconds));
-            }
+/// Writes a stream into a log that has its messages. `now_seconds` is the time of day.
+pub fn save_portable(stream: &PortableStream, log: &mut Log, now_seconds: u64) {
+    log.apply(&Change::SkipTo(stream.last + 1, stream.last_time));
+    log.put_state(STREAM, &with_time(&stream.config, stream.created));
+    for (name, consumer) in &stream.consumers {
+        let config = &consumer.config;
+        log.put_state(&config_of(name), &with_time(config, consumer.created));
+        if let Some(progress) = &consumer.progress {
+            log.put_state(name.as_bytes(), &progress.to_state(config, now_seconds));
         }
-        for (name, notes) in &self.sessions {
-            log.put_state(name, notes);
-        }
-        if !self.sources.0.is_empty() {
-            log.put_state(POSITIONS, &self.sources.to_run());
-        }
+    }
+    for (name, notes) in &stream.sessions {
+        log.put_state(name, notes);
+    }
+    if !stream.sources.0.is_empty() {
+        log.put_state(POSITIONS, &stream.sources.to_run());
     }
 }
 
@@ -88,25 +85,4 @@ fn with_time<T: Clone + Default + serde::Serialize>(config: &T, created: Time) -
         created,
         ..Created::default()
     })
-}
-
-impl SourcePositions {
-    /// Takes in a run of keys, each with its position and identity. `None` if it is cut.
-    pub fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
-        while !run.is_empty() {
-            let (key, position, identity) = (run.string()?, run.number()?, run.string()?);
-            self.0.insert(key.to_vec(), (position, identity.to_vec()));
-        }
-        Some(())
-    }
-
-    pub fn to_run(&self) -> Vec<u8> {
-        let mut run = Vec::new();
-        for (key, (position, identity)) in &self.0 {
-            run.string(key);
-            run.number(*position);
-            run.string(identity);
-        }
-        run
-    }
 }

@@ -3,7 +3,7 @@
 
 use crate::shard::Shard;
 use trunkline_base::ids::AccountId;
-use trunkline_jetstream::coordinator::Coordinator;
+use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::ids::StreamId;
 use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
 

@@ -1,0 +1,134 @@
+//! Advisories about leaders and servers of a cluster. *Control path.*
+
+use super::Origin;
+use crate::json::{self, Time, is_default};
+use crate::requests::{Cluster, PeerInfo};
+use serde::Serialize;
+
+#[derive(Clone, Copy, Debug)]
+pub enum ClusterEvent<'a> {
+    /// Of a stream, or of one of its consumers. `is_lost`: it has no leader any more.
+    Leader {
+        stream: &'a str,
+        consumer: Option<&'a str>,
+        cluster: &'a Cluster,
+        is_lost: bool,
+    },
+    CatalogLeader(&'a Cluster),
+    ServerRemoved {
+        server: &'a str,
+        peer: &'a str,
+    },
+    Rescue {
+        server: &'a str,
+        before: usize,
+        needed: usize,
+    },
+}
+
+/// One field for each that any of them has.
+#[derive(Default, Serialize)]
+struct Payload<'a> {
+    #[serde(rename = "type")]
+    kind: String,
+    id: &'a str,
+    timestamp: Time,
+    #[serde(skip_serializing_if = "is_default")]
+    account: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    stream: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    consumer: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    leader: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replicas: Option<&'a [PeerInfo]>,
+    #[serde(skip_serializing_if = "is_default")]
+    server: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    server_id: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    prev_quorum: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    new_quorum: usize,
+    #[serde(skip_serializing_if = "is_default")]
+    cluster: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    domain: &'a str,
+}
+
+impl ClusterEvent<'_> {
+    pub fn subject(&self) -> String {
+        let ending = match *self {
+            ClusterEvent::Leader {
+                stream,
+                consumer,
+                is_lost,
+                ..
+            } => {
+                let what = if is_lost {
+                    "QUORUM_LOST"
+                } else {
+                    "LEADER_ELECTED"
+                };
+                match consumer {
+                    Some(consumer) => format!("CONSUMER.{what}.{stream}.{consumer}"),
+                    None => format!("STREAM.{what}.{stream}"),
+                }
+            }
+            ClusterEvent::CatalogLeader(_) => "DOMAIN.LEADER_ELECTED".to_owned(),
+            ClusterEvent::ServerRemoved { .. } => "SERVER.REMOVED".to_owned(),
+            ClusterEvent::Rescue { .. } => "SERVER.META_RESCUE".to_owned(),
+        };
+        format!("$JS.EVENT.ADVISORY.{ending}")
+    }
+
+    /// `account` is named only in the system account.
+    pub fn payload(&self, origin: &Origin<'_>, cluster_name: &str, account: &str) -> Vec<u8> {
+        let mut payload = Payload {
+            id: origin.id,
+            timestamp: origin.time,
+            domain: origin.domain,
+            account,
+            cluster: cluster_name,
+            ..Payload::default()
+        };
+        let kind = match *self {
+            ClusterEvent::Leader {
+                stream,
+                consumer,
+                cluster,
+                is_lost,
+            } => {
+                (payload.stream, payload.consumer, payload.cluster) =
+                    (stream, consumer.unwrap_or_default(), "");
+                (payload.leader, payload.replicas) = (&cluster.leader, Some(&cluster.replicas[..]));
+                match (consumer, is_lost) {
+                    (None, false) => "stream_leader_elected",
+                    (None, true) => "stream_quorum_lost",
+                    (Some(_), false) => "consumer_leader_elected",
+                    (Some(_), true) => "consumer_quorum_lost",
+                }
+            }
+            ClusterEvent::CatalogLeader(cluster) => {
+                (payload.leader, payload.replicas) = (&cluster.leader, Some(&cluster.replicas[..]));
+                "domain_leader_elected"
+            }
+            ClusterEvent::ServerRemoved { server, peer } => {
+                (payload.server, payload.server_id) = (server, peer);
+                "server_removed"
+            }
+            ClusterEvent::Rescue {
+                server,
+                before,
+                needed,
+            } => {
+                (payload.server, payload.prev_quorum, payload.new_quorum) =
+                    (server, before, needed);
+                "meta_rescue"
+            }
+        };
+        payload.kind = format!("io.nats.jetstream.advisory.v1.{kind}");
+        json::write(&payload)
+    }
+}

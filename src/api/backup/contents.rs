@@ -1,0 +1,66 @@
+//! The entries of a backup that stand before its messages.
+
+use super::{Entry, Writer};
+use crate::consumer_config::ConsumerConfig;
+use crate::json;
+use crate::portable::PortableStream;
+use crate::progress::BackupProgress;
+use crate::requests::{BackupShown, StreamState};
+use serde::{Deserialize, Serialize};
+use trunkline_log::LogState;
+
+pub const STATE_ENTRY: &[u8] = b"state.json";
+pub const CONSUMER_ENTRY: &str = "consumers/";
+
+/// The entry of a consumer.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BackupConsumer {
+    pub config: ConsumerConfig,
+    pub state: BackupProgress,
+}
+
+impl PortableStream {
+    /// Begins the backup of a stream that does not run.
+    /// Returns the body of a restore request, and a writer that lacks only the messages of `state`.
+    /// `now_seconds` is the time of day.
+    pub fn begin_backup(&self, state: &LogState, now_seconds: u64) -> (Vec<u8>, Writer) {
+        let (mut writer, state) = (
+            Writer::default(),
+            StreamState::new(state, self.consumers.len()),
+        );
+        let mut add = |name: &[u8], payload: &[u8]| {
+            writer.add(&Entry {
+                name,
+                time: self.created.nanos(),
+                payload,
+                ..Entry::default()
+            });
+        };
+        add(STATE_ENTRY, &json::write(&state));
+        for (name, consumer) in &self.consumers {
+            let config = ConsumerConfig {
+                name: name.clone(),
+                ..consumer.config.clone()
+            };
+            let record = consumer
+                .progress
+                .as_ref()
+                .map(|it| it.to_state(&config, now_seconds));
+            let state =
+                record.map(|it| BackupProgress::of(&it, &config).expect("it was just written"));
+            let consumer = BackupConsumer {
+                config,
+                state: state.unwrap_or_default(),
+            };
+            add(
+                format!("{CONSUMER_ENTRY}{name}").as_bytes(),
+                &json::write(&consumer),
+            );
+        }
+        let request = BackupShown {
+            config: Some(self.config.clone()),
+            state: Some(state),
+        };
+        (json::write(&request), writer)
+    }
+}

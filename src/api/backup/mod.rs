@@ -1,0 +1,353 @@
+//! The backup of a stream, as nats-server 2.15 writes it for a backup. *Off the hot path.*
+//!
+//! ```text
+//! backup: an S2 stream of "NATSARC1", then entries, then an entry of five zeros
+//! entry:    name length, time (signed), sequence, header bytes, payload bytes |
+//!           name, headers, payload
+//! ```
+//!
+//! Versions up to 2.14 write an S2 stream of a tar file of the stream's directory, which is read.
+//! The formats of those files are in [`nats_files`].
+//!
+//! Invariant: a reader keeps only bytes that have come. No length makes it allocate.
+
+mod contents;
+pub mod nats_files;
+
+pub use contents::{BackupConsumer, CONSUMER_ENTRY, STATE_ENTRY};
+
+use nats_files::block;
+use trunkline_base::codec::{Put, Take};
+use trunkline_protocols::wire::s2::S2;
+use trunkline_protocols::wire::stages::{self, StreamEnd};
+
+/// A message under its subject, or a file with the sequence 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Entry<'a> {
+    pub name: &'a [u8],
+    /// Nanoseconds since the Unix epoch.
+    pub time: i64,
+    pub sequence: u64,
+    pub headers: &'a [u8],
+    pub payload: &'a [u8],
+}
+
+const MAGIC: &[u8] = b"NATSARC1";
+const BLOCK_BYTES: usize = 64 << 10;
+const NAME_BYTES_MAX: u64 = u16::MAX as u64;
+/// Five numbers.
+const HEAD_BYTES_MAX: usize = 50;
+const TAR_BLOCK: usize = 512;
+
+#[derive(Debug)]
+pub struct Writer {
+    s2: S2,
+    plain: Vec<u8>,
+    /// The next bytes of the backup. The owner takes them from the front.
+    pub packed: Vec<u8>,
+}
+
+impl Default for Writer {
+    fn default() -> Writer {
+        Writer {
+            s2: S2::new(true),
+            plain: MAGIC.to_vec(),
+            packed: Vec::new(),
+        }
+    }
+}
+
+impl Writer {
+    #[inline]
+    pub fn add(&mut self, entry: &Entry<'_>) {
+        let parts = [entry.name, entry.headers, entry.payload];
+        let [name, headers, payload] = parts.map(|part| part.len() as u64);
+        let time = ((entry.time << 1) ^ (entry.time >> 63)).cast_unsigned();
+        self.plain
+            .numbers(&[name, time, entry.sequence, headers, payload]);
+        parts
+            .iter()
+            .for_each(|part| self.plain.extend_from_slice(part));
+        if self.plain.len() >= BLOCK_BYTES {
+            self.pack(self.plain.len() / BLOCK_BYTES * BLOCK_BYTES);
+        }
+    }
+
+    pub fn finish(&mut self) {
+        self.add(&Entry::default());
+        self.pack(self.plain.len());
+    }
+
+    fn pack(&mut self, bytes: usize) {
+        self.s2
+            .wrap(std::iter::once(&self.plain[..bytes]), &mut self.packed);
+        self.plain.drain(..bytes);
+    }
+}
+
+#[derive(Debug)]
+pub struct Reader {
+    s2: S2,
+    packed: Vec<u8>,
+    /// How much of `packed` is unpacked, and how much of `plain` is read.
+    unpacked: usize,
+    plain: Plain,
+    read: usize,
+    has_stream: bool,
+    version: Version,
+    /// The name that an extended header has given the next file of a tar archive.
+    long_name: Option<Vec<u8>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Version {
+    Unknown,
+    Entries,
+    Tar,
+}
+
+/// What [`Reader::next`] has found.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Next<'a> {
+    Entry(Entry<'a>),
+    /// The name and the content of a file of a stream's directory, in a tar archive.
+    File(String, Vec<u8>),
+    End,
+    /// So many bytes were unpacked. There may be an entry now.
+    Unpacked(usize),
+    /// It needs further bytes.
+    Hungry,
+}
+
+#[derive(Debug)]
+struct Plain(Vec<u8>);
+
+impl stages::Reader for Plain {
+    fn read(&mut self, bytes: &mut [u8]) -> usize {
+        self.0.extend_from_slice(bytes);
+        bytes.len()
+    }
+
+    /// One block at a time.
+    fn pay(&mut self, _steps: usize) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+}
+
+impl Default for Reader {
+    fn default() -> Reader {
+        Reader {
+            s2: S2::new(false),
+            packed: Vec::new(),
+            unpacked: 0,
+            plain: Plain(Vec::new()),
+            read: 0,
+            has_stream: false,
+            version: Version::Unknown,
+            long_name: None,
+        }
+    }
+}
+
+impl Reader {
+    /// Adds the next bytes of the backup.
+    pub fn take(&mut self, bytes: &[u8]) {
+        self.packed.drain(..std::mem::take(&mut self.unpacked));
+        self.packed.extend_from_slice(bytes);
+    }
+
+    /// About its memory.
+    pub fn bytes(&self) -> usize {
+        self.packed.len() + self.plain.0.len()
+    }
+
+    /// Reads on. The headers and the payload of an entry may have `bytes_max` together.
+    ///
+    /// # Errors
+    /// If the backup is damaged or of another version, with a text for the user.
+    #[inline]
+    pub fn next(&mut self, bytes_max: u64) -> Result<Next<'_>, String> {
+        if self.version == Version::Unknown {
+            match &self.plain.0[..] {
+                start if start.starts_with(MAGIC) => {
+                    (self.version, self.read) = (Version::Entries, MAGIC.len())
+                }
+                start
+                    if start.len() < TAR_BLOCK && !start.starts_with(&MAGIC[..7])
+                        || start.len() < MAGIC.len() =>
+                {
+                    return self.unpack();
+                }
+                start if start.get(257..262) == Some(b"ustar") => self.version = Version::Tar,
+                _ => return Err("it is no archive of a stream, or of a later version".to_owned()),
+            }
+        }
+        if self.version == Version::Tar {
+            return self.next_file();
+        }
+        let mut rest = &self.plain.0[self.read..];
+        let left = rest.len();
+        let Some([name, time, sequence, headers, payload]) = rest.numbers() else {
+            return match left < HEAD_BYTES_MAX {
+                true => self.unpack(),
+                false => Err("an entry is malformed".to_owned()),
+            };
+        };
+        if name > NAME_BYTES_MAX || headers.saturating_add(payload) > bytes_max {
+            return Err(format!(
+                "message sequence {sequence} exceeds maximum payload size"
+            ));
+        }
+        let [name, headers, payload] =
+            [name, headers, payload].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+        if rest.len() < name + headers + payload {
+            return self.unpack();
+        }
+        let start = self.read + left - rest.len();
+        self.read = start + name + headers + payload;
+        let (name, content) = self.plain.0[start..self.read].split_at(name);
+        let (headers, payload) = content.split_at(headers);
+        let time = ((time >> 1) ^ (time & 1).wrapping_neg()).cast_signed();
+        let entry = Entry {
+            name,
+            time,
+            sequence,
+            headers,
+            payload,
+        };
+        Ok(match entry == Entry::default() {
+            true => Next::End,
+            false => Next::Entry(entry),
+        })
+    }
+
+    fn next_file(&mut self) -> Result<Next<'_>, String> {
+        let rest = &self.plain.0[self.read..];
+        let Some((head, rest)) = rest.split_first_chunk::<TAR_BLOCK>() else {
+            return self.unpack();
+        };
+        if *head == [0; TAR_BLOCK] {
+            return Ok(Next::End);
+        }
+        let head = tar::Header::from_byte_slice(head);
+        let bytes = head
+            .entry_size()
+            .ok()
+            .and_then(|bytes| usize::try_from(bytes).ok());
+        let bytes = bytes
+            .filter(|bytes| *bytes <= block::BYTES_MAX)
+            .ok_or("a file is too long")?;
+        let padded = bytes.next_multiple_of(TAR_BLOCK);
+        if rest.len() < padded {
+            return self.unpack();
+        }
+        self.read += TAR_BLOCK + padded;
+        if head.entry_type().is_pax_local_extensions() {
+            let mut fields = tar::PaxExtensions::new(&rest[..bytes]).map_while(Result::ok);
+            let path = fields.find(|field| field.key_bytes() == b"path");
+            self.long_name = path.map(|field| field.value_bytes().to_vec());
+            return Ok(Next::Unpacked(bytes));
+        }
+        let name = self
+            .long_name
+            .take()
+            .unwrap_or_else(|| head.path_bytes().into_owned());
+        Ok(Next::File(
+            String::from_utf8_lossy(&name).into_owned(),
+            rest[..bytes].to_vec(),
+        ))
+    }
+
+    fn unpack(&mut self) -> Result<Next<'_>, String> {
+        if self.unpacked == self.packed.len() {
+            return Ok(Next::Hungry);
+        }
+        // The chunk that begins a stream of S2.
+        if !self.has_stream && self.packed[0] != 0xff {
+            return Err("it is no archive of a stream: it is not packed with s2".to_owned());
+        }
+        self.has_stream = true;
+        self.plain.0.drain(..std::mem::take(&mut self.read));
+        let before = self.plain.0.len();
+        let intake = self.s2.open(&self.packed[self.unpacked..], &mut self.plain);
+        self.unpacked += intake.taken;
+        match intake.end {
+            Some(StreamEnd::Malformed(why)) => Err(why),
+            _ => Ok(Next::Unpacked(self.plain.0.len() - before)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The sequences and payloads up to the end, or why there is none.
+    fn read(archive: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
+        let (mut reader, mut pieces, mut all) =
+            (Reader::default(), archive.chunks(piece), Vec::new());
+        loop {
+            match reader.next(1 << 20)? {
+                Next::Entry(entry) => all.push((entry.sequence, entry.payload.to_vec())),
+                Next::End => return Ok(all),
+                Next::Unpacked(_) | Next::File(..) => {}
+                Next::Hungry => reader.take(pieces.next().ok_or("cut short")?),
+            }
+        }
+    }
+
+    fn written(payloads: &[(u64, Vec<u8>)]) -> Vec<u8> {
+        let mut writer = Writer::default();
+        for (sequence, payload) in payloads {
+            writer.add(&Entry {
+                name: b"a",
+                time: -1,
+                sequence: *sequence,
+                headers: b"h",
+                payload,
+            });
+        }
+        writer.finish();
+        writer.packed
+    }
+
+    #[test]
+    fn entries_come_back_in_pieces_of_any_size() {
+        let payload = |length: u32| (0..length).map(|at| (at % 251) as u8).collect();
+        let all = [
+            (1, payload(0)),
+            (2, payload(200_000)),
+            (u64::MAX, payload(7)),
+        ];
+        for piece in [1, 7, 4096, 1 << 20] {
+            assert_eq!(read(&written(&all), piece).as_deref(), Ok(&all[..]));
+        }
+    }
+
+    #[test]
+    fn no_cut_and_no_changed_byte_gives_other_entries() {
+        let all = [(1, b"one".to_vec()), (5, vec![5; 300])];
+        let archive = written(&all);
+        for place in 0..archive.len() {
+            assert!(read(&archive[..place], 64).is_err(), "cut at {place}");
+            let mut changed = archive.clone();
+            changed[place] ^= 0x10;
+            assert!(read(&changed, 64).is_ok_and(|it| it == all) || read(&changed, 64).is_err());
+        }
+    }
+
+    #[test]
+    fn a_length_above_the_limit_is_refused_before_its_bytes_come() {
+        let mut writer = Writer::default();
+        writer.plain.numbers(&[1, 0, 9, u64::MAX, 2]);
+        writer.pack(writer.plain.len());
+        assert_eq!(
+            read(&writer.packed, 64),
+            Err("message sequence 9 exceeds maximum payload size".to_owned())
+        );
+    }
+}

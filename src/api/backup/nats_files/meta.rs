@@ -1,0 +1,136 @@
+//! `meta.inf` of a stream or a consumer: its configuration as JSON, with `Created`, and with `Name`
+//! for a consumer. `meta.sum` has the checksum of that file in hex.
+//!
+//! A configuration is checked like that of a request, and an unknown field is refused: it may be a
+//! setting of a later nats-server.
+
+use super::Checksum;
+use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
+use crate::consumer_config::{self as consumer, ConsumerConfig, Surroundings};
+use crate::errors::ApiError;
+use crate::json::{self, Time, UnknownFields};
+use crate::portable::{PortableConsumer, PortableStream};
+use data_encoding::HEXLOWER;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+#[derive(Serialize)]
+struct Meta<'a, T> {
+    #[serde(rename = "Created")]
+    created: Time,
+    #[serde(rename = "Name", skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
+    #[serde(flatten)]
+    config: &'a T,
+}
+
+/// The content of `meta.sum`. `owner` is `STREAM` or `STREAM/CONSUMER`.
+pub fn sum(owner: &str, file: &[u8]) -> String {
+    HEXLOWER.encode(&Checksum::named(owner).of(&[file]))
+}
+
+/// Reads the stream of the directory `name`, for a single server. `notes` gets what is changed.
+///
+/// # Errors
+/// Why this server cannot have it.
+pub fn read_stream(
+    name: &str,
+    plain: &[u8],
+    notes: &mut Vec<String>,
+) -> Result<PortableStream, String> {
+    let (mut config, created): (StreamConfig, _) = read(plain)?;
+    if config.name != name || config.storage != Storage::File {
+        return Err("its configuration is that of another stream".to_owned());
+    }
+
+    if config.num_replicas > 1 {
+        notes.push(format!(
+            "it had {} replicas, and has one now. A cluster adopts it: scale it up there. \
+             Consumers with fewer replicas may be on other servers only: compare their number",
+            config.num_replicas
+        ));
+        (config.num_replicas, config.placement) = (1, None);
+    }
+    let config = config::check(config, &AccountLimits::default(), &ServerLimits::default());
+    Ok(PortableStream::new(config.map_err(refusal)?, created))
+}
+
+/// Reads the consumer of the directory `name`.
+///
+/// # Errors
+/// Why this server cannot have it.
+pub fn read_consumer(
+    name: &str,
+    plain: &[u8],
+    stream: &StreamConfig,
+) -> Result<PortableConsumer, String> {
+    let (mut config, created): (ConsumerConfig, _) = read(plain)?;
+    let is_other = [&config.name, &config.durable]
+        .iter()
+        .any(|own| !own.is_empty() && *own != name);
+    if !config::is_asset_name(name) || is_other {
+        return Err("its configuration is that of another consumer".to_owned());
+    }
+    name.clone_into(&mut config.name);
+    if config.num_replicas > 1 {
+        config.num_replicas = 0;
+    }
+    new_consumer(config, created, stream)
+}
+
+/// A consumer with the defaults and checks that a request for it would get.
+pub fn new_consumer(
+    mut config: ConsumerConfig,
+    created: Time,
+    stream: &StreamConfig,
+) -> Result<PortableConsumer, String> {
+    let around = Surroundings {
+        stream,
+        account: &AccountLimits::default(),
+        max_ack_pending: 0,
+        max_request_batch: 0,
+    };
+    consumer::fill_in(&mut config, &around, false).map_err(refusal)?;
+    consumer::check(&config, &around).map_err(refusal)?;
+    Ok(PortableConsumer {
+        config,
+        created,
+        progress: None,
+    })
+}
+
+pub fn write_stream(stream: &PortableStream) -> Vec<u8> {
+    json::write(&Meta {
+        created: stream.created,
+        name: None,
+        config: &stream.config,
+    })
+}
+
+pub fn write_consumer(name: &str, consumer: &PortableConsumer) -> Vec<u8> {
+    json::write(&Meta {
+        created: consumer.created,
+        name: Some(name),
+        config: &consumer.config,
+    })
+}
+
+/// The configuration in a `meta.inf`, unchecked, and the time of creation.
+///
+/// # Errors
+/// Why it cannot be read.
+pub fn read<T: DeserializeOwned>(plain: &[u8]) -> Result<(T, Time), String> {
+    let unreadable = |why: String| format!("its configuration cannot be read: {why}");
+    let fields = serde_json::from_slice::<Map<String, Value>>(plain);
+    let mut fields = fields.map_err(|error| unreadable(error.to_string()))?;
+    fields.remove("Name");
+    let created = fields.remove("Created").unwrap_or_default();
+    let created = serde_json::from_value(created).map_err(|error| unreadable(error.to_string()))?;
+    let config = json::read(&json::write(&fields), UnknownFields::Refuse).map_err(unreadable)?;
+    Ok((config, created))
+}
+
+fn refusal(error: ApiError) -> String {
+    error.description.into_owned()
+}

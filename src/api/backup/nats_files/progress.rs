@@ -1,0 +1,89 @@
+//! `o.dat`: the progress of a consumer of nats-server. It has no checksum.
+//!
+//! ```text
+//! 22, 2 | floor: consumer, stream | delivered: consumer, stream |
+//! count | [base time in s | each: stream - floor, consumer - floor, base time - time] |
+//! count | each: stream - floor, deliveries - 1
+//! ```
+//!
+//! The first list has the pending messages, and the second those that were delivered again. A
+//! message in the second one alone was given up. Differences wrap around.
+
+use super::{put_signed, take_signed, unsigned_time};
+use crate::progress::{PortablePending, PortableProgress, SequencePair};
+use trunkline_base::codec::{Put, Take};
+
+const START: &[u8] = &[22, 2];
+
+/// `None` if the file is damaged, or has another version.
+pub fn read(plain: &[u8]) -> Option<PortableProgress> {
+    let mut progress = PortableProgress::default();
+    if plain.is_empty() {
+        return Some(progress);
+    }
+    let rest = &mut plain.strip_prefix(START)?;
+    let floor = take_progress(rest)?;
+    (progress.floor, progress.delivered) = (floor, take_progress(rest)?);
+    let count = rest.number()?;
+    let base_time = if count > 0 { take_signed(rest)? } else { 0 };
+    for _ in 0..count {
+        let [sequence, consumer_sequence] = rest.numbers()?;
+        let pending = PortablePending {
+            consumer_sequence: floor.consumer_sequence.wrapping_add(consumer_sequence),
+            deliveries: 1,
+            since_seconds: unsigned_time(base_time.checked_sub(take_signed(rest)?)?),
+        };
+        let sequence = floor.stream_sequence.wrapping_add(sequence);
+        progress.pending.insert(sequence, pending);
+    }
+    for _ in 0..rest.number()? {
+        let [sequence, again] = rest.numbers()?;
+        let sequence = floor.stream_sequence.wrapping_add(sequence);
+        let again = u32::try_from(again).unwrap_or(u32::MAX);
+        match progress.pending.get_mut(&sequence) {
+            // It is counted up once more.
+            Some(pending) => pending.deliveries = again.min(u32::MAX - 2) + 1,
+            None => drop(progress.given_up.insert(sequence)),
+        }
+    }
+    rest.is_empty().then_some(progress)
+}
+
+fn take_progress(rest: &mut &[u8]) -> Option<SequencePair> {
+    let [consumer_sequence, stream_sequence] = rest.numbers()?;
+    (consumer_sequence.max(stream_sequence) < 1 << 63).then_some(SequencePair {
+        consumer_sequence,
+        stream_sequence,
+    })
+}
+
+/// `max_deliver` is that of the consumer's configuration.
+pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
+    let (mut out, floor) = (START.to_vec(), progress.floor);
+    for point in [floor, progress.delivered] {
+        out.numbers(&[point.consumer_sequence, point.stream_sequence]);
+    }
+    out.number(progress.pending.len() as u64);
+    let times = progress.pending.values().map(|one| one.since_seconds);
+    if let Some(base_time) = times.max() {
+        put_signed(&mut out, base_time.cast_signed());
+        for (sequence, pending) in &progress.pending {
+            out.number(sequence.wrapping_sub(floor.stream_sequence));
+            out.number((pending.consumer_sequence).wrapping_sub(floor.consumer_sequence));
+            put_signed(&mut out, (base_time - pending.since_seconds).cast_signed());
+        }
+    }
+    let again = progress
+        .pending
+        .iter()
+        .filter(|(_, one)| one.deliveries > 1);
+    let again = again.map(|(sequence, one)| (*sequence, u64::from(one.deliveries - 1)));
+    // nats-server ignores a count of 0.
+    let most = (max_deliver.max(2) - 1).cast_unsigned();
+    let again = again.chain(progress.given_up.iter().map(|sequence| (*sequence, most)));
+    out.number(again.clone().count() as u64);
+    for (sequence, count) in again {
+        out.numbers(&[sequence.wrapping_sub(floor.stream_sequence), count]);
+    }
+    out
+}

@@ -1,0 +1,187 @@
+//! Trunkline's own settings of streams and consumers. They are keys of the metadata, which every
+//! client can set, and which nats-server stores without reading. *Control path.*
+//!
+//! Applications often do not know of a key that an operator has added. So a create request need not
+//! repeat it, and the server tells of an update that drops it.
+
+use super::filling::FILLING_KEY;
+use std::collections::BTreeMap;
+
+pub type Metadata = BTreeMap<String, String>;
+
+pub const ARCHIVE_KEY: &str = "trunkline.archive";
+pub const CONSISTENT_READS_KEY: &str = "trunkline.consistent_reads";
+pub const DURABILITY_KEY: &str = "trunkline.durability";
+pub const KEEP_LAST_KEY: &str = "trunkline.keep_last";
+pub const RENEW_TTL_KEY: &str = "trunkline.renew_ttl";
+pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
+pub const ORDER_KEY: &str = "trunkline.order_by";
+pub const NAK_BACKOFF_KEY: &str = "trunkline.nak_backoff";
+pub const REDELIVER_KEY: &str = "trunkline.redeliver_on_disconnect";
+/// The name of the user that owns a consumer, or a stream with sources. The server sets it.
+pub const OWNER_KEY: &str = "trunkline.owner";
+
+/// The settings that the last change has dropped. It is stored.
+pub(super) const DROPPED_KEY: &str = "_nats.trunkline.dropped";
+/// This metadata key is added to answers, and never stored.
+pub(super) const WARNING_KEY: &str = "_nats.trunkline.warning";
+
+/// The metadata key with which a stream's info shows the durability in force.
+pub const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
+
+/// The settings of one kind of asset.
+#[derive(Clone, Copy, Debug)]
+pub struct Extensions {
+    kind: &'static str,
+    pub keys: &'static [&'static str],
+}
+
+pub const OF_STREAMS: Extensions = Extensions {
+    kind: "stream",
+    keys: &[
+        ARCHIVE_KEY,
+        CONSISTENT_READS_KEY,
+        DURABILITY_KEY,
+        KEEP_LAST_KEY,
+        RENEW_TTL_KEY,
+    ],
+};
+pub const OF_CONSUMERS: Extensions = Extensions {
+    kind: "consumer",
+    keys: &[DEAD_LETTER_KEY, ORDER_KEY, NAK_BACKOFF_KEY, REDELIVER_KEY],
+};
+
+/// `None` without the key, or with a value that was stored unchecked.
+pub fn switch(metadata: &Metadata, key: &str) -> Option<bool> {
+    metadata.get(key)?.parse().ok()
+}
+
+pub fn is_on(metadata: &Metadata, key: &str) -> bool {
+    switch(metadata, key) == Some(true)
+}
+
+impl Extensions {
+    /// Gives a create request the settings of the existing asset that it does not name.
+    pub fn inherit(self, existing: &Metadata, requested: &mut Metadata) {
+        for (key, value) in (self.keys.iter()).filter_map(|key| existing.get_key_value(*key)) {
+            requested
+                .entry(key.clone())
+                .or_insert_with(|| value.clone());
+        }
+    }
+
+    /// The settings that are there, and not at their default.
+    pub fn in_use(self, metadata: &Metadata) -> impl Iterator<Item = &'static str> {
+        let default = |key: &str| if key == ARCHIVE_KEY { "true" } else { "false" };
+        let is_used = move |key: &&str| {
+            metadata
+                .get(*key)
+                .is_some_and(|value| value != default(key))
+        };
+        self.keys.iter().copied().filter(is_used)
+    }
+
+    /// Records in `new` which settings an update drops. An update that changes nothing keeps the
+    /// earlier record, because an application may repeat it at each start.
+    pub fn note_dropped(self, old: &Metadata, new: &mut Metadata, is_change: bool) {
+        let dropped = self.in_use(old).filter(|key| !new.contains_key(*key));
+        let dropped = match is_change {
+            true => dropped.collect::<Vec<_>>().join(", "),
+            false => old.get(DROPPED_KEY).cloned().unwrap_or_default(),
+        };
+        if !dropped.is_empty() {
+            new.insert(DROPPED_KEY.to_owned(), dropped);
+        }
+    }
+
+    /// The rest of a sentence about an asset whose metadata probably does not do what was meant.
+    pub fn warning(self, metadata: &Metadata) -> Option<String> {
+        let dropped = metadata.get(DROPPED_KEY);
+        let dropped = dropped.map(|keys| format!("has lost {keys}: an update has left it out"));
+        let unknown = metadata.keys().find(|key| self.is_misspelt(key));
+        let unknown = unknown.map(|key| {
+            let (kind, key) = (self.kind, format!("{key:.100}"));
+            let hint = self.nearest(&key).map(|it| format!("; did you mean {it}?"));
+            let hint = hint.unwrap_or_default();
+            format!("has the metadata {key:?}, which is no setting of a {kind}{hint}")
+        });
+        let both = dropped.into_iter().chain(unknown);
+        both.reduce(|one, other| format!("{one}. It also {other}"))
+    }
+
+    /// The [`Extensions::warning`] about `new`, unless `old` has had it.
+    pub fn new_warning(self, old: &Metadata, new: &Metadata) -> Option<String> {
+        let before = self.warning(old);
+        self.warning(new).filter(|it| Some(it) != before.as_ref())
+    }
+
+    /// Adds the warning to the metadata of an answer.
+    pub fn show_warning(self, metadata: &mut Metadata) {
+        metadata.remove(WARNING_KEY);
+        if let Some(text) = self.warning(metadata) {
+            let text = format!("The {} {text}", self.kind);
+            metadata.insert(WARNING_KEY.to_owned(), text);
+        }
+    }
+
+    fn is_misspelt(self, key: &str) -> bool {
+        let begins_with = |prefix: &str| {
+            let start = key.trim_start().get(..prefix.len());
+            start.is_some_and(|it| it.eq_ignore_ascii_case(prefix))
+        };
+        !self.keys.contains(&key)
+            && ![OWNER_KEY, FILLING_KEY].contains(&key)
+            && (begins_with("trunkline.") || begins_with("tr") && self.nearest(key).is_some())
+    }
+
+    fn nearest(self, key: &str) -> Option<&'static str> {
+        let key = format!("{key:.100}").to_lowercase();
+        let all = self
+            .keys
+            .iter()
+            .map(|it| (strsim::damerau_levenshtein(&key, it), *it));
+        let near = all.filter(|(distance, it)| *distance <= it.len() / 5);
+        near.min().map(|(_, it)| it)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(key: &str, value: &str) -> Metadata {
+        [(key.to_owned(), value.to_owned())].into()
+    }
+
+    #[test]
+    fn a_misspelt_key_gets_the_likely_one() {
+        for key in [
+            "trunkline.orderby",
+            "Trunkline.Order-By",
+            "trunklin.order_by",
+        ] {
+            let warning = OF_CONSUMERS.warning(&with(key, "subject")).unwrap();
+            assert!(
+                warning.ends_with("did you mean trunkline.order_by?"),
+                "{warning}"
+            );
+        }
+        let misplaced = OF_STREAMS.warning(&with(ORDER_KEY, "subject")).unwrap();
+        assert!(misplaced.ends_with("no setting of a stream"), "{misplaced}");
+        for key in [ORDER_KEY, OWNER_KEY, "trace", "team", "é"] {
+            assert_eq!(OF_CONSUMERS.warning(&with(key, "x")), None);
+        }
+    }
+
+    #[test]
+    fn only_a_setting_that_is_on_and_left_out_counts_as_dropped() {
+        let [on, off] = ["true", "false"].map(|value| with(KEEP_LAST_KEY, value));
+        let none = Metadata::new();
+        for (old, new, is_dropped) in [(&on, &none, true), (&on, &off, false), (&off, &none, false)]
+        {
+            let mut new = new.clone();
+            OF_STREAMS.note_dropped(old, &mut new, true);
+            assert_eq!(OF_STREAMS.warning(&new).is_some(), is_dropped);
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! The *origins* of a stream: the one that it mirrors, or its sources. *Control path.*
+
+use super::names::{is_asset_name, is_valid, overlap};
+use super::{StreamConfig, SubjectTransform};
+use crate::errors::{self, ApiError, STREAM_INVALID_CONFIG};
+use crate::json::{Nanos, Time, is_default};
+use crate::patterns;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, VecDeque};
+use trunkline_base::go_text::go_quote;
+use trunkline_base::subject::{Transform, covers, is_pedantic_publish};
+use trunkline_protocols::events::server_hash;
+
+/// A stream whose messages are copied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StreamSource {
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub opt_start_seq: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub opt_start_time: Option<Time>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub filter_subject: String,
+    /// Their sources are filters too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub subject_transforms: Vec<SubjectTransform>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub external: Option<External>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub consumer: Option<SourceConsumer>,
+}
+
+/// The subjects that lead to an origin in another account or domain.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename = "ExternalStream")]
+pub struct External {
+    /// In the place of `$JS.API`.
+    pub api: String,
+    /// What the subject of the deliveries begins with.
+    pub deliver: String,
+}
+
+/// A durable consumer that a user has made on the origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename = "StreamConsumerSource")]
+pub struct SourceConsumer {
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub deliver_subject: String,
+}
+
+/// What a mirror and a source are refused with for the same mistake.
+struct Refusals {
+    name: ApiError,
+    consumer: ApiError,
+    two_kinds_of_filters: ApiError,
+    filter: ApiError,
+    destination: ApiError,
+    overlap: ApiError,
+    /// Whether two filters may not stand together.
+    clash: fn(&str, &str) -> bool,
+}
+
+const OF_MIRROR: Refusals = Refusals {
+    name: errors::MIRROR_INVALID_STREAM_NAME,
+    consumer: errors::MIRROR_CONSUMER_INVALID,
+    two_kinds_of_filters: errors::MIRROR_MULTIPLE_FILTERS,
+    filter: errors::MIRROR_INVALID_FILTER,
+    destination: errors::MIRROR_INVALID_DESTINATION,
+    overlap: errors::MIRROR_OVERLAPPING_FILTERS,
+    clash: overlap,
+};
+
+const OF_SOURCE: Refusals = Refusals {
+    name: errors::SOURCE_INVALID_STREAM_NAME,
+    consumer: errors::SOURCE_CONSUMER_INVALID,
+    two_kinds_of_filters: errors::SOURCE_MULTIPLE_FILTERS,
+    filter: errors::SOURCE_INVALID_FILTER,
+    destination: errors::SOURCE_INVALID_DESTINATION,
+    overlap: errors::SOURCE_OVERLAPPING_FILTERS,
+    clash: |one, other| covers(other.as_bytes(), one.as_bytes()),
+};
+
+/// nats-server takes any number of sources, and of transforms in one. All pairs of transforms are
+/// compared.
+const SOURCES_MAX: usize = 10_000;
+const TRANSFORMS_MAX: usize = 256;
+
+const API: &str = "$JS.API";
+
+impl StreamSource {
+    /// The stream, and what tells it from others of its name.
+    pub fn label(&self) -> String {
+        let mut label = self.place();
+        if let Some(consumer) = &self.consumer {
+            label += &format!(":C={}", server_hash(&consumer.name));
+        }
+        label
+    }
+
+    fn place(&self) -> String {
+        match &self.external {
+            Some(external) => format!("{}:{}", self.name, server_hash(&external.api)),
+            None => self.name.clone(),
+        }
+    }
+
+    /// Its filters and its destinations, as two words.
+    pub fn selection(&self) -> String {
+        let or_all = |subject: &str| match subject {
+            "" => ">".to_owned(),
+            subject => subject.to_owned(),
+        };
+        if self.subject_transforms.is_empty() {
+            return format!("{} >", or_all(&self.filter_subject));
+        }
+        let all = self.subject_transforms.iter();
+        let (filters, destinations): (Vec<_>, Vec<_>) = all
+            .map(|it| (or_all(&it.source), or_all(&it.destination)))
+            .unzip();
+        format!("{} {}", filters.join("\u{c}"), destinations.join("\u{c}"))
+    }
+
+    /// Names it among the sources of a stream, as in nats-server.
+    pub fn key(&self) -> String {
+        format!("{} {}", self.label(), self.selection())
+    }
+
+    /// The subject of a request to its JetStream.
+    pub fn api_subject(&self, request: &str) -> String {
+        let own = self
+            .external
+            .as_ref()
+            .map(|it| it.api.trim_end_matches('.'));
+        format!(
+            "{}.{request}",
+            own.filter(|it| !it.is_empty()).unwrap_or(API)
+        )
+    }
+
+    fn check(&self, refusals: Refusals) -> Result<(), ApiError> {
+        if !is_asset_name(&self.name) {
+            return Err(refusals.name);
+        }
+        let has_start = self.opt_start_seq > 0 || self.opt_start_time.is_some();
+        let has_filter = !self.filter_subject.is_empty();
+        if self.consumer.as_ref().is_some_and(|it| {
+            !is_asset_name(&it.name) || !is_literal(&it.deliver_subject) || has_start || has_filter
+        }) {
+            return Err(refusals.consumer);
+        }
+        let transforms = &self.subject_transforms;
+        if has_filter && !transforms.is_empty() {
+            return Err(refusals.two_kinds_of_filters);
+        }
+        if transforms.len() > TRANSFORMS_MAX {
+            return Err(patterns::unsupported(
+                "more than 256 transforms in a source",
+            ));
+        }
+        patterns::check_size(transforms.iter().map(|it| &*it.source))?;
+        for SubjectTransform {
+            source,
+            destination,
+        } in transforms
+        {
+            if !source.is_empty() && !is_valid(source) {
+                return Err(refusals
+                    .filter
+                    .with(format_args!("invalid subject {source}")));
+            }
+            if !destination.is_empty() {
+                Transform::compile_mapping(source, destination)
+                    .map_err(|error| refusals.destination.with(error))?;
+            }
+        }
+        let filters = || transforms.iter().map(|it| &*it.source).enumerate();
+        let clashes = |(place, one): (usize, &str)| {
+            filters().any(|(at, other)| at != place && (refusals.clash)(one, other))
+        };
+        match filters().any(clashes) {
+            true => Err(refusals.overlap),
+            false => Ok(()),
+        }
+    }
+}
+
+impl StreamConfig {
+    /// The stream that it mirrors, or its sources.
+    pub fn origins(&self) -> impl Iterator<Item = &StreamSource> + Clone {
+        self.mirror.as_deref().into_iter().chain(&self.sources)
+    }
+
+    pub fn has_origins(&self) -> bool {
+        self.mirror.is_some() || !self.sources.is_empty()
+    }
+}
+
+fn is_literal(subject: &str) -> bool {
+    is_valid(subject) && is_pedantic_publish(subject.as_bytes())
+}
+
+/// The checks that need no other stream.
+pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
+    if let Some(mirror) = &config.mirror {
+        check_mirror(config)?;
+        mirror.check(OF_MIRROR)?;
+    }
+    if !config.sources.is_empty() && config.allow_msg_schedules {
+        return Err(errors::SOURCE_WITH_SCHEDULES);
+    }
+    if config.sources.len() > SOURCES_MAX {
+        return Err(patterns::unsupported("more than 10000 sources"));
+    }
+    let (mut keys, mut consumers) = (BTreeSet::new(), BTreeSet::new());
+    for source in &config.sources {
+        if !keys.insert(source.key()) {
+            return Err(errors::SOURCE_DUPLICATE);
+        }
+        source.check(OF_SOURCE)?;
+        let consumer = source.consumer.as_ref();
+        if consumer.is_some_and(|it| !consumers.insert((source.place(), &it.name))) {
+            return Err(errors::SOURCE_CONSUMER_DUPLICATE);
+        }
+    }
+    let externals = || config.origins().filter_map(|it| it.external.as_ref());
+    let is_wrong = |prefix: &str| !prefix.is_empty() && !is_literal(prefix);
+    if let Some(wrong) = externals().find(|it| is_wrong(&it.deliver)) {
+        return Err(errors::EXTERNAL_DELIVER_INVALID.with(&wrong.deliver));
+    }
+    for External { api, .. } in externals() {
+        if is_wrong(api) {
+            return Err(STREAM_INVALID_CONFIG.with(format_args!(
+                "stream external api prefix {} must be a valid subject without wildcards",
+                go_quote(api)
+            )));
+        }
+        if api == API {
+            return Err(errors::EXTERNAL_API_OVERLAP.with_both(api, API));
+        }
+    }
+    Ok(())
+}
+
+fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
+    let has_markers = config.subject_delete_marker_ttl > Nanos::ZERO;
+    let mistakes = [
+        (config.first_seq > 0, errors::MIRROR_WITH_FIRST_SEQ),
+        (!config.subjects.is_empty(), errors::MIRROR_WITH_SUBJECTS),
+        (!config.sources.is_empty(), errors::MIRROR_WITH_SOURCES),
+        (config.allow_msg_counter, errors::MIRROR_WITH_COUNTERS),
+        (config.allow_atomic, errors::MIRROR_WITH_ATOMIC_PUBLISH),
+        (config.allow_batched, errors::MIRROR_WITH_BATCH_PUBLISH),
+        (config.allow_msg_schedules, errors::MIRROR_WITH_SCHEDULES),
+        (
+            has_markers,
+            STREAM_INVALID_CONFIG.with("subject delete markers forbidden on mirrors"),
+        ),
+    ];
+    let first = mistakes.into_iter().find(|(is_made, _)| *is_made);
+    first.map_or(Ok(()), |(_, error)| Err(error))
+}
+
+/// Compares a checked configuration with the streams of its account, which `find` has by name. A
+/// mirror takes its `mirror_direct` from its origin, unless the request was `pedantic`.
+pub fn check_origins<'a>(
+    config: &mut StreamConfig,
+    pedantic: bool,
+    find: impl Fn(&str) -> Option<&'a StreamConfig>,
+) -> Result<(), ApiError> {
+    let local = || {
+        let own = config.origins().filter(|it| it.external.is_none());
+        own.filter_map(|it| find(&it.name))
+    };
+    let size = config.max_msg_size;
+    if size > 0 && local().any(|origin| origin.max_msg_size > size) {
+        return Err(match config.mirror {
+            Some(_) => errors::MIRROR_MAX_MESSAGE_SIZE,
+            None => errors::SOURCE_MAX_MESSAGE_SIZE,
+        });
+    }
+    let externals = config.origins().filter_map(|it| it.external.as_ref());
+    let prefixes: BTreeSet<&str> = externals.map(|it| &*it.deliver).collect();
+    for prefix in prefixes.into_iter().filter(|it| !it.is_empty()) {
+        // Only a pattern with a tail can match its own subjects behind a prefix.
+        let subjects = local().flat_map(|origin| &origin.subjects);
+        let mut open = subjects.filter(|it| it.ends_with('>'));
+        if let Some(subject) = open.find(|it| overlap(it, &format!("{prefix}.{it}"))) {
+            return Err(errors::EXTERNAL_DELIVER_OVERLAP.with_both(prefix, subject));
+        }
+    }
+    if has_cycle(config, &find) {
+        return Err(STREAM_INVALID_CONFIG.with("detected cycle"));
+    }
+    let mirrored = local().next().filter(|_| config.mirror.is_some());
+    if let Some(allows_direct) = mirrored.map(|origin| origin.allow_direct) {
+        if pedantic && config.mirror_direct != allows_direct {
+            let text = "origin stream has direct get set, mirror has it disabled";
+            return Err(errors::PEDANTIC.with(text));
+        }
+        config.mirror_direct = allows_direct;
+    }
+    Ok(())
+}
+
+/// Whether messages could come back to a stream. Two streams may source each other if their filters
+/// leave out their own subjects. As in nats-server, a second way to an origin whose own origins
+/// have been looked at counts too: its messages would be copied twice.
+fn has_cycle<'a: 'b, 'b>(
+    config: &'b StreamConfig,
+    find: &impl Fn(&str) -> Option<&'a StreamConfig>,
+) -> bool {
+    let (mut queue, mut queued) = (VecDeque::from([config]), BTreeSet::from([&*config.name]));
+    let mut visited = BTreeSet::new();
+    while let Some(stream) = queue.pop_front() {
+        visited.insert(&*stream.name);
+        for origin in stream.origins().filter(|it| it.external.is_none()) {
+            let takes_own = |filter: &str| {
+                filter.is_empty() || stream.subjects.iter().any(|own| overlap(own, filter))
+            };
+            let transforms = &origin.subject_transforms;
+            let is_circular = stream.mirror.is_some()
+                || match transforms.is_empty() {
+                    true => takes_own(&origin.filter_subject),
+                    false => transforms.iter().any(|it| takes_own(&it.source)),
+                };
+            if visited.contains(&*origin.name) && is_circular {
+                return true;
+            }
+            if queued.insert(&origin.name) {
+                queue.extend(find(&origin.name));
+            }
+        }
+    }
+    false
+}

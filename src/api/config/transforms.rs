@@ -1,0 +1,92 @@
+//! How a stream changes the subjects of its messages: before it stores them, and where it publishes
+//! them again.
+
+use super::StreamConfig;
+use super::names::{is_valid, overlap};
+use crate::errors::{
+    ApiError, PEDANTIC, STREAM_INVALID_CONFIG, STREAM_TRANSFORM_INVALID_DESTINATION,
+    STREAM_TRANSFORM_INVALID_SOURCE,
+};
+use crate::json::is_default;
+use serde::{Deserialize, Serialize};
+use trunkline_base::subject::Transform;
+
+/// A transform of subjects. Without a destination it does nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename = "SubjectTransformConfig")]
+pub struct SubjectTransform {
+    #[serde(rename = "src")]
+    pub source: String,
+    #[serde(rename = "dest")]
+    pub destination: String,
+}
+
+/// Where stored messages are published again. Without a destination they are not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename = "RePublish")]
+pub struct Republish {
+    #[serde(rename = "src", skip_serializing_if = "is_default")]
+    pub source: String,
+    #[serde(rename = "dest")]
+    pub destination: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub headers_only: bool,
+}
+
+/// Checks both, and fills in what the request leaves out. The stream has its subjects.
+pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
+    let transform = config.subject_transform.as_ref();
+    if let Some(SubjectTransform {
+        source,
+        destination,
+    }) = transform
+    {
+        if !source.is_empty() && !is_valid(source) {
+            let text = format_args!("invalid subject {source}");
+            return Err(STREAM_TRANSFORM_INVALID_SOURCE.with(text));
+        }
+        if !destination.is_empty() {
+            Transform::compile_mapping(source, destination)
+                .map_err(|error| STREAM_TRANSFORM_INVALID_DESTINATION.with(error))?;
+        }
+    }
+    let Some(republish) = &mut config.republish else {
+        return Ok(());
+    };
+    let Republish {
+        source,
+        destination,
+        ..
+    } = republish;
+    if source.is_empty() {
+        if config.pedantic {
+            return Err(PEDANTIC.with("republish source can not be empty"));
+        }
+        ">".clone_into(source);
+    }
+    // From `>` to `>` means: with the subject that the transform has made, if it is for all
+    // messages of the stream.
+    if source == ">"
+        && destination == ">"
+        && let Some(transform) = transform
+        && config.subjects == [&*transform.source]
+    {
+        if config.pedantic {
+            return Err(PEDANTIC.with("implicit republish based on subject transform"));
+        }
+        source.clone_from(&transform.destination);
+        destination.clone_from(&transform.destination);
+    }
+    let refuse = |text: &str| Err(STREAM_INVALID_CONFIG.with(text));
+    let mut subjects = config.subjects.iter();
+    if subjects.any(|subject| overlap(destination, subject)) {
+        return refuse("stream configuration for republish destination forms a cycle");
+    }
+    if !destination.is_empty() && Transform::compile_mapping(source, destination).is_err() {
+        return refuse(&format!(
+            "stream configuration for republish with transform from '{source}' to \
+             '{destination}' not valid"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,378 @@
+//! Which configurations are refused, in nats-server's order: of several mistakes clients see the
+//! first. *Control path.*
+
+use super::defaults::SOURCE_HEARTBEAT;
+use super::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, Surroundings};
+use crate::config::{Retention, is_asset_name};
+use crate::errors::{self, ApiError};
+use crate::json::Nanos;
+use crate::patterns::{self, Comparison, Patterns};
+use trunkline_base::budget::Meter;
+use trunkline_base::subject::{Pattern, covers, has_white_space};
+use trunkline_configuration::config::duration::GoDuration;
+
+const DESCRIPTION_BYTES_MAX: usize = 4 * 1024;
+const METADATA_BYTES_MAX: usize = 128 * 1024;
+const GROUP_NAME_BYTES_MAX: usize = 16;
+/// nats-server has no limit.
+const BACKOFF_MAX: usize = 1024;
+
+/// Checks a configuration whose defaults are filled in.
+///
+/// # Errors
+/// The first mistake, with nats-server's code and text.
+pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+    check_names(config)?;
+    check_replicas(config, around)?;
+    super::key_order::check(config)?;
+    check_acks(config)?;
+    refuse_if(
+        config.description.len() > DESCRIPTION_BYTES_MAX,
+        &errors::CONSUMER_DESCRIPTION_TOO_LONG.with(DESCRIPTION_BYTES_MAX),
+    )?;
+    if config.is_push() {
+        check_push(config, around)?;
+    } else {
+        check_pull(config, around)?;
+    }
+    check_limits(config, around)?;
+    if config.direct {
+        refuse_if(!config.is_push(), &errors::CONSUMER_DIRECT_REQUIRES_PUSH)?;
+        refuse_if(
+            config.is_durable(),
+            &errors::CONSUMER_DIRECT_REQUIRES_EPHEMERAL,
+        )?;
+    }
+    check_filters(config)?;
+    check_start(config)?;
+    super::dead_letters::check(config, around.stream)?;
+    super::redelivery::check(config)?;
+    check_sampling(&config.sample_frequency)?;
+    refuse_if(
+        config.flow_control && config.idle_heartbeat == Nanos::ZERO,
+        &errors::CONSUMER_WITH_FLOW_CONTROL_NEEDS_HEARTBEATS,
+    )?;
+    refuse_if(
+        config.is_durable() && !config.name.is_empty() && config.name != config.durable,
+        &errors::CONSUMER_CREATE_DURABLE_AND_NAME_MISMATCH,
+    )?;
+    let metadata = config.metadata.iter();
+    refuse_if(
+        metadata
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>()
+            > METADATA_BYTES_MAX,
+        &errors::CONSUMER_METADATA_LENGTH.with(format_args!("{}KB", METADATA_BYTES_MAX / 1024)),
+    )?;
+    check_priorities(config)
+}
+
+/// The further rules for consumers of a work queue: each message belongs to one of them. `others`
+/// are the stream's other consumers, without direct and sourcing ones. The work is counted in
+/// `meter`.
+///
+/// # Errors
+/// The first broken rule.
+pub fn check_work_queue<'a>(
+    config: &ConsumerConfig,
+    mut others: impl Iterator<Item = &'a ConsumerConfig>,
+    meter: &Meter,
+) -> Result<(), ApiError> {
+    if !config.is_worker() {
+        return Ok(());
+    }
+    refuse_if(
+        !matches!(
+            config.ack_policy,
+            AckPolicy::Explicit | AckPolicy::FlowControl
+        ),
+        &errors::CONSUMER_WQ_REQUIRES_EXPLICIT_ACK,
+    )?;
+    refuse_if(
+        config.deliver_policy != DeliverPolicy::All,
+        &errors::CONSUMER_WQ_CONSUMER_NOT_DELIVER_ALL,
+    )?;
+    let Some(first) = others.next() else {
+        return Ok(());
+    };
+    refuse_if(
+        config.filters().next().is_none(),
+        &errors::CONSUMER_WQ_MULTIPLE_UNFILTERED,
+    )?;
+    let (ours, comparison) = (Patterns::numbered(config.filters()), Comparison::new(meter));
+    for other in std::iter::once(first).chain(others) {
+        let unfiltered = other.filters().next().is_none().then_some(">");
+        for theirs in other.filters().chain(unfiltered) {
+            refuse_if(
+                ours.any_overlapping(theirs.as_bytes(), comparison, |_| Ok(true))?,
+                &errors::CONSUMER_WQ_CONSUMER_NOT_UNIQUE,
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// The share of acks that are sampled, in percent.
+///
+/// # Errors
+/// If the text is no number, with or without a percent sign, or a negative one.
+pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
+    if frequency.is_empty() {
+        return Ok(0);
+    }
+    let number = frequency.strip_suffix('%').unwrap_or(frequency);
+    let syntax = format!("strconv.Atoi: parsing {number:?}: invalid syntax");
+    match number.parse::<i64>() {
+        Ok(percent @ 0..) => Ok(u32::try_from(percent).unwrap_or(u32::MAX)),
+        // Go prints a missing reason like this.
+        Ok(_) => Err(errors::CONSUMER_INVALID_SAMPLING.with("<nil>")),
+        Err(_) => Err(errors::CONSUMER_INVALID_SAMPLING.with(syntax)),
+    }
+}
+
+fn refuse_if(wrong: bool, error: &ApiError) -> Result<(), ApiError> {
+    if wrong { Err(error.clone()) } else { Ok(()) }
+}
+
+fn invalid(text: &str) -> ApiError {
+    errors::STREAM_INVALID_CONFIG.with(text)
+}
+
+fn check_names(config: &ConsumerConfig) -> Result<(), ApiError> {
+    let is_wrong = |name: &str| !name.is_empty() && !is_asset_name(name);
+    refuse_if(
+        is_wrong(&config.name),
+        &invalid(r"consumer name can not contain '.', '*', '>', '\', '/'"),
+    )?;
+    refuse_if(
+        is_wrong(&config.durable),
+        &invalid(r"consumer durable name can not contain '.', '*', '>', '\', '/'"),
+    )
+}
+
+fn check_replicas(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+    let (asked, given) = (config.num_replicas, around.stream.num_replicas);
+    refuse_if(asked > given, &errors::CONSUMER_REPLICAS_EXCEEDS_STREAM)?;
+    refuse_if(asked < 0, &errors::REPLICAS_COUNT_CANNOT_BE_NEGATIVE)?;
+    let all_must_agree = around.stream.retention != Retention::Limits;
+    refuse_if(
+        all_must_agree && asked != 0 && asked != given,
+        &errors::CONSUMER_REPLICAS_SHOULD_MATCH_STREAM,
+    )
+}
+
+fn check_acks(config: &ConsumerConfig) -> Result<(), ApiError> {
+    if config.backoff.len() > BACKOFF_MAX {
+        let what = format!("more than {BACKOFF_MAX} backoff values");
+        return Err(patterns::unsupported(&what));
+    }
+    refuse_if(
+        config.backoff.iter().any(|wait| *wait < Nanos::ZERO),
+        &errors::CONSUMER_BACKOFF_NEGATIVE,
+    )?;
+    refuse_if(
+        config.ack_wait < Nanos::ZERO,
+        &errors::CONSUMER_ACK_WAIT_NEGATIVE,
+    )?;
+    if config.ack_policy == AckPolicy::FlowControl {
+        refuse_if(!config.is_push(), &errors::CONSUMER_ACK_FC_REQUIRES_PUSH)?;
+        refuse_if(!config.flow_control, &errors::CONSUMER_ACK_FC_REQUIRES_FC)?;
+        refuse_if(
+            config.idle_heartbeat != SOURCE_HEARTBEAT,
+            &invalid("flow control ack policy heartbeat needs to be 1s"),
+        )?;
+        refuse_if(
+            config.max_ack_pending <= 0,
+            &errors::CONSUMER_ACK_FC_REQUIRES_MAX_ACK_PENDING,
+        )?;
+        refuse_if(
+            config.ack_wait != Nanos::ZERO || !config.backoff.is_empty(),
+            &errors::CONSUMER_ACK_FC_REQUIRES_NO_ACK_WAIT,
+        )?;
+        refuse_if(
+            config.max_deliver > 0,
+            &errors::CONSUMER_ACK_FC_REQUIRES_NO_MAX_DELIVER,
+        )?;
+    }
+    check_backoff(config)
+}
+
+pub(super) fn check_backoff(config: &ConsumerConfig) -> Result<(), ApiError> {
+    let steps = i64::try_from(config.backoff.len()).unwrap_or(i64::MAX);
+    refuse_if(
+        steps > 0 && config.max_deliver != -1 && steps > config.max_deliver,
+        &errors::CONSUMER_MAX_DELIVER_BACKOFF,
+    )
+}
+
+fn check_push(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+    let to = config.deliver_subject.as_bytes();
+    let mut tokens = to.split(|byte| *byte == b'.');
+    refuse_if(
+        tokens.any(|token| matches!(token, b"*" | b">")),
+        &errors::CONSUMER_DELIVER_TO_WILDCARDS,
+    )?;
+    refuse_if(!is_subject(to), &errors::CONSUMER_INVALID_DELIVER_SUBJECT)?;
+    let mut subjects = around.stream.subjects.iter();
+    refuse_if(
+        subjects.any(|subject| covers(subject.as_bytes(), to)),
+        &errors::CONSUMER_DELIVER_CYCLE,
+    )?;
+    refuse_if(config.max_waiting != 0, &errors::CONSUMER_PUSH_MAX_WAITING)?;
+    refuse_if(
+        config.max_ack_pending > 0 && config.ack_policy == AckPolicy::None,
+        &errors::CONSUMER_MAX_PENDING_ACK_POLICY_REQUIRED,
+    )?;
+    let heartbeat = config.idle_heartbeat;
+    refuse_if(
+        heartbeat > Nanos::ZERO && heartbeat < Nanos::from_millis(100),
+        &errors::CONSUMER_SMALL_HEARTBEAT,
+    )
+}
+
+fn check_pull(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+    refuse_if(
+        config.ack_policy == AckPolicy::None && around.stream.retention == Retention::WorkQueue,
+        &errors::CONSUMER_PULL_REQUIRES_ACK,
+    )?;
+    refuse_if(
+        config.rate_limit > 0,
+        &errors::CONSUMER_PULL_WITH_RATE_LIMIT,
+    )?;
+    refuse_if(
+        config.idle_heartbeat > Nanos::ZERO,
+        &errors::CONSUMER_HB_REQUIRES_PUSH,
+    )?;
+    refuse_if(config.flow_control, &errors::CONSUMER_FC_REQUIRES_PUSH)?;
+    let expires = config.max_expires;
+    refuse_if(
+        expires != Nanos::ZERO && expires < Nanos::from_millis(1),
+        &errors::CONSUMER_MAX_REQUEST_EXPIRES_TOO_SMALL,
+    )?;
+    let limit = around.max_request_batch;
+    refuse_if(
+        limit > 0 && config.max_batch > limit,
+        &errors::CONSUMER_MAX_REQUEST_BATCH_EXCEEDED.with(limit),
+    )
+}
+
+fn check_limits(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
+    let of_stream = &around.stream.consumer_limits;
+    for limit in [
+        around.max_ack_pending,
+        around.account.max_ack_pending,
+        of_stream.max_ack_pending,
+    ] {
+        refuse_if(
+            limit > 0 && config.max_ack_pending > limit,
+            &errors::CONSUMER_MAX_PENDING_ACK_EXCESS.with(limit),
+        )?;
+    }
+    let limit = of_stream.inactive_threshold;
+    refuse_if(
+        limit > Nanos::ZERO && config.inactive_threshold > limit,
+        &errors::CONSUMER_INACTIVE_THRESHOLD_EXCESS.with(GoDuration(limit.duration())),
+    )
+}
+
+/// Filters need not be inside the subjects of the stream.
+fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
+    refuse_if(
+        !config.filter_subject.is_empty() && !config.filter_subjects.is_empty(),
+        &errors::CONSUMER_DUPLICATE_FILTER_SUBJECTS,
+    )?;
+    refuse_if(
+        config.filter_subjects.iter().any(String::is_empty),
+        &errors::CONSUMER_EMPTY_FILTER,
+    )?;
+    patterns::check_size(config.filters())?;
+    // The bytes of the request pay for this.
+    let meter = Meter::default();
+    let comparison = Comparison::new(&meter);
+    let all = Patterns::numbered(config.filters());
+    let filters: Vec<&[u8]> = config.filters().map(str::as_bytes).collect();
+    for (filter, place) in filters.iter().zip(0..) {
+        refuse_if(!is_subject(filter), &invalid("invalid subject"))?;
+        let covers_it = |other: u32| {
+            comparison.look_at(filter)?;
+            Ok(other != place && covers(filters[other as usize], filter))
+        };
+        refuse_if(
+            all.any_overlapping(filter, comparison, covers_it)?,
+            &errors::CONSUMER_OVERLAPPING_SUBJECT_FILTERS,
+        )?;
+    }
+    Ok(())
+}
+
+fn is_subject(bytes: &[u8]) -> bool {
+    !has_white_space(bytes) && Pattern::new(bytes).is_some()
+}
+
+/// Each policy needs its own start, and no other.
+fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
+    let (name, needed) = match config.deliver_policy {
+        DeliverPolicy::All => ("all", None),
+        DeliverPolicy::Last => ("last", None),
+        DeliverPolicy::LastPerSubject => ("last per subject", None),
+        DeliverPolicy::New => ("new", None),
+        DeliverPolicy::ByStartSequence => ("by start sequence", Some("start sequence")),
+        DeliverPolicy::ByStartTime => ("by start time", Some("start time")),
+    };
+    let policy = |rest: std::fmt::Arguments<'_>| {
+        let text = format!("consumer delivery policy is deliver {name}, but optional {rest}");
+        errors::CONSUMER_INVALID_POLICY.with(text)
+    };
+    let is_missing = match needed {
+        Some("start sequence") => config.opt_start_seq == 0,
+        Some(_) => config.opt_start_time.is_none(),
+        None => false,
+    };
+    if let Some(needed) = needed.filter(|_| is_missing) {
+        return Err(policy(format_args!("{needed} is not set")));
+    }
+    if config.opt_start_seq != 0 && needed != Some("start sequence") {
+        // nats-server's text for this policy has one word twice.
+        let twice = if needed.is_some() { "start " } else { "" };
+        return Err(policy(format_args!("start {twice}sequence is also set")));
+    }
+    if config.opt_start_time.is_some() && needed != Some("start time") {
+        return Err(policy(format_args!("start time is also set")));
+    }
+    let is_unfiltered = config.filters().next().is_none();
+    if config.deliver_policy == DeliverPolicy::LastPerSubject && is_unfiltered {
+        return Err(policy(format_args!("filter subject is not set")));
+    }
+    Ok(())
+}
+
+fn check_sampling(frequency: &str) -> Result<(), ApiError> {
+    sampling(frequency).map(drop)
+}
+
+fn check_priorities(config: &ConsumerConfig) -> Result<(), ApiError> {
+    if config.priority_policy == PriorityPolicy::None {
+        refuse_if(
+            !config.priority_groups.is_empty(),
+            &errors::CONSUMER_PRIORITY_GROUP_WITH_POLICY_NONE,
+        )?;
+        return refuse_if(
+            config.priority_timeout > Nanos::ZERO,
+            &errors::CONSUMER_PINNED_TTL_WITHOUT_PRIORITY_POLICY,
+        );
+    }
+    refuse_if(config.is_push(), &errors::CONSUMER_PUSH_WITH_PRIORITY_GROUP)?;
+    refuse_if(
+        config.priority_groups.is_empty(),
+        &errors::CONSUMER_PRIORITY_POLICY_WITHOUT_GROUP,
+    )?;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/_=-".contains(&byte);
+    for group in &config.priority_groups {
+        refuse_if(group.is_empty(), &errors::CONSUMER_EMPTY_GROUP_NAME)?;
+        refuse_if(
+            group.len() > GROUP_NAME_BYTES_MAX || !group.bytes().all(is_allowed),
+            &errors::CONSUMER_INVALID_GROUP_NAME,
+        )?;
+    }
+    Ok(())
+}

@@ -1,0 +1,57 @@
+//! The settings in the metadata that say when a message comes again. *Control path.*
+
+use super::{AckPolicy, ConsumerConfig};
+use crate::config::extensions::{NAK_BACKOFF_KEY, REDELIVER_KEY, is_on, switch};
+use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
+use std::time::Duration;
+use trunkline_configuration::config::duration::parse_duration;
+
+/// The subscriptions of a closed connection must have ended on all servers, or they would get the
+/// message again.
+const GRACE_MIN: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Redelivery {
+    /// A nak without a delay waits as `backoff` says.
+    pub has_nak_backoff: bool,
+    /// The messages of a worker come again so long after its connection has ended.
+    pub grace: Option<Duration>,
+}
+
+impl Redelivery {
+    pub fn of(config: &ConsumerConfig) -> Redelivery {
+        let grace = config
+            .metadata
+            .get(REDELIVER_KEY)
+            .and_then(|text| match &**text {
+                "true" => Some(GRACE_MIN),
+                text => Some(parse_duration(text)?.max(GRACE_MIN)),
+            });
+        Redelivery {
+            has_nak_backoff: is_on(&config.metadata, NAK_BACKOFF_KEY) && !config.backoff.is_empty(),
+            grace: grace.filter(|_| config.ack_policy == AckPolicy::Explicit),
+        }
+    }
+}
+
+pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
+    let own = Redelivery::of(config);
+    for (key, has_effect, rule) in [
+        (
+            NAK_BACKOFF_KEY,
+            own.has_nak_backoff,
+            "must be \"true\" or \"false\", and needs a backoff",
+        ),
+        (
+            REDELIVER_KEY,
+            own.grace.is_some(),
+            "must be \"true\", \"false\" or a duration such as \"5s\", and needs explicit acks",
+        ),
+    ] {
+        let is_off = switch(&config.metadata, key) == Some(false);
+        if config.metadata.contains_key(key) && !is_off && !has_effect {
+            return Err(CONSUMER_INVALID_POLICY.with(format_args!("{key} {rule}")));
+        }
+    }
+    Ok(())
+}

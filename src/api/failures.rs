@@ -1,0 +1,230 @@
+//! The errors and statuses of JetStream as failures for the monitor. *Control path.*
+//!
+//! Answers are read here in the form in which they leave. So each error counts, wherever it was
+//! made, and it becomes a trouble unless this file says that applications expect it.
+
+use crate::config::StreamConfig;
+use crate::errors::{self, ApiError};
+use crate::requests::Call;
+use serde::Deserialize;
+use trunkline_base::failures::{Failure, Outcome, Reason};
+
+/// Each answer of the API begins with its type.
+pub const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
+
+/// Applications try, and take one of these errors as a plain "no".
+const EXPECTED: &[ApiError] = &[
+    errors::CONSUMER_NAME_IN_USE,
+    errors::NO_MESSAGE_FOUND,
+    errors::SEQUENCE_NOT_FOUND,
+    errors::STREAM_NAME_IN_USE,
+    errors::STREAM_WRONG_LAST_MSG_ID,
+    errors::STREAM_WRONG_LAST_SEQUENCE,
+    errors::CONSUMER_ALREADY_EXISTS,
+    errors::CONSUMER_DOES_NOT_EXIST,
+    errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH,
+];
+
+/// These are expected where a client looks for a stream or a consumer, or deletes or updates it.
+const ABSENT: &[ApiError] = &[errors::CONSUMER_NOT_FOUND, errors::STREAM_NOT_FOUND];
+
+const NO_RESPONDERS: Reason = Reason::new(Outcome::RefusedRequest, "no_responders");
+
+/// A message whose id the stream has stored before. Publishers that retry cause it.
+#[cold]
+pub fn duplicate() -> Failure {
+    let reason = Reason::new(Outcome::Dropped, "duplicate_id").expected_if(true);
+    Failure::new(
+        reason,
+        "the stream has stored a message with the same Nats-Msg-Id",
+    )
+}
+
+/// A message that a stream with interest retention acknowledges and does not keep.
+#[cold]
+pub fn unwanted() -> Failure {
+    let reason = Reason::new(Outcome::Dropped, "no_interest").expected_if(true);
+    Failure::new(
+        reason,
+        "the stream has interest retention, and no consumer wants the subject",
+    )
+}
+
+/// Work that has ended with an error of the API.
+pub fn of_error(outcome: Outcome, error: &ApiError) -> Failure {
+    let reason = Reason::new(outcome, error.name()).expected_if(error.is_among(EXPECTED));
+    Failure::new(reason, error.description.clone())
+}
+
+/// A message that a stream has refused. The text names the stream's limit, if that is the cause.
+pub fn of_publish(error: &ApiError, config: &StreamConfig) -> Failure {
+    let mut failure = of_error(Outcome::RefusedPublish, error);
+    let (key, limit) = match &*error.description {
+        "maximum bytes exceeded" => ("max_bytes", config.max_bytes),
+        "maximum messages exceeded" => ("max_msgs", config.max_msgs),
+        "maximum messages per subject exceeded" => {
+            ("max_msgs_per_subject", config.max_msgs_per_subject)
+        }
+        _ if *error == errors::STREAM_MESSAGE_EXCEEDS_MAXIMUM => {
+            ("max_msg_size", config.max_msg_size.into())
+        }
+        _ => return failure,
+    };
+    if limit > 0 {
+        failure.reason.name = key;
+        failure.text = format!("{} (its {key} is {limit})", failure.text).into();
+    }
+    failure
+}
+
+/// The failure that the answer to a request tells of, if it is an error or a status of one.
+#[inline]
+pub fn of_answer(to: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
+    let mut failure = match payload {
+        [] => of_status(headers).filter(|_| !to.is_empty())?,
+        _ => of_api_answer(payload.strip_prefix(API_START)?)?,
+    };
+    // A mirror or a source asks, which reports its errors itself.
+    failure.reason = failure.reason.expected_if(to.starts_with(b"$JSC."));
+    Some(failure.of_message(b"", to))
+}
+
+/// `answer` begins with the rest of its type, which the error follows.
+fn of_api_answer(answer: &[u8]) -> Option<Failure> {
+    let (kind, rest) = answer.split_at(memchr::memchr(b'"', answer)?);
+    let rest = rest.strip_prefix(br#"","error":"#)?;
+    let error = ApiError::deserialize(&mut serde_json::Deserializer::from_slice(rest)).ok()?;
+    let looks = ["_info_response", "_delete_response", "_update_response"];
+    let is_look = looks.iter().any(|end| kind.ends_with(end.as_bytes()));
+    let mut failure = of_error(Outcome::RefusedRequest, &error);
+    failure.reason = (failure.reason).expected_if(is_look && error.is_among(ABSENT));
+    Some(failure)
+}
+
+fn of_status(headers: &[u8]) -> Option<Failure> {
+    let status = headers.strip_prefix(b"NATS/1.0 ")?;
+    let line = &status[..memchr::memchr(b'\r', status)?];
+    let reason = |name| Reason::new(Outcome::RefusedRequest, name);
+    let reason = match line {
+        b"503" => return Some(no_responders()),
+        [b'4', b'0', b'4', ..] => {
+            let reason = reason("no_message_found").expected_if(true);
+            return Some(Failure::new(reason, "no message found"));
+        }
+        // A pull ends with its leader, and its client pulls again.
+        b"409 Leadership Change" => reason("leadership_change").expected_if(true),
+        [b'4', b'2', b'9', ..] => reason("too_many_requests"),
+        [b'4', ..] => reason("bad_request"),
+        [b'5', ..] => reason("unavailable"),
+        _ => return None,
+    };
+    let text = String::from_utf8_lossy(line).into_owned();
+    Some(Failure::new(reason, text))
+}
+
+/// A request, or a publish that waits for its acknowledgement, has reached no subscriber.
+pub fn no_responders() -> Failure {
+    let text = "no responders (no stream or subscriber within reach takes the subject)";
+    Failure::new(NO_RESPONDERS, text)
+}
+
+/// The failure of a request to the API, with the stream and the consumer that this names.
+pub fn of_call(mut failure: Failure, call: &Call<'_>) -> Failure {
+    if failure.reason == NO_RESPONDERS && !call.consumer.is_empty() {
+        let text = "no responders (the consumer is deleted, perhaps for its inactive_threshold, or \
+                    its stream has no leader)";
+        failure.text = text.into();
+    }
+    failure.of_stream(call.stream, call.consumer)
+}
+
+/// The failures of a stream or an account, until its shard takes them.
+#[derive(Debug, Default)]
+pub struct Failures(Vec<Failure>);
+
+impl Failures {
+    #[cold]
+    pub fn add(&mut self, failure: Failure) {
+        match self.0.last_mut() {
+            Some(last) if (last.reason, &last.whom) == (failure.reason, &failure.whom) => {
+                last.count += failure.count;
+            }
+            _ => self.0.push(failure),
+        }
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[cold]
+    pub fn take(&mut self) -> Vec<Failure> {
+        std::mem::take(&mut self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::requests::{Success, answer};
+    use std::collections::BTreeSet;
+
+    fn refused(subject: &str, error: &ApiError) -> Failure {
+        let call = Call::of(subject.as_bytes()).expect("a request");
+        let refusal = answer(call.answer, Err::<Success, _>(error.clone()));
+        of_answer(b"inbox", b"", &refusal).expect("it is counted")
+    }
+
+    #[test]
+    fn each_error_of_the_table_is_counted_under_its_own_name() {
+        let (mut names, mut expected) = (BTreeSet::new(), Vec::new());
+        for error in errors::ALL {
+            let published = of_publish(error, &StreamConfig::default());
+            for request in ["STREAM.LIST", "STREAM.PURGE.S", "CONSUMER.CREATE.S.C"] {
+                let failure = refused(&format!("$JS.API.{request}"), error);
+                assert_eq!(failure.text, error.description);
+                assert_eq!(failure.example.inbox, "inbox");
+                assert_eq!(failure.reason.name, published.reason.name);
+                assert_eq!(failure.reason.is_expected, published.reason.is_expected);
+            }
+            assert!(names.insert(published.reason.name), "{error:?}");
+            expected.extend(published.reason.is_expected.then(|| error.clone()));
+        }
+        assert_eq!(expected, EXPECTED);
+    }
+
+    #[test]
+    fn a_missing_stream_is_expected_only_by_a_client_that_looks_for_it() {
+        let is_expected = |subject| {
+            refused(subject, &errors::STREAM_NOT_FOUND)
+                .reason
+                .is_expected
+        };
+        assert!(is_expected("$JS.API.STREAM.INFO.S") && is_expected("$JS.API.STREAM.DELETE.S"));
+        assert!(!is_expected("$JS.API.CONSUMER.CREATE.S.C"));
+    }
+
+    #[test]
+    fn statuses_count_by_their_code() {
+        for (status, counted) in [
+            ("100 Idle Heartbeat", None),
+            ("204 EOB", None),
+            ("404 Message Not Found", Some(("no_message_found", true))),
+            ("408 Bad Request", Some(("bad_request", false))),
+            ("429 Too Many Requests", Some(("too_many_requests", false))),
+            ("503", Some(("no_responders", false))),
+            ("599 Not Known Yet", Some(("unavailable", false))),
+        ] {
+            let headers = format!("NATS/1.0 {status}\r\n\r\n");
+            let reason = of_answer(b"inbox", headers.as_bytes(), b"").map(|it| it.reason);
+            assert_eq!(reason.map(|it| (it.name, it.is_expected)), counted);
+        }
+    }
+
+    #[test]
+    fn an_error_inside_a_successful_answer_is_no_failure() {
+        let answer = br#"{"type":"io.nats.jetstream.api.v1.stream_info_response","mirror":{"error":{"code":404,"err_code":10059,"description":"x"}}}"#;
+        assert_eq!(of_answer(b"inbox", b"", answer), None);
+    }
+}

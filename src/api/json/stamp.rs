@@ -1,0 +1,53 @@
+//! Writes the time of a stored message without the machinery of `fmt`. *Hot path* of direct gets.
+//!
+//! Gain: `kv-get --window 64` takes 6 % more processor time without it.
+
+use jiff::Timestamp;
+use jiff::tz::Offset;
+
+const NANOS_A_SECOND: u64 = 1_000_000_000;
+
+/// Appends the text of [`Time::since_epoch`](super::Time::since_epoch).
+pub fn write_time(nanos: u64, into: &mut Vec<u8>) {
+    let nanos = nanos.min(i64::MAX.cast_unsigned());
+    let seconds = Timestamp::from_second((nanos / NANOS_A_SECOND).cast_signed());
+    let time = Offset::UTC.to_datetime(seconds.unwrap_or_default());
+    let mut text = *b"0000-00-00T00:00:00.000000000";
+    fill(&mut text[..4], time.year().unsigned_abs().into());
+    fill(&mut text[5..7], time.month().unsigned_abs().into());
+    fill(&mut text[8..10], time.day().unsigned_abs().into());
+    fill(&mut text[11..13], time.hour().unsigned_abs().into());
+    fill(&mut text[14..16], time.minute().unsigned_abs().into());
+    fill(&mut text[17..19], time.second().unsigned_abs().into());
+    fill(&mut text[20..], nanos % NANOS_A_SECOND);
+    let last = text[20..].iter().rposition(|digit| *digit != b'0');
+    into.extend_from_slice(&text[..last.map_or(19, |last| 21 + last)]);
+    into.push(b'Z');
+}
+
+#[inline(always)]
+fn fill(digits: &mut [u8], mut number: u64) {
+    for digit in digits.iter_mut().rev() {
+        *digit = b'0' + (number % 10) as u8;
+        number /= 10;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json::Time;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn is_the_text_of_a_time(nanos in any::<u64>(), halved in 0..64_u32, zeros in 0..12_u32) {
+            let unit = 10_u64.pow(zeros);
+            for nanos in [nanos, (nanos >> halved) / unit * unit, 0] {
+                let mut text = Vec::new();
+                write_time(nanos, &mut text);
+                prop_assert_eq!(text, Time::since_epoch(nanos).to_string().into_bytes());
+            }
+        }
+    }
+}

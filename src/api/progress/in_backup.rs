@@ -1,0 +1,141 @@
+//! The progress of a consumer as nats-server has it in backups. *Control path.*
+
+use super::portable::{PortablePending, PortableProgress};
+use super::state::{ConsumerState, Malformed, SequencePair};
+use crate::consumer_config::{ConsumerConfig, KeyRule};
+use crate::json::is_default;
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use trunkline_log::Sequence;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupProgress {
+    pub delivered: Sequences,
+    pub ack_floor: Sequences,
+    #[serde(skip_serializing_if = "is_default")]
+    pub pending: BTreeMap<Sequence, BackupDelivery>,
+    /// Deliveries but the first. A message that is here and not pending was given up.
+    #[serde(skip_serializing_if = "is_default")]
+    pub redelivered: BTreeMap<Sequence, u64>,
+    /// The whole record of a consumer that keeps each key in order, in Base64. Other servers ignore
+    /// it, and the fields above let them begin again at the first deferred message.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trunkline_state: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Sequences {
+    pub consumer_seq: u64,
+    pub stream_seq: Sequence,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct BackupDelivery {
+    /// The consumer's, of the first delivery.
+    pub sequence: u64,
+    /// When the wait for its ack has begun, in nanoseconds since the Unix epoch.
+    pub timestamp: i64,
+}
+
+const NANOS_A_SECOND: u64 = 1_000_000_000;
+
+impl BackupProgress {
+    /// # Errors
+    /// If `record` is no whole state.
+    pub fn of(record: &[u8], config: &ConsumerConfig) -> Result<BackupProgress, Malformed> {
+        let state = ConsumerState::read(record)?;
+        let plain = PortableProgress::of(&state, config).without_keys();
+        let mut own = BackupProgress::of_portable(&plain, config);
+        if state.keys.is_some() {
+            own.trunkline_state = BASE64.encode(record);
+        }
+        Ok(own)
+    }
+
+    pub fn of_portable(progress: &PortableProgress, config: &ConsumerConfig) -> BackupProgress {
+        let sequences = |it: SequencePair| Sequences {
+            consumer_seq: it.consumer_sequence,
+            stream_seq: it.stream_sequence,
+        };
+        let mut own = BackupProgress {
+            delivered: sequences(progress.delivered),
+            ack_floor: sequences(progress.floor),
+            ..BackupProgress::default()
+        };
+        for (sequence, pending) in &progress.pending {
+            let nanos = pending.since_seconds.saturating_mul(NANOS_A_SECOND);
+            let delivery = BackupDelivery {
+                sequence: pending.consumer_sequence,
+                timestamp: i64::try_from(nanos).unwrap_or(i64::MAX),
+            };
+            own.pending.insert(*sequence, delivery);
+            if pending.deliveries > 1 {
+                own.redelivered
+                    .insert(*sequence, u64::from(pending.deliveries) - 1);
+            }
+        }
+        let most = config.max_deliver.unsigned_abs();
+        own.redelivered
+            .extend(progress.given_up.iter().map(|sequence| (*sequence, most)));
+        own
+    }
+
+    /// The state in a stream that ends at `last`. `None` if the consumer has not begun.
+    /// `now_seconds` is the time of day.
+    pub fn within(
+        &self,
+        last: Sequence,
+        config: &ConsumerConfig,
+        now_seconds: u64,
+    ) -> Option<ConsumerState> {
+        let mut own = self.exact(config).or_else(|| self.portable(config))?;
+        own.fit(config, last);
+        ConsumerState::read(&own.to_state(config, now_seconds)).ok()
+    }
+
+    /// The progress in its own record, if it has one and still keeps its keys in order.
+    fn exact(&self, config: &ConsumerConfig) -> Option<PortableProgress> {
+        KeyRule::of(config)?;
+        let record = BASE64.decode(self.trunkline_state.as_bytes()).ok()?;
+        let mut exact = PortableProgress::of(&ConsumerState::read(&record).ok()?, config);
+        let delivered = &mut exact.delivered.consumer_sequence;
+        *delivered = (*delivered).min(u64::MAX >> 1);
+        Some(exact).filter(|exact| exact.delivered != SequencePair::default())
+    }
+
+    fn portable(&self, config: &ConsumerConfig) -> Option<PortableProgress> {
+        if self.delivered == Sequences::default() {
+            return None;
+        }
+        let progress = |it: Sequences| SequencePair {
+            consumer_sequence: it.consumer_seq.min(u64::MAX >> 1),
+            stream_sequence: it.stream_seq.min(u64::MAX >> 1),
+        };
+        let pending = self.pending.iter().map(|(sequence, it)| {
+            let again = self.redelivered.get(sequence).copied().unwrap_or(0);
+            let pending = PortablePending {
+                consumer_sequence: it.sequence,
+                deliveries: u32::from(u16::try_from(again).unwrap_or(u16::MAX)) + 1,
+                since_seconds: u64::try_from(it.timestamp).unwrap_or(0) / NANOS_A_SECOND,
+            };
+            (*sequence, pending)
+        });
+        let is_given_up = |it: &Sequence| config.max_deliver > 0 && !self.pending.contains_key(it);
+        Some(PortableProgress {
+            delivered: progress(self.delivered),
+            floor: progress(self.ack_floor),
+            pending: pending.collect(),
+            given_up: self
+                .redelivered
+                .keys()
+                .copied()
+                .filter(is_given_up)
+                .collect(),
+            ..PortableProgress::default()
+        })
+    }
+}

@@ -1,0 +1,128 @@
+//! The progress of a consumer as far as nats-server has it too, so that it can move between the
+//! two. *In commands that move a store.*
+
+use super::state::{
+    self, Changes, ConsumerState, Delivered, Marks, NotedWait, SavedKeys, SequencePair,
+};
+use crate::consumer_config::{ConsumerConfig, KeyRule};
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::Sequence;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PortableProgress {
+    pub delivered: SequencePair,
+    pub floor: SequencePair,
+    pub pending: BTreeMap<Sequence, PortablePending>,
+    /// Messages that were delivered as often as allowed.
+    pub given_up: BTreeSet<Sequence>,
+    /// nats-server has none of these: see [`PortableProgress::without_keys`].
+    pub keys: SavedKeys,
+}
+
+/// A message without its ack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PortablePending {
+    /// Of the first delivery.
+    pub consumer_sequence: u64,
+    pub deliveries: u32,
+    /// When its ack wait has begun, since the Unix epoch. For a delayed message, that is one ack
+    /// wait before the end of the delay.
+    pub since_seconds: u64,
+}
+
+/// Later times are cut to this one, so that they fit into nanoseconds.
+const SECONDS_MAX: u64 = i64::MAX.cast_unsigned() / 1_000_000_000;
+
+impl PortableProgress {
+    pub fn of(state: &ConsumerState, config: &ConsumerConfig) -> PortableProgress {
+        let portable = |delivered: &Delivered| PortablePending {
+            consumer_sequence: delivered.consumer_sequence,
+            deliveries: delivered.deliveries,
+            since_seconds: match delivered.wait {
+                NotedWait::Unknown => 0,
+                NotedWait::Since(millis) => millis / 1000,
+                NotedWait::Until(millis) => millis.saturating_sub(ack_wait_millis(config)) / 1000,
+            },
+        };
+        let (pending, given_up) = (state.pending.iter(), state.given_up.ranges());
+        PortableProgress {
+            delivered: state.marks.delivered,
+            floor: state.marks.floor,
+            pending: pending.map(|(at, one)| (*at, portable(one))).collect(),
+            given_up: given_up.flat_map(|(first, last)| first..=last).collect(),
+            keys: state.keys.clone().unwrap_or_default(),
+        }
+    }
+
+    /// The progress for a server that knows no deferred messages. It goes on at the first of them,
+    /// so it skips none, and delivers later messages again.
+    #[must_use]
+    pub fn without_keys(&self) -> PortableProgress {
+        let mut plain = self.clone();
+        if let Some(first) = std::mem::take(&mut plain.keys).first_deferred() {
+            for mark in [&mut plain.delivered, &mut plain.floor] {
+                mark.stream_sequence = mark.stream_sequence.min(first - 1);
+            }
+            plain.pending.split_off(&first);
+            plain.given_up.split_off(&first);
+        }
+        plain
+    }
+
+    /// Removes what contradicts the rest, or a stream that ends at `last`. A consumer that is
+    /// beyond its stream, as after a power cut, would miss the next messages.
+    pub fn fit(&mut self, config: &ConsumerConfig, last: Sequence) {
+        let (delivered, floor) = (&mut self.delivered, &mut self.floor);
+        let end = last.max(config.opt_start_seq.saturating_sub(1));
+        delivered.stream_sequence = delivered.stream_sequence.min(end);
+        floor.stream_sequence = floor.stream_sequence.min(delivered.stream_sequence);
+        let below_deferred = self.keys.first_deferred().map_or(end, |first| first - 1);
+        floor.stream_sequence = floor.stream_sequence.min(below_deferred);
+        floor.consumer_sequence = floor.consumer_sequence.min(delivered.consumer_sequence);
+        let open = floor.stream_sequence + 1..=delivered.stream_sequence;
+        self.pending.retain(|sequence, pending| {
+            let first = pending.consumer_sequence.min(delivered.consumer_sequence);
+            pending.consumer_sequence = first.max(1);
+            pending.deliveries = pending.deliveries.max(1);
+            pending.since_seconds = pending.since_seconds.min(SECONDS_MAX);
+            open.contains(sequence)
+        });
+        let seen = 1..=delivered.stream_sequence;
+        self.given_up.retain(|sequence| seen.contains(sequence));
+    }
+
+    /// The value of its state, once it [fits](Self::fit). `now_seconds` is the time of day.
+    pub fn to_state(&self, config: &ConsumerConfig, now_seconds: u64) -> Vec<u8> {
+        let marks = Marks {
+            next: self.delivered.stream_sequence + 1,
+            delivered: self.delivered,
+            floor: self.floor,
+            ..Marks::default()
+        };
+        let mut whole = Changes {
+            keys: KeyRule::of(config).map(|_| self.keys.clone()),
+            ..Changes::default()
+        };
+        for sequence in &self.given_up {
+            whole.given_up.insert(*sequence);
+        }
+        state::write(&marks, &whole, self.pending.len(), |note| {
+            for (sequence, pending) in &self.pending {
+                let since = pending.since_seconds * 1000;
+                let delivered = Delivered {
+                    consumer_sequence: pending.consumer_sequence,
+                    deliveries: pending.deliveries,
+                    wait: match pending.since_seconds > now_seconds {
+                        true => NotedWait::Until(since + ack_wait_millis(config)),
+                        false => NotedWait::Since(since),
+                    },
+                };
+                note(*sequence, delivered);
+            }
+        })
+    }
+}
+
+fn ack_wait_millis(config: &ConsumerConfig) -> u64 {
+    u64::try_from(config.ack_wait.0 / 1_000_000).unwrap_or(0)
+}

@@ -1,0 +1,473 @@
+//! What a log remembers of a consumer, and the records that it is made of. *Off the hot path.*
+//!
+//! A record is a whole state, or a change to the one before it. It is a row of numbers, seven bits
+//! to a byte, lowest first. Changes are small: messages that were delivered and acknowledged
+//! between two records are in none.
+//!
+//! Records come from files. A reader believes no number in them before it has read what the number
+//! promises.
+
+use super::ranges::SequenceSet;
+use std::collections::BTreeMap;
+use std::fmt;
+use trunkline_base::codec::{Put, Take};
+use trunkline_log::{LogState, Sequence};
+
+/// A point in the messages, and in the deliveries of the consumer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SequencePair {
+    pub consumer_sequence: u64,
+    pub stream_sequence: Sequence,
+}
+
+/// A consumer at rest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerState {
+    pub marks: Marks,
+    /// Delivered messages without their ack.
+    pub pending: BTreeMap<Sequence, Delivered>,
+    /// Messages that were delivered as often as allowed.
+    pub given_up: SequenceSet,
+    /// Only if it keeps each key in order.
+    pub keys: Option<SavedKeys>,
+}
+
+/// The keys that have deferred messages, or a lingering one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedKeys {
+    /// Before this sequence, only the last message of each subject can be deferred.
+    pub lasts_end: Sequence,
+    /// In a change, a key with nothing is removed.
+    pub keys: BTreeMap<Box<[u8]>, SavedKey>,
+}
+
+/// 0 stands for no message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SavedKey {
+    /// The messages of the key are deferred from here up to the cursor.
+    pub first_deferred: Sequence,
+    /// A message that the stream has removed while a client worked on it.
+    pub lingering: Sequence,
+}
+
+impl SavedKeys {
+    /// No message before this one is deferred.
+    pub(super) fn first_deferred(&self) -> Option<Sequence> {
+        let firsts = self.keys.values().map(|key| key.first_deferred);
+        firsts.filter(|first| *first > 0).min()
+    }
+}
+
+/// The numbers that every record has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Marks {
+    /// The first message that was not looked at.
+    pub next: Sequence,
+    pub delivered: SequencePair,
+    /// Everything up to here needs no ack any more.
+    pub floor: SequencePair,
+    /// The end of the part in which only the last message of each subject is delivered.
+    pub lasts_end: Sequence,
+    /// Messages before this one were delivered before a reset. A record without keys has it at its
+    /// end, and only while it lies behind `next`.
+    pub reset_from: Sequence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delivered {
+    /// Of the first delivery.
+    pub consumer_sequence: u64,
+    pub deliveries: u32,
+    pub wait: NotedWait,
+}
+
+/// When a pending message is delivered again, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotedWait {
+    /// Records of version 1 do not say.
+    Unknown,
+    /// The wait for its ack has begun then.
+    Since(u64),
+    /// Its delay ends then.
+    Until(u64),
+}
+
+impl NotedWait {
+    fn of(number: u64) -> NotedWait {
+        match number & 1 {
+            0 => NotedWait::Since(number >> 1),
+            _ => NotedWait::Until(number >> 1),
+        }
+    }
+
+    fn number(self) -> u64 {
+        match self {
+            NotedWait::Unknown => 0,
+            NotedWait::Since(millis) => millis << 1,
+            NotedWait::Until(millis) => millis << 1 | 1,
+        }
+    }
+}
+
+/// What has changed since the last record, beside [`Marks`] and new deliveries.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// Messages that are no longer pending, and no longer given up.
+    pub settled: SequenceSet,
+    pub given_up: SequenceSet,
+    pub keys: Option<SavedKeys>,
+}
+
+/// A record that no consumer has written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Malformed;
+
+impl fmt::Display for Malformed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the record of a consumer cannot be read")
+    }
+}
+
+impl std::error::Error for Malformed {}
+
+/// Version 1 has no waits.
+const VERSION: u64 = 2;
+/// That of consumers that keep each key in order. Earlier releases cannot read it, so they take
+/// such a consumer offline. They would take its deferred messages for acknowledged ones.
+const VERSION_WITH_KEYS: u64 = 3;
+
+impl ConsumerState {
+    /// Reads a whole state.
+    ///
+    /// # Errors
+    /// If the record is malformed.
+    pub fn read(record: &[u8]) -> Result<ConsumerState, Malformed> {
+        let mut state = ConsumerState::default();
+        state.change(record)?;
+        Ok(state)
+    }
+
+    /// How many messages are left to deliver, if the state of the log says that, and the consumer
+    /// waits for no ack.
+    pub fn left_in(&self, log: &LogState, has_filter: bool) -> Option<u64> {
+        let next = self.marks.next.max(log.first);
+        let sequences = (log.last + 1).saturating_sub(next);
+        let are_all_left = !has_filter && log.deleted() == 0 && self.marks.lasts_end <= next;
+        let is_settled = self.pending.is_empty() && self.keys.iter().all(|it| it.keys.is_empty());
+        (is_settled && (sequences == 0 || are_all_left)).then_some(sequences)
+    }
+
+    /// Whether it is that of a consumer that keeps each key in order.
+    pub fn has_keys(&self) -> bool {
+        self.keys.is_some()
+    }
+
+    /// Whether no message needs an ack any more that was delivered in an earlier state. With keys
+    /// that proves nothing, because a lost record may also have deferred messages.
+    pub fn has_settled(&self, earlier: &ConsumerState) -> bool {
+        self.keys.is_none()
+            && self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
+    }
+
+    /// Whether a record tells of deliveries, and of acks, since the record `before`.
+    pub fn activity_in(record: &[u8], before: Option<&[u8]>) -> [bool; 2] {
+        let head = |record: &[u8]| -> Result<[u64; 3], Malformed> {
+            let mut record = Reader(record);
+            let (_version, _next) = (record.number()?, record.number()?);
+            let (delivered, floor) = (record.progress()?, record.progress()?);
+            let (_lasts_end, settled) = (record.number()?, record.number()?);
+            Ok([
+                delivered.consumer_sequence,
+                floor.consumer_sequence,
+                settled,
+            ])
+        };
+        let [delivered, floor, settled] = head(record).unwrap_or_default();
+        let before = before.and_then(|it| head(it).ok()).unwrap_or_default();
+        [delivered > before[0], floor > before[1] || settled > 0]
+    }
+
+    /// Applies a later change.
+    ///
+    /// # Errors
+    /// If the record is malformed. The state is then not to be used.
+    pub fn change(&mut self, record: &[u8]) -> Result<(), Malformed> {
+        let mut record = Reader(record);
+        let version = record.number()?;
+        if !(1..=VERSION_WITH_KEYS).contains(&version) {
+            return Err(Malformed);
+        }
+        self.marks = Marks {
+            next: record.number()?,
+            delivered: record.progress()?,
+            floor: record.progress()?,
+            lasts_end: record.number()?,
+            reset_from: 0,
+        };
+        let floor = self.marks.floor.stream_sequence;
+        self.pending = self.pending.split_off(&floor.saturating_add(1));
+        for (first, last) in record.ranges()? {
+            let settled = self.pending.range(first..=last);
+            for sequence in settled.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
+                self.pending.remove(&sequence);
+            }
+            self.given_up.remove_range(first, last);
+        }
+        for (first, last) in record.ranges()? {
+            self.given_up.insert_range(first, last);
+        }
+        let (mut sequence, mut consumer_sequence, mut time) = (0, 0, 0);
+        for _ in 0..record.number()? {
+            sequence = record.difference(sequence)?;
+            consumer_sequence = record.difference(consumer_sequence)?;
+            let deliveries = u32::try_from(record.number()?).map_err(|_| Malformed)?;
+            let mut wait = NotedWait::Unknown;
+            if version > 1 {
+                time = record.difference(time)?;
+                wait = NotedWait::of(time);
+            }
+            let delivered = Delivered {
+                consumer_sequence,
+                deliveries,
+                wait,
+            };
+            self.pending.insert(sequence, delivered);
+        }
+        if version > 1 && !record.0.is_empty() {
+            self.marks.reset_from = record.number()?;
+        }
+        if version == VERSION_WITH_KEYS {
+            record.keys(self.keys.get_or_insert_default())?;
+        }
+        if record.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed)
+        }
+    }
+}
+
+/// Writes a record: the changes, and the messages whose deliveries are new.
+pub fn write(
+    marks: &Marks,
+    changes: &Changes,
+    deliveries: usize,
+    each: impl FnOnce(&mut dyn FnMut(Sequence, Delivered)),
+) -> Vec<u8> {
+    let mut record = Writer(Vec::with_capacity(24 + 5 * deliveries));
+    record.number(match changes.keys {
+        Some(_) => VERSION_WITH_KEYS,
+        None => VERSION,
+    });
+    record.number(marks.next);
+    record.progress(marks.delivered);
+    record.progress(marks.floor);
+    record.number(marks.lasts_end);
+    record.ranges(&changes.settled);
+    record.ranges(&changes.given_up);
+    record.number(deliveries as u64);
+    let mut before = (0, 0, 0);
+    each(&mut |sequence, delivered| {
+        record.difference(before.0, sequence);
+        record.difference(before.1, delivered.consumer_sequence);
+        record.number(delivered.deliveries.into());
+        let time = delivered.wait.number();
+        record.difference(before.2, time);
+        before = (sequence, delivered.consumer_sequence, time);
+    });
+    if marks.reset_from > marks.next || changes.keys.is_some() {
+        record.number(marks.reset_from);
+    }
+    if let Some(keys) = &changes.keys {
+        record.keys(keys);
+    }
+    record.0
+}
+
+struct Writer(Vec<u8>);
+
+impl Writer {
+    fn number(&mut self, number: u64) {
+        self.0.number(number);
+    }
+
+    /// The way from one number to another, with the sign in the lowest bit.
+    fn difference(&mut self, from: u64, to: u64) {
+        let way = to.wrapping_sub(from).cast_signed();
+        self.number(((way << 1) ^ (way >> 63)).cast_unsigned());
+    }
+
+    fn progress(&mut self, progress: SequencePair) {
+        self.number(progress.consumer_sequence);
+        self.number(progress.stream_sequence);
+    }
+
+    fn keys(&mut self, keys: &SavedKeys) {
+        self.number(keys.lasts_end);
+        self.number(keys.keys.len() as u64);
+        for (name, key) in &keys.keys {
+            self.0.string(name);
+            self.number(key.first_deferred);
+            self.number(key.lingering);
+        }
+    }
+
+    fn ranges(&mut self, set: &SequenceSet) {
+        let ranges = set.ranges();
+        self.number(ranges.len() as u64);
+        let mut before = 0;
+        for (first, last) in ranges {
+            self.number(first - before);
+            self.number(last - first);
+            before = last;
+        }
+    }
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl Reader<'_> {
+    fn number(&mut self) -> Result<u64, Malformed> {
+        self.0.exact_number().ok_or(Malformed)
+    }
+
+    fn difference(&mut self, from: u64) -> Result<u64, Malformed> {
+        let way = self.number()?;
+        let way = (way >> 1) ^ (way & 1).wrapping_neg();
+        Ok(from.wrapping_add(way))
+    }
+
+    fn progress(&mut self) -> Result<SequencePair, Malformed> {
+        Ok(SequencePair {
+            consumer_sequence: self.number()?,
+            stream_sequence: self.number()?,
+        })
+    }
+
+    fn keys(&mut self, keys: &mut SavedKeys) -> Result<(), Malformed> {
+        keys.lasts_end = self.number()?;
+        for _ in 0..self.number()? {
+            let name = self.0.string().ok_or(Malformed)?;
+            let key = SavedKey {
+                first_deferred: self.number()?,
+                lingering: self.number()?,
+            };
+            match key == SavedKey::default() {
+                true => keys.keys.remove(name),
+                false => keys.keys.insert(name.into(), key),
+            };
+        }
+        Ok(())
+    }
+
+    fn ranges(&mut self) -> Result<Vec<(Sequence, Sequence)>, Malformed> {
+        let mut ranges = Vec::new();
+        let mut before: Sequence = 0;
+        for _ in 0..self.number()? {
+            let first = before.checked_add(self.number()?).ok_or(Malformed)?;
+            let last = first.checked_add(self.number()?).ok_or(Malformed)?;
+            if last == Sequence::MAX {
+                return Err(Malformed);
+            }
+            ranges.push((first, last));
+            before = last;
+        }
+        Ok(ranges)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn set(sequences: &[Sequence]) -> SequenceSet {
+        let mut set = SequenceSet::default();
+        sequences.iter().for_each(|sequence| set.insert(*sequence));
+        set
+    }
+
+    fn record(marks: Marks, changes: &Changes, pending: &[(Sequence, u64, u32)]) -> Vec<u8> {
+        write(&marks, changes, pending.len(), |each| {
+            for (sequence, consumer_sequence, deliveries) in pending {
+                let (consumer_sequence, deliveries) = (*consumer_sequence, *deliveries);
+                each(
+                    *sequence,
+                    Delivered {
+                        consumer_sequence,
+                        deliveries,
+                        wait: NotedWait::Until(1_800_000_000_000 - sequence),
+                    },
+                );
+            }
+        })
+    }
+
+    fn marks(floor: Sequence) -> Marks {
+        let progress = |stream_sequence| SequencePair {
+            consumer_sequence: stream_sequence + 100,
+            stream_sequence,
+        };
+        Marks {
+            next: u64::MAX,
+            delivered: progress(9),
+            floor: progress(floor),
+            lasts_end: 7,
+            reset_from: 0,
+        }
+    }
+
+    #[test]
+    fn changes_follow_a_whole_state() {
+        let whole = Changes {
+            given_up: set(&[1, 2]),
+            ..Changes::default()
+        };
+        let pending = [(3, 3, 1), (5, 4, 2), (6, 5, 1), (9, 6, 1)];
+        let mut state = ConsumerState::read(&record(marks(2), &whole, &pending)).expect("our own");
+        assert_eq!((state.marks, state.pending.len()), (marks(2), 4));
+        let change = Changes {
+            settled: set(&[1, 6]),
+            given_up: set(&[5]),
+            keys: None,
+        };
+        let change = record(marks(3), &change, &[(9, 6, 2)]);
+        state.change(&change).expect("our own");
+        assert_eq!(state.given_up, set(&[2, 5]));
+        let left = state
+            .pending
+            .iter()
+            .map(|(sequence, delivered)| (*sequence, delivered.deliveries));
+        assert_eq!(left.collect::<Vec<_>>(), [(5, 2), (9, 2)]);
+        assert_eq!(state.pending[&9].wait, NotedWait::Until(1_799_999_999_991));
+    }
+
+    #[test]
+    fn a_record_of_version_1_has_no_waits() {
+        let record = [1, 4, 3, 3, 2, 2, 0, 0, 0, 1, 6, 6, 1];
+        let state = ConsumerState::read(&record).expect("a record");
+        let delivered = Delivered {
+            consumer_sequence: 3,
+            deliveries: 1,
+            wait: NotedWait::Unknown,
+        };
+        assert_eq!(state.pending, BTreeMap::from([(3, delivered)]));
+    }
+
+    proptest! {
+        /// Any bytes, and records of our own with one wrong byte.
+        #[test]
+        fn wrong_records_are_refused_or_read(bytes: Vec<u8>, at: prop::sample::Index, wrong: u8, has_keys: bool) {
+            let _ = ConsumerState::read(&bytes);
+            let key = SavedKey { first_deferred: 8, lingering: 4 };
+            let keys = SavedKeys { lasts_end: 2, keys: BTreeMap::from([(b"7"[..].into(), key)]) };
+            let keys = Some(keys).filter(|_| has_keys);
+            let changes = Changes { settled: set(&[1, 6]), given_up: set(&[5]), keys };
+            let mut record = record(marks(3), &changes, &[(9, 6, 2), (7, 8, 1)]);
+            let at = at.index(record.len());
+            prop_assert_eq!(ConsumerState::read(&record[..at]), Err(Malformed));
+            record[at] = wrong;
+            let _ = ConsumerState::read(&record);
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Requests for a backup and a restore, and the answers.
+
+use super::StreamState;
+use crate::config::StreamConfig;
+use crate::json::Time;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+/// The types of the answers to a restore, and to its last chunk.
+pub const RESTORE_ANSWER: &str = "io.nats.jetstream.api.v1.stream_restore_response";
+pub const CREATION_ANSWER: &str = "io.nats.jetstream.api.v1.stream_create_response";
+
+/// The body of `STREAM.SNAPSHOT`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiStreamSnapshotRequest")]
+pub struct BackupRequest {
+    pub deliver_subject: String,
+    pub no_consumers: bool,
+    /// 0: the default.
+    pub chunk_size: i64,
+    pub window_size: i64,
+    /// Each read checks its message anyway.
+    pub jsck: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct BackupShown {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config: Option<StreamConfig>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<StreamState>,
+}
+
+/// The body of `STREAM.RESTORE`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiStreamRestoreRequest")]
+pub struct RestoreRequest {
+    pub config: StreamConfig,
+    /// The backup has it too.
+    pub state: Option<IgnoredAny>,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct RestoreShown {
+    pub deliver_subject: String,
+}
+
+/// What a restore uses of the state in a backup.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct BackupState {
+    pub bytes: u64,
+    pub first_seq: u64,
+    pub last_seq: u64,
+    pub last_ts: Time,
+    pub consumer_count: usize,
+}

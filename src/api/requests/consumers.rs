@@ -1,0 +1,215 @@
+//! Requests about consumers, and the answers.
+
+use super::Cluster;
+use super::Page;
+use crate::consumer_config::ConsumerConfig;
+use crate::json::{Nanos, Time, is_default};
+use crate::progress::SequencePair;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The body of `CONSUMER.CREATE`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename = "CreateConsumerRequest")]
+pub struct ConsumerRequest {
+    #[serde(rename = "stream_name")]
+    pub stream: String,
+    pub config: ConsumerConfig,
+    pub action: Action,
+    /// Contradictions are refused, not mended.
+    pub pedantic: bool,
+}
+
+/// What a request may do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    #[default]
+    #[serde(rename = "")]
+    Both,
+    Create,
+    Update,
+}
+
+/// The body of `CONSUMER.PAUSE`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename = "JSApiConsumerPauseRequest")]
+pub struct PauseRequest {
+    /// The zero time: no pause.
+    pub pause_until: Time,
+}
+
+/// The body of `CONSUMER.UNPIN`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename = "JSApiConsumerUnpinRequest")]
+pub struct UnpinRequest {
+    pub group: String,
+}
+
+/// The body of `CONSUMER.RESET`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename = "JSApiConsumerResetRequest")]
+pub struct ResetRequest {
+    /// 0: behind the ack floor.
+    #[serde(rename = "seq")]
+    pub sequence: u64,
+}
+
+/// One consumer, as requests show it.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ConsumerInfo {
+    #[serde(rename = "stream_name")]
+    pub stream: String,
+    pub name: String,
+    pub created: Time,
+    pub config: ConsumerConfig,
+    pub delivered: SequenceInfo,
+    pub ack_floor: SequenceInfo,
+    pub num_ack_pending: usize,
+    pub num_redelivered: u64,
+    pub num_waiting: usize,
+    pub num_pending: u64,
+    /// Those of `num_pending` that wait behind a message of their key.
+    #[serde(skip_serializing_if = "is_default")]
+    pub num_deferred: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub order_by: Option<Box<KeyOrder>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Cluster>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub push_bound: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub paused: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub pause_remaining: Nanos,
+    #[serde(rename = "ts")]
+    pub time: Time,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub priority_groups: Vec<PriorityGroup>,
+    /// For the monitor.
+    #[serde(skip)]
+    pub stall: Option<Stall>,
+    /// For the monitor: the message that the ack floor waits for.
+    #[serde(skip)]
+    pub first_pending: Option<u64>,
+    /// For the monitor, if the stream has `max_age`: the age of the oldest message that it needs.
+    #[serde(skip)]
+    pub backlog_age: Option<Duration>,
+}
+
+/// Why a consumer with work to do makes no progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stall {
+    Paused,
+    /// Its owner has lost a grant, which this text names.
+    Forbidden(Box<str>),
+    /// No client pulls, or subscribes to its deliveries.
+    NoClient,
+    /// `max_ack_pending` is reached, and no ack comes.
+    AckPending,
+    /// Most of its pending messages are delivered again and again.
+    Redelivering,
+    /// Its dead letters are not stored, for this reason.
+    DeadLetters(String),
+    /// Its first pending message gets no ack after so many deliveries, while others may.
+    AckFloor {
+        deliveries: u32,
+    },
+}
+
+/// The client that gets all messages for a group of clients, if there is one.
+#[derive(Clone, Debug, Serialize)]
+pub struct PriorityGroup {
+    pub group: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pinned_client_id: String,
+    #[serde(rename = "pinned_ts")]
+    pub pinned_since: Time,
+}
+
+/// The keys of a consumer that keeps each of them in order.
+#[derive(Clone, Debug, Serialize)]
+pub struct KeyOrder {
+    pub pattern: String,
+    pub blocked_keys: usize,
+    pub longest_blocked: Vec<LongestBlocked>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct LongestBlocked {
+    pub key: String,
+    /// The message in flight.
+    pub stream_seq: u64,
+    pub deliveries: u32,
+    pub since: Time,
+    pub num_deferred: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct SequenceInfo {
+    pub consumer_seq: u64,
+    pub stream_seq: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_active: Option<Time>,
+}
+
+impl ConsumerInfo {
+    /// The last sequence of the stream that it has delivered or passed over.
+    pub fn last_delivered(&self) -> u64 {
+        self.delivered.stream_seq
+    }
+
+    pub fn has_delivered(&self) -> bool {
+        self.delivered.consumer_seq > 0
+    }
+
+    /// The sequence of the stream up to which it has all acks.
+    pub fn last_acked(&self) -> u64 {
+        self.ack_floor.stream_seq
+    }
+}
+
+impl SequenceInfo {
+    pub fn new(progress: SequencePair, last_active: Option<u64>) -> SequenceInfo {
+        SequenceInfo {
+            consumer_seq: progress.consumer_sequence,
+            stream_seq: progress.stream_sequence,
+            last_active: last_active.map(Time::since_epoch),
+        }
+    }
+}
+
+/// The answer to `CONSUMER.NAMES` and `CONSUMER.LIST`.
+#[derive(Clone, Debug, Serialize)]
+pub struct ConsumerList<T> {
+    #[serde(flatten)]
+    pub page: Page,
+    pub consumers: Vec<T>,
+}
+
+impl<T> Default for ConsumerList<T> {
+    fn default() -> ConsumerList<T> {
+        ConsumerList {
+            page: Page::default(),
+            consumers: Vec::new(),
+        }
+    }
+}
+
+/// The answer to `CONSUMER.PAUSE`.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Paused {
+    pub paused: bool,
+    pub pause_until: Time,
+    #[serde(skip_serializing_if = "is_default")]
+    pub pause_remaining: Nanos,
+}
+
+/// The answer to `CONSUMER.RESET`.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Reset {
+    #[serde(flatten)]
+    pub info: Option<ConsumerInfo>,
+    /// The next message.
+    pub reset_seq: u64,
+}

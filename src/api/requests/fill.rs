@@ -1,0 +1,143 @@
+//! `STREAM.FILL`, which only Trunkline has: how a live migration writes into a stream that is not
+//! open yet. *Hot path* of a migration.
+//!
+//! The request begins a session, and ends the previous one. Its answer names a subject for chunks.
+//! Each chunk is a request, whose answer leaves when it is durable.
+//!
+//! ```text
+//! chunk:   number u64, from 0 | the next bytes of the records
+//! record:  length of the body u32 | kind u8 | body
+//! ```
+//!
+//! A record may span chunks, so a message of `max_payload` bytes fits too.
+
+use crate::consumer_config::ConsumerConfig;
+use crate::json::{Time, is_default};
+use crate::progress::BackupProgress;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use trunkline_log::{Change, LogState, NewMessage, Sequence};
+
+pub const FILL_ANSWER: &str = "io.nats.jetstream.api.v1.stream_fill_response";
+/// The bytes before the body of a record.
+const HEAD_BYTES: usize = 5;
+const CHANGE: u8 = 1;
+const REPLACEMENT: u8 = 2;
+const ORDER: u8 = 3;
+
+#[derive(Debug)]
+pub enum FillRecord<'a> {
+    /// An append, a skip or a removal.
+    Change(Change<'a>),
+    /// An append that removes the earlier messages of its subject.
+    Replacement(Sequence, NewMessage<'a>),
+    Order(Box<FillOrder>),
+}
+
+/// The records that are rare, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FillOrder {
+    /// Removes all consumers but these.
+    KeepConsumers(BTreeSet<String>),
+    /// Adds or replaces a consumer. A later message removes all consumers, as it outdates them.
+    Consumer {
+        config: Box<ConsumerConfig>,
+        created: Time,
+        progress: BackupProgress,
+    },
+    /// Says how far the source with this key has copied its origin.
+    Source { key: String, position: Sequence },
+    /// Asks which messages of a range match. It must be the last record of its chunk.
+    Find {
+        first: Sequence,
+        last: Sequence,
+        filters: Vec<String>,
+    },
+}
+
+/// The answer to the request, and to each chunk.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FillShown {
+    #[serde(skip_serializing_if = "is_default")]
+    pub deliver_subject: String,
+    pub messages: u64,
+    pub bytes: u64,
+    pub first_seq: Sequence,
+    pub last_seq: Sequence,
+    /// Of the last message, in nanoseconds since the Unix epoch.
+    pub last_time: u64,
+    /// Of a chunk: the further bytes that the account and the servers have room for.
+    pub room: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub found: Option<FoundMessages>,
+}
+
+/// The beginning of the result of a [`FillOrder::Find`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundMessages {
+    /// The first and the last sequence of each range.
+    pub ranges: Vec<(Sequence, Sequence)>,
+    /// Where the next search goes on.
+    pub next: Sequence,
+}
+
+impl FillShown {
+    pub fn of(state: &LogState) -> FillShown {
+        FillShown {
+            messages: state.messages,
+            bytes: state.bytes,
+            first_seq: state.first,
+            last_seq: state.last,
+            last_time: state.last_time,
+            ..FillShown::default()
+        }
+    }
+}
+
+impl<'a> FillRecord<'a> {
+    #[inline]
+    pub fn write(&self, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(&[0; HEAD_BYTES]);
+        out[start + 4] = match self {
+            FillRecord::Change(change) => {
+                change.write(out);
+                CHANGE
+            }
+            FillRecord::Replacement(sequence, message) => {
+                Change::Append(*sequence, *message).write(out);
+                REPLACEMENT
+            }
+            FillRecord::Order(order) => {
+                out.extend(crate::json::write(order));
+                ORDER
+            }
+        };
+        let length = u32::try_from(out.len() - start - HEAD_BYTES).unwrap_or(u32::MAX);
+        out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// The length of the first record, which need not be whole. `None` if that is not known yet.
+    #[inline]
+    pub fn length(bytes: &[u8]) -> Option<usize> {
+        Some(HEAD_BYTES + u32::from_le_bytes(*bytes.first_chunk()?) as usize)
+    }
+
+    /// Reads one whole record. `None` if it is none.
+    #[inline]
+    pub fn read(record: &'a [u8]) -> Option<FillRecord<'a>> {
+        let (&[.., kind], mut body) = record.split_first_chunk::<HEAD_BYTES>()?;
+        if kind == ORDER {
+            return serde_json::from_slice(body).ok().map(FillRecord::Order);
+        }
+        match (kind, Change::read(&mut body).filter(|_| body.is_empty())?) {
+            (CHANGE, change) => Some(FillRecord::Change(change)),
+            (REPLACEMENT, Change::Append(sequence, message)) => {
+                Some(FillRecord::Replacement(sequence, message))
+            }
+            _ => None,
+        }
+    }
+}

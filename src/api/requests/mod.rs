@@ -1,0 +1,422 @@
+//! The requests of the JetStream API: what a subject asks for, what a body says, and what answers
+//! look like. *Control path, but for direct gets.*
+//!
+//! Names, types and their order are nats-server's (`jetstream_api.go`).
+
+mod backups;
+mod consumers;
+mod fill;
+mod messages;
+mod streams;
+
+use super::config::API_LEVEL;
+use super::errors::ApiError;
+use super::json;
+use serde::Serialize;
+use trunkline_base::subject::tokens;
+
+pub use backups::{
+    BackupRequest, BackupShown, BackupState, CREATION_ANSWER, RESTORE_ANSWER, RestoreRequest,
+    RestoreShown,
+};
+pub use consumers::{
+    Action, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, LongestBlocked, PauseRequest,
+    Paused, PriorityGroup, Reset, ResetRequest, SequenceInfo, Stall, UnpinRequest,
+};
+pub use fill::{FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
+pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
+pub use streams::{
+    AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,
+    Info, InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, SourceInfo, StreamInfo,
+    StreamList, StreamState, Tier, fitting, listed_bytes,
+};
+
+/// What a request wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    AccountInfo,
+    StreamCreate,
+    StreamUpdate,
+    StreamDelete,
+    StreamNames,
+    StreamList,
+    StreamInfo,
+    StreamPurge,
+    MessageGet,
+    MessageDelete,
+    /// The message is in the body.
+    DirectGet,
+    /// The last message of the subject at the end.
+    DirectGetLast,
+    ConsumerCreate,
+    /// The old form for durable consumers.
+    DurableCreate,
+    ConsumerNames,
+    ConsumerList,
+    ConsumerInfo,
+    ConsumerDelete,
+    ConsumerPause,
+    ConsumerUnpin,
+    ConsumerReset,
+    /// A pull request.
+    ConsumerNext,
+    /// Something that only servers of a cluster do.
+    OfCluster,
+    Backup,
+    Restore,
+    /// Only Trunkline has this one.
+    Fill,
+}
+
+/// The part of the server that answers a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Handler {
+    Catalog,
+    /// The host of the stream. If there is none, the catalog says so.
+    Host,
+}
+
+/// A request as its subject describes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Call<'a> {
+    pub kind: Kind,
+    /// The type of the answer.
+    pub answer: &'static str,
+    /// Empty if the subject names none.
+    pub stream: &'a str,
+    /// Empty if the subject names none, or if more may follow.
+    pub consumer: &'a str,
+    /// What stands behind them.
+    pub rest: &'a [u8],
+}
+
+/// Makes a row of [`CALLS`]: the pattern after `$JS.API.`, what it means, and the answer's type.
+macro_rules! call {
+    ($pattern:literal, $kind:ident, $answer:literal) => {
+        (
+            $pattern,
+            Kind::$kind,
+            concat!("io.nats.jetstream.api.v1.", $answer),
+        )
+    };
+}
+
+const CALLS: &[(&str, Kind, &str)] = &[
+    call!("DIRECT.GET.*", DirectGet, ""),
+    call!("DIRECT.GET.*.>", DirectGetLast, ""),
+    call!("INFO", AccountInfo, "account_info_response"),
+    call!("STREAM.CREATE.*", StreamCreate, "stream_create_response"),
+    call!("STREAM.UPDATE.*", StreamUpdate, "stream_update_response"),
+    call!("STREAM.DELETE.*", StreamDelete, "stream_delete_response"),
+    call!("STREAM.NAMES", StreamNames, "stream_names_response"),
+    call!("STREAM.LIST", StreamList, "stream_list_response"),
+    call!("STREAM.INFO.*", StreamInfo, "stream_info_response"),
+    call!("STREAM.PURGE.*", StreamPurge, "stream_purge_response"),
+    call!("STREAM.MSG.GET.*", MessageGet, "stream_msg_get_response"),
+    call!(
+        "STREAM.MSG.DELETE.*",
+        MessageDelete,
+        "stream_msg_delete_response"
+    ),
+    call!("CONSUMER.MSG.NEXT.*.*", ConsumerNext, ""),
+    call!(
+        "CONSUMER.CREATE.*",
+        ConsumerCreate,
+        "consumer_create_response"
+    ),
+    call!(
+        "CONSUMER.CREATE.*.>",
+        ConsumerCreate,
+        "consumer_create_response"
+    ),
+    call!(
+        "CONSUMER.DURABLE.CREATE.*.*",
+        DurableCreate,
+        "consumer_create_response"
+    ),
+    call!("CONSUMER.NAMES.*", ConsumerNames, "consumer_names_response"),
+    call!("CONSUMER.LIST.*", ConsumerList, "consumer_list_response"),
+    call!("CONSUMER.INFO.*.*", ConsumerInfo, "consumer_info_response"),
+    call!(
+        "CONSUMER.DELETE.*.*",
+        ConsumerDelete,
+        "consumer_delete_response"
+    ),
+    call!(
+        "CONSUMER.PAUSE.*.*",
+        ConsumerPause,
+        "consumer_pause_response"
+    ),
+    call!(
+        "CONSUMER.UNPIN.*.*",
+        ConsumerUnpin,
+        "consumer_unpin_response"
+    ),
+    call!(
+        "CONSUMER.RESET.*.*",
+        ConsumerReset,
+        "consumer_reset_response"
+    ),
+    call!("STREAM.SNAPSHOT.*", Backup, "stream_snapshot_response"),
+    call!("STREAM.RESTORE.*", Restore, "stream_restore_response"),
+    call!("STREAM.FILL.*", Fill, "stream_fill_response"),
+    call!(
+        "STREAM.PEER.REMOVE.*",
+        OfCluster,
+        "stream_remove_peer_response"
+    ),
+    call!(
+        "STREAM.PEER.EVACUATE.*",
+        OfCluster,
+        "stream_evacuate_peer_response"
+    ),
+    call!("STREAM.ADOPT.*", OfCluster, "stream_adopt_response"),
+    call!(
+        "STREAM.CANCEL_MOVE.*",
+        OfCluster,
+        "stream_cancel_move_response"
+    ),
+    call!(
+        "CONSUMER.PEER.REMOVE.*.*",
+        OfCluster,
+        "consumer_remove_peer_response"
+    ),
+    call!(
+        "CONSUMER.PEER.EVACUATE.*.*",
+        OfCluster,
+        "consumer_evacuate_peer_response"
+    ),
+    call!(
+        "STREAM.LEADER.STEPDOWN.*",
+        OfCluster,
+        "stream_leader_stepdown_response"
+    ),
+    call!(
+        "CONSUMER.LEADER.STEPDOWN.*.*",
+        OfCluster,
+        "consumer_leader_stepdown_response"
+    ),
+];
+
+const PREFIX: &[u8] = b"$JS.API.";
+
+impl<'a> Call<'a> {
+    /// What a request's subject asks for. nats-server does not answer any other subject.
+    pub fn of(subject: &'a [u8]) -> Option<Call<'a>> {
+        let asked = subject.strip_prefix(PREFIX)?;
+        CALLS.iter().find_map(|(pattern, kind, answer)| {
+            let mut rest = asked;
+            let (mut stream, mut consumer): (&[u8], &[u8]) = (b"", b"");
+            for wanted in tokens(pattern.as_bytes()) {
+                if wanted == b">" {
+                    break;
+                }
+                let (token, after) = split_token(rest)?;
+                match wanted {
+                    b"*" if stream.is_empty() => stream = token,
+                    b"*" => consumer = token,
+                    literal if literal == token => {}
+                    _ => return None,
+                }
+                rest = after;
+            }
+            let is_open = pattern.ends_with('>');
+            (rest.is_empty() != is_open).then_some(())?;
+            Some(Call {
+                kind: *kind,
+                answer,
+                stream: std::str::from_utf8(stream).ok()?,
+                consumer: std::str::from_utf8(consumer).ok()?,
+                rest,
+            })
+        })
+    }
+
+    /// The subjects of all requests, behind `$JS.API.`.
+    pub fn patterns() -> impl Iterator<Item = &'static str> {
+        CALLS.iter().map(|(pattern, ..)| *pattern)
+    }
+
+    /// Whether the stream or consumer itself subscribes to the request in nats-server. Without it,
+    /// the request has no responder.
+    pub fn is_of_asset(&self) -> bool {
+        matches!(
+            self.kind,
+            Kind::DirectGet | Kind::DirectGetLast | Kind::ConsumerNext
+        )
+    }
+
+    /// Whether the request counts, and is reported to those who listen.
+    pub fn is_counted(&self) -> bool {
+        !self.is_of_asset() && !matches!(self.kind, Kind::MessageGet | Kind::ConsumerReset)
+    }
+
+    /// Whether it asks the leader of a stream or consumer to step down.
+    pub fn is_stepdown(&self) -> bool {
+        self.answer.ends_with("leader_stepdown_response")
+    }
+
+    /// Whether it asks a cluster to take a stream that it has left out. Only Trunkline has that.
+    pub fn is_adoption(&self) -> bool {
+        self.answer.ends_with("stream_adopt_response")
+    }
+
+    pub fn handler(&self) -> Handler {
+        match self.kind {
+            Kind::AccountInfo
+            | Kind::StreamCreate
+            | Kind::StreamUpdate
+            | Kind::StreamDelete
+            | Kind::StreamNames
+            | Kind::StreamList
+            | Kind::OfCluster
+            | Kind::Restore => Handler::Catalog,
+            _ => Handler::Host,
+        }
+    }
+}
+
+/// Whether a subject may be that of a request which [`AUDIT_SUBJECT`] reports.
+///
+/// [`AUDIT_SUBJECT`]: super::advisory::AUDIT_SUBJECT
+pub fn may_be_audited(subject: &[u8]) -> bool {
+    let asked = subject.strip_prefix(b"$JS.").and_then(|rest| {
+        let with_domain = || split_token(rest)?.1.strip_prefix(b"API.");
+        rest.strip_prefix(b"API.").or_else(with_domain)
+    });
+    asked.is_some_and(|asked| {
+        !asked.starts_with(b"CONSUMER.MSG.NEXT.") && !asked.starts_with(b"DIRECT.GET.")
+    })
+}
+
+/// An answer of the type `kind`: an error if there is one, and the fields of `T`. Of those, an
+/// answer with an error has the zero values that nats-server does not leave out.
+pub fn answer<T: Serialize + Default>(kind: &'static str, result: Result<T, ApiError>) -> Vec<u8> {
+    match result {
+        Ok(content) => write(kind, None, content),
+        Err(error) => write(kind, Some(error), T::default()),
+    }
+}
+
+/// The same, for errors with other values.
+pub fn write<T: Serialize>(kind: &'static str, error: Option<ApiError>, content: T) -> Vec<u8> {
+    json::write(&Answer {
+        kind,
+        error,
+        content,
+    })
+}
+
+/// The first token, and what follows its dot.
+fn split_token(subject: &[u8]) -> Option<(&[u8], &[u8])> {
+    if subject.is_empty() {
+        return None;
+    }
+    let end = memchr::memchr(b'.', subject).unwrap_or(subject.len());
+    let rest = subject.get(end + 1..).unwrap_or_default();
+    (end > 0).then_some((&subject[..end], rest))
+}
+
+#[derive(Serialize)]
+struct Answer<T> {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<ApiError>,
+    #[serde(flatten)]
+    content: T,
+}
+
+/// The content of answers that say only that something was done.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Success {
+    #[serde(skip_serializing_if = "json::is_default")]
+    pub success: bool,
+}
+
+impl Success {
+    pub const DONE: Success = Success { success: true };
+}
+
+/// The level of the API that the creation of a further MQTT session store asks for. It is no
+/// number, so earlier releases refuse it.
+pub const SPREAD_SESSIONS_LEVEL: &str = "mqtt-stores";
+
+/// Whether the headers of a request ask for a higher level of the API than this server has.
+pub fn needs_higher_level(headers: &[u8]) -> bool {
+    const NAME: &[u8] = b"Nats-Required-Api-Level";
+    let mut all = trunkline_protocols::protocol::headers::iter(headers);
+    let required = all.find(|(name, _)| *name == NAME).map(|(_, value)| value);
+    required.is_some_and(|value| {
+        let text = std::str::from_utf8(value).unwrap_or_default();
+        !value.is_empty()
+            && text != SPREAD_SESSIONS_LEVEL
+            && !text
+                .parse()
+                .is_ok_and(|level: i64| level <= API_LEVEL.into())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subjects_say_what_is_asked() {
+        let of = |subject: &'static str| {
+            let call = Call::of(subject.as_bytes())?;
+            Some((call.kind, call.stream, std::str::from_utf8(call.rest).ok()?))
+        };
+        for (subject, expected) in [
+            ("$JS.API.INFO", (Kind::AccountInfo, "", "")),
+            ("$JS.API.STREAM.INFO.S", (Kind::StreamInfo, "S", "")),
+            ("$JS.API.STREAM.MSG.GET.S", (Kind::MessageGet, "S", "")),
+            ("$JS.API.DIRECT.GET.S", (Kind::DirectGet, "S", "")),
+            (
+                "$JS.API.DIRECT.GET.S.a.b",
+                (Kind::DirectGetLast, "S", "a.b"),
+            ),
+            (
+                "$JS.API.CONSUMER.LEADER.STEPDOWN.S.c",
+                (Kind::OfCluster, "S", ""),
+            ),
+        ] {
+            assert_eq!(of(subject), Some(expected), "{subject}");
+        }
+        for unknown in [
+            "$JS.API",
+            "$JS.API.",
+            "$JS.API.NOTHING",
+            "$JS.API.INFO.x",
+            "$JS.API.STREAM.INFO",
+            "$JS.API.STREAM.INFO.",
+            "$JS.API.STREAM.INFO.S.x",
+            "$JS.API.STREAM..S",
+            "$JS.ACK.S",
+        ] {
+            assert_eq!(of(unknown), None, "{unknown}");
+        }
+    }
+
+    #[test]
+    fn requests_about_messages_are_not_audited() {
+        for (subject, may_be) in [
+            ("$JS.API.INFO", true),
+            ("$JS.hub.API.STREAM.INFO.S", true),
+            ("$JS.API.DIRECT.GET.S", false),
+            ("$JS.hub.API.CONSUMER.MSG.NEXT.S.c", false),
+            ("$JS.ACK.S.c.1.1.1.1.0", false),
+            ("$JS.API", false),
+        ] {
+            assert_eq!(may_be_audited(subject.as_bytes()), may_be, "{subject}");
+        }
+    }
+
+    #[test]
+    fn a_request_can_ask_for_a_level() {
+        for (level, is_higher) in [("", false), ("0", false), ("99", true), ("x", true)] {
+            let headers = format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n\r\n");
+            assert_eq!(needs_higher_level(headers.as_bytes()), is_higher, "{level}");
+        }
+    }
+}

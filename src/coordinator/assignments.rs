@@ -1,0 +1,299 @@
+//! Makes the hosts of this server run what the catalog places here. *Control path.*
+//!
+//! [`LocalAssignments`] has what the hosts were told, and the streams that are due for a look. A
+//! [`Reconciler`] compares these with the catalog, once that has been current.
+//!
+//! Invariants
+//! - Files go only if the catalog names their stream and this server, and says so.
+//! - A stream that a host has is neither among the found ones nor waits for its account.
+//! - A stream has a host until that has removed its files. Only a move gives it another one.
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::definitions;
+use super::found::FoundStreams;
+use super::hosts::Hosts;
+use super::outbox::HostId;
+use super::removals::Removals;
+use super::setup::Network;
+use super::usage::Usage;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::messages::{Base64Bytes, HostCommand, StatusUpdate};
+use trunkline_jetstream::cluster::{Assignment, BEAT_EVERY, Phase};
+
+#[derive(Debug, Default)]
+pub(super) struct LocalAssignments {
+    pub(super) found: FoundStreams,
+    /// The streams that hosts have, by their numbers.
+    hosted: BTreeMap<u64, Hosted>,
+    /// Streams whose accounts are not available here.
+    unplaced: BTreeSet<u64>,
+    /// Streams to look at again: now, and with the next beat.
+    due: BTreeSet<u64>,
+    pending: BTreeSet<u64>,
+    pending_at: Option<Now>,
+    /// For the catalog's leader.
+    updates: Vec<StatusUpdate>,
+}
+
+#[derive(Debug)]
+struct Hosted {
+    host: HostId,
+    /// The host was last given this assignment.
+    assignment: Arc<Assignment>,
+    is_being_removed: bool,
+    /// Its removal sets its files aside.
+    is_kept: bool,
+}
+
+/// Brings the local assignments in line with the catalog.
+pub(super) struct Reconciler<'a> {
+    pub(super) local: &'a mut LocalAssignments,
+    pub(super) catalog: &'a mut Catalog,
+    pub(super) hosts: &'a mut Hosts,
+    pub(super) removals: &'a mut Removals,
+    pub(super) usage: &'a mut Usage,
+    pub(super) context: &'a mut Context,
+}
+
+/// Streams that one slice looks at.
+const STREAMS_A_SLICE: usize = 128;
+/// Changes that one slice tells the hosts.
+const CHANGES_A_SLICE: usize = 1024;
+
+impl LocalAssignments {
+    pub(super) fn new(found: FoundStreams) -> LocalAssignments {
+        LocalAssignments {
+            found,
+            ..LocalAssignments::default()
+        }
+    }
+
+    pub(super) fn retry_accounts(&mut self) {
+        self.due.append(&mut self.unplaced);
+    }
+
+    /// The catalog may have declined a stream, or taken that back.
+    pub(super) fn review_left_out(&mut self) {
+        self.due.extend(self.found.left_out());
+    }
+
+    /// The catalog has become current, so it decides about every stream that is here.
+    pub(super) fn review_all(&mut self) {
+        self.due
+            .extend(self.found.numbers().chain(self.hosted.keys().copied()));
+    }
+
+    fn review_later(&mut self, number: u64, now: Now) {
+        self.pending.insert(number);
+        self.pending_at.get_or_insert_with(|| now.after(BEAT_EVERY));
+    }
+
+    /// A host or the coordinator has removed files of a stream.
+    pub(super) fn review(&mut self, number: u64) {
+        self.due.insert(number);
+    }
+
+    /// A host is ready to set the files of a stream aside.
+    pub(super) fn handle_kept(&mut self, number: u64) {
+        if let Some(hosted) = self.hosted.get_mut(&number) {
+            hosted.is_kept = true;
+            self.review(number);
+        }
+    }
+
+    /// A host has no files of a stream any more.
+    pub(super) fn handle_removal(&mut self, number: u64, hosts: &mut Hosts) {
+        if let Some(hosted) = self.hosted.remove(&number) {
+            hosts.remove_stream(hosted.host);
+        }
+        self.review(number);
+    }
+
+    /// The host that has a stream, and the name of its account.
+    pub(super) fn place_of(&self, number: u64) -> Option<(HostId, &str)> {
+        let hosted = self.hosted.get(&number)?;
+        Some((hosted.host, &hosted.assignment.account))
+    }
+
+    /// A stream has moved to `host`.
+    pub(super) fn handle_arrival(&mut self, number: u64, host: HostId, hosts: &mut Hosts) {
+        let hosted = self.hosted.get_mut(&number);
+        let hosted = hosted.expect("no stream is removed while it moves");
+        hosts.count_stream(host);
+        hosts.remove_stream(std::mem::replace(&mut hosted.host, host));
+    }
+
+    pub(super) fn push_update(&mut self, update: StatusUpdate) {
+        self.updates.push(update);
+    }
+
+    pub(super) fn take_updates(&mut self) -> Vec<StatusUpdate> {
+        std::mem::take(&mut self.updates)
+    }
+
+    pub(super) fn has_streams_of_cluster(&self) -> bool {
+        !self.hosted.is_empty() || self.found.has_streams_of_cluster()
+    }
+
+    /// The streams that should run here, and do not yet. Each with its account.
+    pub(super) fn unplaced(&self, catalog: Option<&Catalog>, me: Peer) -> Vec<(String, String)> {
+        let numbers = self.unplaced.iter().chain(&self.due);
+        let streams = numbers.filter_map(|number| catalog?.streams.get(number));
+        let streams =
+            streams.filter(|it| it.is_active_on(me) && !self.hosted.contains_key(&it.number));
+        let offered = self
+            .found
+            .undecided()
+            .filter(|it| !self.unplaced.contains(&it.number));
+        streams
+            .map(|it| (it.account.clone(), it.name().to_owned()))
+            .chain(offered.map(|it| (it.account.clone(), it.stream.clone())))
+            .take(1024)
+            .collect()
+    }
+}
+
+impl Reconciler<'_> {
+    /// Does one slice of the work.
+    pub(super) fn run(&mut self, network: &mut dyn Network) {
+        let (now, me) = (self.context.time.now, self.context.known_peers.me);
+        let changed = std::mem::take(&mut self.catalog.changed);
+        self.usage.handle_catalog_changes(&changed, self.catalog);
+        if self.local.pending_at.take_if(|at| *at <= now).is_some() {
+            self.local.due.append(&mut self.local.pending);
+        }
+        // The name of a deleted stream is free before a new one takes it.
+        let is_gone = |number: &u64| {
+            !self
+                .catalog
+                .streams
+                .get(number)
+                .is_some_and(|it| it.is_active_on(me))
+        };
+        let (gone, others): (Vec<u64>, Vec<u64>) = changed.into_iter().partition(is_gone);
+        self.local.due.extend(others);
+        for number in gone {
+            self.reconcile(number, network);
+        }
+        for _ in 0..STREAMS_A_SLICE {
+            let Some(number) = self.local.due.pop_first() else {
+                break;
+            };
+            self.reconcile(number, network);
+        }
+        self.context.has_work |= !self.local.due.is_empty();
+        self.send_changed_definitions();
+    }
+
+    /// Does what the catalog says about one stream.
+    fn reconcile(&mut self, number: u64, network: &mut dyn Network) {
+        let (local, context) = (&mut *self.local, &mut *self.context);
+        let (me, now) = (context.known_peers.me, context.time.now);
+        let (stream, hosted) = (
+            self.catalog.streams.get(&number).cloned(),
+            local.hosted.get_mut(&number),
+        );
+        let was_unplaced = local.unplaced.remove(&number);
+        debug_assert!(hosted.is_none() || !was_unplaced && !local.found.contains(number));
+        let Some(stream) = stream.filter(|stream| stream.holders.contains(&me)) else {
+            // The catalog has gone on without this server, which stays out of the stream's way.
+            if let Some(hosted) = hosted.filter(|it| !it.is_being_removed) {
+                context
+                    .outbox
+                    .send_to_host(hosted.host, HostCommand::Abandon(number));
+                local.found.mark_abandoned(&hosted.assignment);
+            }
+            if let Some(update) = local.found.offer(number, self.catalog, context) {
+                local.updates.push(update);
+                local.review_later(number, now);
+            }
+            return;
+        };
+        local.found.mark_placed(number);
+        if self.removals.is_removing(number)
+            || hosted.as_ref().is_some_and(|it| it.is_being_removed)
+        {
+            return;
+        }
+        // A host first gives the files all entries of their Raft log.
+        let must_be_kept = stream.has_bypassed(me)
+            && (hosted.as_ref()).map_or_else(|| local.found.contains(number), |it| !it.is_kept);
+        if stream.is_active_on(me) || must_be_kept {
+            return self.assign(stream, network);
+        }
+        if let Some(hosted) = hosted {
+            hosted.is_being_removed = true;
+            let command = HostCommand::Remove(number, stream.phase == Phase::Deleted);
+            context.outbox.send_to_host(hosted.host, command);
+        } else if let Some(found) = local.found.claim(number) {
+            self.removals.remove_found(found);
+        } else {
+            local.updates.push(StatusUpdate::Gone(number));
+            local.review_later(number, now);
+        }
+    }
+
+    fn assign(&mut self, stream: Arc<Assignment>, network: &mut dyn Network) {
+        let number = stream.number;
+        let host = match self.local.hosted.get(&number) {
+            Some(hosted) => {
+                assert!(!hosted.is_being_removed, "a removal is never taken back");
+                hosted.host
+            }
+            None => {
+                let Some(account) = network.account(&stream.account) else {
+                    self.local.unplaced.insert(number);
+                    return;
+                };
+                let host = self.hosts.add_stream(account, &stream, self.context);
+                self.context.learn_account(&stream.account, account);
+                self.usage.watch(host, &stream.account);
+                host
+            }
+        };
+        let hosted = Hosted {
+            host,
+            assignment: Arc::clone(&stream),
+            is_being_removed: false,
+            is_kept: false,
+        };
+        self.local.hosted.insert(number, hosted);
+        let capacity = self.hosts.capacity(host.0);
+        let found = self.local.found.claim(number).map(Box::new);
+        self.hosts.register(host, self.context);
+        self.send_all_definitions(host, number);
+        let mirrors = self.catalog.mirrors_of(&stream);
+        self.context
+            .outbox
+            .send_to_host(host, HostCommand::Assign(stream, capacity, found, mirrors));
+    }
+
+    /// Gives a host all definitions of a stream.
+    fn send_all_definitions(&mut self, host: HostId, number: u64) {
+        let all = definitions::of_stream(&self.catalog.log, number);
+        let all = all.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
+        self.context
+            .outbox
+            .send_to_host(host, HostCommand::Definitions(number, all.collect()));
+    }
+
+    /// Tells the hosts here some of the definitions that have changed.
+    fn send_changed_definitions(&mut self) {
+        for _ in 0..CHANGES_A_SLICE {
+            let Some((number, name)) = self.catalog.definitions.changed.pop_first() else {
+                return;
+            };
+            if let Some(hosted) = self.local.hosted.get(&number) {
+                let new = definitions::get(&self.catalog.log, number, &name);
+                let command =
+                    HostCommand::Definition(number, name, new.map(|it| Base64Bytes(it.to_vec())));
+                self.context.outbox.send_to_host(hosted.host, command);
+            }
+        }
+        self.context.has_work = true;
+    }
+}

@@ -1,0 +1,114 @@
+//! Spreads the leaders of streams over the servers. *Control path.*
+//!
+//! A server that has just come up gets the lead of some streams from those that lead more, unless
+//! an operator has lately chosen their leaders.
+//!
+//! Invariant: a lead goes only to the server that the stream's placement has put first.
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::detector::FailureDetector;
+use super::usage::Usage;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::messages::HostCommand;
+
+#[derive(Debug, Default)]
+pub(super) struct LeadBalancer {
+    /// When operators have made leaders step down, and the streams here of which no beat has told.
+    stepdowns: BTreeMap<u64, Now>,
+    untold_stepdowns: Vec<u64>,
+    /// Leads that have begun since the last spreading. The news of a stepdown may follow them.
+    new_leads: BTreeSet<u64>,
+    /// When leads are handed over.
+    spread_at: Option<Now>,
+}
+
+/// How long a server has been up when it gets leads.
+const SPREAD_WHILE: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(120);
+const SPREAD_EVERY: Duration = Duration::from_secs(1);
+const SPREAD_AT_ONCE: usize = 128;
+
+impl LeadBalancer {
+    pub(super) fn handle_new_lead(&mut self, number: u64) {
+        self.new_leads.insert(number);
+    }
+
+    /// An operator has asked a host here to step down.
+    pub(super) fn handle_own_stepdown(
+        &mut self,
+        number: u64,
+        catalog: Option<&Catalog>,
+        context: &mut Context,
+    ) {
+        self.handle_stepdown(number, catalog, context.time.now);
+        self.untold_stepdowns.push(number);
+        context.beat_timer.send_soon();
+    }
+
+    /// An operator has asked the leader of a stream to step down, on any server.
+    pub(super) fn handle_stepdown(&mut self, number: u64, catalog: Option<&Catalog>, now: Now) {
+        if catalog.is_some_and(|it| it.streams.contains_key(&number)) {
+            self.stepdowns.insert(number, now);
+        }
+    }
+
+    /// The stepdowns for the next beat.
+    pub(super) fn take_untold_stepdowns(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.untold_stepdowns)
+    }
+
+    pub(super) fn run(
+        &mut self,
+        catalog: Option<&Catalog>,
+        usage: &Usage,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) {
+        let now = context.time.now;
+        if self.spread_at.is_none_or(|at| at <= now) {
+            self.spread_at = Some(now.after(SPREAD_EVERY));
+            self.stepdowns
+                .retain(|_, at| now.since(*at) < SPREAD_WHILE.end);
+            if let Some(catalog) = catalog {
+                self.spread(catalog, usage, detector, context);
+            }
+            self.new_leads.clear();
+        }
+    }
+
+    fn spread(
+        &self,
+        catalog: &Catalog,
+        usage: &Usage,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) {
+        let (now, own) = (context.time.now, usage.replicated_leads());
+        let fresh = detector.all().filter(|(peer, beat, up_since)| {
+            let is_fresh = up_since.is_some_and(|since| SPREAD_WHILE.contains(&now.since(since)));
+            let is_able =
+                context.known_peers.can_lead(*peer) && !context.known_peers.is_slow(*peer, now);
+            is_fresh && is_able && beat.leads + 1 < own
+        });
+        let Some((leads, to)) = fresh.map(|(peer, beat, _)| (beat.leads, peer)).min() else {
+            return;
+        };
+        // It gives back only what was placed to be led there, and other servers do the same.
+        let suits = |number: &u64| {
+            let is_chosen = self.stepdowns.contains_key(number) || self.new_leads.contains(number);
+            let stream = catalog.streams.get(number).filter(|_| !is_chosen);
+            stream.is_some_and(|it| {
+                it.wanted.first() == Some(&to) && it.voters.contains(&to) && it.is_settled()
+            })
+        };
+        let chosen = usage.led().filter(|(number, _)| suits(number));
+        for (number, host) in chosen.take(((own - leads) / 2).min(SPREAD_AT_ONCE)) {
+            context
+                .outbox
+                .send_to_host(host, HostCommand::HandOver(number, to));
+        }
+    }
+}

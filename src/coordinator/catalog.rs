@@ -1,0 +1,322 @@
+//! The committed states of a cluster's catalog, and what is derived from them. *Control path.*
+//!
+//! | name of the state | what it is |
+//! |---|---|
+//! | `s` and a number in hexadecimal | the [`Assignment`] of a stream, as JSON |
+//! | `n` and the number of a peer | a [`ServerRecord`], as JSON |
+//! | `c`, the number of a stream, a dot and a name | the definition of a consumer |
+
+use crate::definitions::Definitions;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_api::errors::ApiError;
+use trunkline_api::patterns::Comparison;
+use trunkline_configuration::config::mqtt::further_store_of;
+use trunkline_consensus::Peer;
+use trunkline_consensus::replica::StateMachine;
+use trunkline_jetstream::catalog::{Claims, reservation};
+use trunkline_jetstream::cluster::{Assignment, Phase, messages, storage_index};
+use trunkline_log::{Change, Forgotten, Log};
+
+#[derive(Debug)]
+pub(super) struct Catalog {
+    pub(super) log: Log,
+    pub(super) streams: BTreeMap<u64, Arc<Assignment>>,
+    pub(super) servers: BTreeMap<Peer, ServerRecord>,
+    /// Without deleted streams.
+    pub(super) accounts: BTreeMap<String, Account>,
+    pub(super) loads: BTreeMap<Peer, Load>,
+    /// The streams that wait for a founder.
+    pub(super) unfounded: BTreeSet<u64>,
+    /// The streams that have changed, until the coordinator has looked at them.
+    pub(super) changed: BTreeSet<u64>,
+    pub(super) have_servers_changed: bool,
+    pub(super) definitions: Definitions,
+    /// The streams of MQTT session stores behind the first of their accounts.
+    pub(super) further_session_stores: usize,
+    /// States that this version cannot read.
+    pub(super) unreadable: BTreeSet<Box<[u8]>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Account {
+    pub(super) names: BTreeMap<String, u64>,
+    /// During an update, a stream has its old subjects too.
+    pub(super) claims: Claims,
+    /// The names of mirrors, by that of their origin.
+    mirrors: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// A server that has joined the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ServerRecord {
+    pub(super) name: String,
+    /// Empty in the record of an earlier version.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) cluster_name: String,
+    /// An operator has removed or evacuated it, during this start of it.
+    pub(super) dismissed: Option<u64>,
+    pub(super) is_removed: bool,
+    /// Streams of its time alone whose names or subjects were taken when it joined.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) declined: Vec<u64>,
+}
+
+/// What is placed on a server.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    pub(super) streams: u64,
+    pub(super) replicated: u64,
+    /// The streams that it was meant to lead first.
+    pub(super) first: u64,
+    /// In memory, and in files.
+    pub(super) reserved: [u64; 2],
+}
+
+/// Changes of the catalog that are committed together.
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    pub(super) streams: BTreeMap<u64, Assignment>,
+    pub(super) servers: BTreeMap<Peer, ServerRecord>,
+    /// By the name of the state. `None` removes it.
+    pub(super) definitions: BTreeMap<String, Option<Vec<u8>>>,
+}
+
+impl Draft {
+    pub(super) fn is_empty(&self) -> bool {
+        self.streams.is_empty() && self.servers.is_empty() && self.definitions.is_empty()
+    }
+
+    pub(super) fn put(&mut self, stream: Assignment) {
+        let is_within = |some: &[Peer], all: &[Peer]| some.iter().all(|it| all.contains(it));
+        debug_assert!(is_within(&stream.wanted, &stream.active));
+        // The holders of a deleted stream leave one by one.
+        debug_assert!(stream.phase == Phase::Deleted || is_within(&stream.active, &stream.holders));
+        self.streams.insert(stream.number, stream);
+    }
+
+    pub(super) fn to_changes(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for (peer, record) in &self.servers {
+            Change::PutState(
+                format!("n{:x}", peer.0).as_bytes(),
+                &messages::write(record),
+            )
+            .write(&mut out);
+        }
+        for (number, stream) in &self.streams {
+            let name = format!("s{number:x}");
+            match stream.phase == Phase::Deleted && stream.holders.is_empty() {
+                true => Change::RemoveState(name.as_bytes()).write(&mut out),
+                false => {
+                    Change::PutState(name.as_bytes(), &messages::write(stream)).write(&mut out)
+                }
+            }
+        }
+        for (name, value) in &self.definitions {
+            match value {
+                Some(value) => Change::PutState(name.as_bytes(), value).write(&mut out),
+                None => Change::RemoveState(name.as_bytes()).write(&mut out),
+            }
+        }
+        out
+    }
+}
+
+/// The server whose record is the state of this name.
+pub(super) fn server_named(state: &[u8]) -> Option<Peer> {
+    let number = std::str::from_utf8(state.strip_prefix(b"n")?).ok()?;
+    u64::from_str_radix(number, 16).ok().map(Peer)
+}
+
+impl StateMachine for Catalog {
+    fn log(&mut self) -> &mut Log {
+        &mut self.log
+    }
+
+    fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+        let (name, value) = match *change {
+            // The streams that the catalog has lost are reported as left out.
+            Change::PutState(trunkline_log::LOSS_STATE, _) => return Forgotten::All,
+            Change::PutState(name, value) => (name, Some(value)),
+            Change::RemoveState(name) => (name, None),
+            _ => return Forgotten::All,
+        };
+        self.set(name, value);
+        let forgotten = self.log.apply(change);
+        self.definitions.follow(&self.log, name);
+        forgotten
+    }
+}
+
+impl Catalog {
+    pub(super) fn new(log: Log) -> Catalog {
+        let states = log.states().clone();
+        let mut catalog = Catalog {
+            log,
+            streams: BTreeMap::new(),
+            servers: BTreeMap::new(),
+            accounts: BTreeMap::new(),
+            loads: BTreeMap::new(),
+            unfounded: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            have_servers_changed: false,
+            definitions: Definitions::default(),
+            further_session_stores: 0,
+            unreadable: BTreeSet::new(),
+        };
+        for (name, state) in &states {
+            catalog.set(name, Some(&state.value));
+            catalog.definitions.follow(&catalog.log, name);
+        }
+        // A host gets all definitions with its assignment.
+        catalog.definitions.changed.clear();
+        catalog
+    }
+
+    /// Checks that no stream of an account has one of these subjects, but the one that has `own`.
+    pub(super) fn are_free(
+        &mut self,
+        account: &str,
+        subjects: &[String],
+        own: &[String],
+        comparison: Comparison<'_>,
+    ) -> Result<(), ApiError> {
+        let Some(account) = self.accounts.get_mut(account) else {
+            return Ok(());
+        };
+        account.claims.remove(own);
+        let result = account.claims.add(subjects, comparison);
+        if result.is_ok() {
+            account.claims.remove(subjects);
+        }
+        account.claims.put_back(own);
+        result
+    }
+
+    /// The stream of this name, unless it is deleted.
+    pub(super) fn named(&self, account: &str, name: &str) -> Option<&Arc<Assignment>> {
+        self.streams
+            .get(self.accounts.get(account)?.names.get(name)?)
+    }
+
+    /// The mirrors of a stream, as many as an answer shows.
+    pub(super) fn mirrors_of(&self, stream: &Assignment) -> Vec<Arc<Assignment>> {
+        const SHOWN_MAX: usize = 256;
+        let account = self.accounts.get(&stream.account);
+        let mirrors = account.and_then(|account| account.mirrors.get(stream.name()));
+        let names = mirrors.into_iter().flatten();
+        let mirrors = names.filter_map(|name| self.named(&stream.account, name));
+        mirrors.take(SHOWN_MAX).cloned().collect()
+    }
+
+    /// The streams of an account, by name.
+    pub(super) fn of_account(
+        &self,
+        account: &str,
+    ) -> impl Iterator<Item = &Arc<Assignment>> + Clone {
+        let numbers = self
+            .accounts
+            .get(account)
+            .into_iter()
+            .flat_map(|own| own.names.values());
+        numbers.filter_map(|number| self.streams.get(number))
+    }
+
+    fn set(&mut self, name: &[u8], value: Option<&[u8]>) {
+        let number = std::str::from_utf8(name.get(1..).unwrap_or_default()).ok();
+        let Some(number) = number.and_then(|text| u64::from_str_radix(text, 16).ok()) else {
+            return;
+        };
+        self.unreadable.remove(name);
+        let is_read = match name[0] {
+            b's' => match value.map(messages::read::<Assignment>) {
+                Some(None) => false,
+                new => {
+                    self.set_stream(number, new.flatten().filter(|new| new.number == number));
+                    true
+                }
+            },
+            b'n' => value.and_then(messages::read).is_some_and(|record| {
+                self.servers.insert(Peer(number), record);
+                self.have_servers_changed = true;
+                true
+            }),
+            _ => true,
+        };
+        if !is_read {
+            self.unreadable.insert(name.into());
+        }
+    }
+
+    fn set_stream(&mut self, number: u64, new: Option<Assignment>) {
+        if let Some(old) = self.streams.remove(&number) {
+            self.count(&old, false);
+        }
+        if let Some(new) = new {
+            self.count(&new, true);
+            self.streams.insert(number, Arc::new(new));
+        }
+        self.changed.insert(number);
+    }
+
+    /// Adds a stream to what is derived, or takes it out.
+    fn count(&mut self, stream: &Assignment, is_added: bool) {
+        if stream.phase == Phase::Deleted {
+            return;
+        }
+        match further_store_of(stream.name()) {
+            Some(_) if is_added => self.further_session_stores += 1,
+            Some(_) => self.further_session_stores -= 1,
+            None => {}
+        }
+        let account = self.accounts.entry(stream.account.clone()).or_default();
+        if let Some(origin) = stream
+            .config
+            .mirror
+            .as_ref()
+            .filter(|it| it.external.is_none())
+        {
+            let mirrors = account.mirrors.entry(origin.name.clone()).or_default();
+            match is_added {
+                true => mirrors.insert(stream.name().to_owned()),
+                false => mirrors.remove(stream.name()),
+            };
+            if mirrors.is_empty() {
+                account.mirrors.remove(&origin.name);
+            }
+            self.changed.extend(account.names.get(&origin.name));
+        }
+        let subjects = stream.subjects();
+        if is_added {
+            account
+                .names
+                .insert(stream.name().to_owned(), stream.number);
+            account.claims.put_back(&subjects);
+            self.unfounded.extend(stream.founder.map(|_| stream.number));
+        } else {
+            // A copy may bring a new stream before the deletion of an old one of its name.
+            if account.names.get(stream.name()) == Some(&stream.number) {
+                account.names.remove(stream.name());
+            }
+            account.claims.remove(&subjects);
+            self.unfounded.remove(&stream.number);
+        }
+        let change = |sum: &mut u64, by: u64| match is_added {
+            true => *sum = sum.saturating_add(by),
+            false => *sum = sum.saturating_sub(by),
+        };
+        for (place, peer) in stream.wanted.iter().enumerate() {
+            let load = self.loads.entry(*peer).or_default();
+            change(&mut load.streams, 1);
+            change(&mut load.replicated, u64::from(stream.replicas() > 1));
+            change(&mut load.first, u64::from(place == 0));
+            change(
+                &mut load.reserved[storage_index(stream.config.storage)],
+                reservation(&stream.config),
+            );
+        }
+    }
+}

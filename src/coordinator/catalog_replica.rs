@@ -1,0 +1,256 @@
+//! This server's replica of the catalog: the committed states, and its member of their Raft group.
+//! *Control path.*
+//!
+//! The catalog is stored like a stream with the number [`StreamId::CATALOG`], and its member is in
+//! the write-ahead log of the first shard.
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::removals::Removals;
+use std::sync::Arc;
+use trunkline_api::json::Time;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Members, MembershipChange, Peer, Peers, RaftLog};
+use trunkline_jetstream::api;
+use trunkline_jetstream::cluster::replica_report::ReplicaView;
+use trunkline_jetstream::cluster::report::{CatalogReport, ServerReport, StrandedReport};
+use trunkline_jetstream::cluster::subjects;
+use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Applied, Log, StreamDirectory};
+
+/// Subjects of a stream without a running server that the monitor gets.
+const SUBJECTS_REPORTED: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct CatalogReplica {
+    pub(super) catalog: Catalog,
+    pub(super) replica: Replica,
+}
+
+/// The number of the catalog's directory.
+pub(super) const CATALOG: u64 = StreamId::CATALOG.0;
+/// The name under which the API and the monitor show the catalog's group.
+const GROUP_NAME: &str = "_meta_";
+const SEGMENT_BYTES: usize = 4 << 20;
+
+impl CatalogReplica {
+    pub(super) fn directory() -> Arc<StreamDirectory> {
+        let (account, stream) = (RAFT_ACCOUNT.to_owned(), CATALOG_NAME.to_owned());
+        Arc::new(StreamDirectory {
+            account,
+            stream,
+            number: CATALOG,
+        })
+    }
+
+    pub(super) fn new(mut log: Log, group: Group, seed: u64) -> CatalogReplica {
+        log.set_segment_bytes_max(SEGMENT_BYTES);
+        let replica = Replica::new(group, seed);
+        CatalogReplica {
+            catalog: Catalog::new(log),
+            replica,
+        }
+    }
+
+    /// Begins a replica without entries: as one of these founders, or without any as a joiner.
+    pub(super) fn empty(
+        identity: Identity,
+        founders: Members,
+        context: &mut Context,
+    ) -> CatalogReplica {
+        let rng = &mut context.rng;
+        let mut log = Log::in_files(CatalogReplica::directory(), 1, rng.next_u64());
+        let applied = Applied {
+            group: identity.group,
+            index: u64::from(!founders.0.is_empty()),
+            erased_at: 0,
+        };
+        log.replicate(applied, None);
+        let group = Group::new(
+            identity,
+            context.known_peers.me,
+            founders,
+            Some(RaftLog::new(CATALOG)),
+            rng.next_u64(),
+        );
+        CatalogReplica::new(log, group, rng.next_u64())
+    }
+
+    pub(super) fn remove_files(mut self, removals: &mut Removals) {
+        if self.group().has_forked() {
+            self.catalog.log.keep_files();
+        }
+        if let Some(raft_log) = self.replica.group.raft_log.take() {
+            removals.remove_raft_log(CATALOG, raft_log);
+        }
+        removals.remove_log(self.catalog.log, LogId::Stream(StreamId::CATALOG), 0);
+    }
+
+    pub(super) fn group(&self) -> &Group {
+        &self.replica.group
+    }
+
+    /// The number of its group, and the term and the index of its last entry.
+    pub(super) fn position(&self) -> (u64, u64, u64) {
+        let (index, term) = self.replica.group.last();
+        (self.replica.group.identity().group, term, index)
+    }
+
+    /// Whether a majority of the configured servers has had an entry of the catalog.
+    pub(super) fn is_established(&self) -> bool {
+        !self.catalog.servers.is_empty()
+    }
+
+    pub(super) fn is_ready_to_lead(&self) -> bool {
+        self.replica.is_ready_to_lead(&self.catalog.log)
+    }
+
+    /// The servers that belong into the catalog's group. One that is removed stays while it is up
+    /// and has streams, so that it hears where they go.
+    fn wanted_servers(&self, known_peers: &Peers) -> Vec<Peer> {
+        let catalog = &self.catalog;
+        let holds = |peer: Peer| {
+            catalog
+                .streams
+                .values()
+                .any(|it| it.holders.contains(&peer))
+        };
+        let records = catalog.servers.iter();
+        let wanted = records
+            .filter(|(peer, it)| !it.is_removed || known_peers.is_up(**peer) && holds(**peer));
+        wanted.map(|(peer, _)| *peer).collect()
+    }
+
+    /// Applies what is committed, and sends copies. Returns whether the servers have changed.
+    pub(super) fn apply(&mut self, context: &mut Context) -> bool {
+        let (CatalogReplica { catalog, replica }, now) = (self, context.time.now);
+        replica.group.advance(now);
+        let mut rest = replica.follow(catalog, now);
+        rest = rest.or(replica.send_snapshots(catalog, &context.known_peers, now));
+        if let Some(name) = catalog.log.upkeep().outdated_state() {
+            catalog.log.rewrite_state(&name);
+            rest = Rest::More;
+        }
+        catalog.log.meter.take();
+        context.has_work |= rest == Rest::More || catalog.have_servers_changed;
+        std::mem::take(&mut catalog.have_servers_changed)
+    }
+
+    /// Keeps the group's members in step with the servers. A leader that is unfit hands over.
+    pub(super) fn change_membership(&mut self, known_peers: &Peers, now: Now) {
+        let wanted = self.wanted_servers(known_peers);
+        let CatalogReplica { catalog, replica } = self;
+        // A catalog that lacks entries may lack servers.
+        let must_go = !catalog.servers.is_empty()
+            && catalog.log.applied().index >= replica.group.committed()
+            && replica.group.change_membership(&wanted, known_peers, now)
+                == MembershipChange::MustHandOver;
+        let is_unfit = !known_peers.can_lead(known_peers.me)
+            || replica.group.has_slower_disk(known_peers, now)
+            || replica.has_fault(Some(&catalog.log));
+        if replica.group.can_propose()
+            && (must_go || is_unfit)
+            && let Some(next) = replica
+                .group
+                .successor(known_peers, now, |peer| wanted.contains(&peer))
+        {
+            let why = match must_go {
+                true => "this server leaves the group",
+                false => "this server is stopping, or its disk is full, slow or failing",
+            };
+            replica.group.transfer(next.id, why, now);
+        }
+    }
+
+    /// Ends a run, and sends the frames of the group.
+    pub(super) fn send_frames(&mut self, context: &mut Context) {
+        let CatalogReplica { catalog, replica } = self;
+        let others: Vec<Peer> = context.known_peers.servers.keys().copied().collect();
+        replica.finish(
+            Some(&catalog.log),
+            &context.known_peers,
+            &others,
+            context.time.now,
+        );
+        // A suspect member asks for the read index.
+        replica.group.answer_questions(context.time.now);
+        context.has_work |= catalog.log.applied().index < replica.group.committed()
+            && !replica.is_receiving()
+            && !replica.has_fault(Some(&catalog.log));
+        replica
+            .group
+            .take_debug_lines(&context.known_peers, |line| {
+                context
+                    .outbox
+                    .log(Level::Debug, format!("RAFT [meta] {line}"));
+            });
+        for (peer, frame) in replica.group.outbox.drain(..) {
+            let Some(frame) = frame.write() else { continue };
+            context.outbox.publish(
+                subjects::coordinator(context.known_peers.cluster, peer),
+                frame,
+            );
+        }
+    }
+
+    /// The catalog's group as the API shows it.
+    pub(super) fn describe(&self, known_peers: &Peers, now: Now) -> api::Cluster {
+        let servers = self.wanted_servers(known_peers);
+        ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, known_peers, now)
+    }
+
+    /// Adds the group, its servers and the streams without a running server to a report.
+    pub(super) fn report(
+        &self,
+        report: &mut CatalogReport,
+        leader_since: Option<Time>,
+        known_peers: &Peers,
+        now: Now,
+    ) {
+        let CatalogReplica { catalog, replica } = self;
+        let (name, applied) = (GROUP_NAME.to_owned(), catalog.log.applied().index);
+        report.cluster = self.describe(known_peers, now);
+        report.leader_peer = replica
+            .group
+            .leader()
+            .map(|it| it.to_string())
+            .unwrap_or_default();
+        report.group =
+            Some(ReplicaView(replica).report(name, applied, leader_since, known_peers, now));
+        let shown = |peer: &Peer| ServerReport {
+            name: known_peers.name(*peer),
+            peer: peer.to_string(),
+            is_up: known_peers.is_up(*peer),
+        };
+        report.servers = self.wanted_servers(known_peers).iter().map(shown).collect();
+        if report.servers.iter().any(|server| !server.is_up) {
+            let all = catalog.streams.values().filter(|it| !it.active.is_empty());
+            let stranded = all.filter(|it| !it.active.iter().any(|peer| known_peers.is_up(*peer)));
+            report.stranded = stranded
+                .map(|it| StrandedReport {
+                    account: it.account.clone(),
+                    stream: it.config.name.clone(),
+                    servers: it
+                        .active
+                        .iter()
+                        .map(|peer| known_peers.name(*peer))
+                        .collect(),
+                    subjects: it
+                        .config
+                        .subjects
+                        .iter()
+                        .take(SUBJECTS_REPORTED)
+                        .cloned()
+                        .collect(),
+                    storage: it.config.storage,
+                    retention: it.config.retention,
+                    replicas: it.replicas(),
+                })
+                .collect();
+        }
+    }
+}

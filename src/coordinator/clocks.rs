@@ -1,0 +1,193 @@
+//! The time of day that the streams of a cluster go by: that of most servers. *Control path.*
+//!
+//! A leader stamps and expires messages, so its wrong clock would delete them on all replicas.
+//! docs/decisions/0047 has the rules.
+//!
+//! Invariant: a server whose clock is near the median goes by its own clock.
+
+use super::outbox::Outbox;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::log::Level;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::consumer::Moment;
+
+/// Clocks agree if they are at most so far apart.
+const TOLERANCE: Duration = Duration::from_secs(2);
+/// An estimate falls by at most this much with each beat. A beat may be late, and is never early.
+const DRIFT_A_BEAT: Duration = Duration::from_micros(250);
+/// A server that goes by another clock ignores smaller changes of its estimate.
+const JITTER: Duration = Duration::from_millis(100);
+
+/// A server's own clock, as its beats tell it.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Reading {
+    /// Nanoseconds since the Unix epoch: now, and at the origin of its monotonic clock. The second
+    /// number changes only with a step or a restart.
+    time: u64,
+    origin: u64,
+    /// A majority has agreed with the clock since its last step.
+    is_confirmed: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Clocks {
+    own: WallClock,
+    is_confirmed: bool,
+    /// The last reading of each other server, and the estimate of its clock. One that is down still
+    /// counts: otherwise a wrong clock would rule as soon as its server is cut off.
+    others: BTreeMap<Peer, (Reading, WallClock)>,
+    /// The median, while the own clock is far from it.
+    adopted: Option<WallClock>,
+}
+
+impl Clocks {
+    /// Takes the time on the server's own clock. Returns whether that was stepped.
+    pub(super) fn set_own(&mut self, time: Moment) -> bool {
+        let before = std::mem::replace(&mut self.own, time.clock());
+        self.is_confirmed &= before.distance(self.own) <= TOLERANCE;
+        before != self.own
+    }
+
+    pub(super) fn reading(&self, now: Now) -> Reading {
+        Reading {
+            time: Moment::on(self.own, now).wall,
+            origin: Moment::on(self.own, Now::ZERO).wall,
+            is_confirmed: self.is_confirmed,
+        }
+    }
+
+    pub(super) fn hear(&mut self, peer: Peer, reading: Reading, now: Now) {
+        let known = self.others.get(&peer);
+        let known = known.filter(|(last, _)| last.origin == reading.origin);
+        let least = known.map(|(_, clock)| clock.at(now).saturating_sub(DRIFT_A_BEAT));
+        let shown = Duration::from_nanos(reading.time).max(least.unwrap_or_default());
+        self.others
+            .insert(peer, (reading, WallClock::showing(shown, now)));
+    }
+
+    /// Compares the clocks of the servers that `counts`, and returns the one to go by. `is_slow`
+    /// says of a clock that the cluster has already seen a later time.
+    pub(super) fn review(
+        &mut self,
+        counts: impl Fn(Peer) -> bool,
+        is_slow: impl Fn(WallClock) -> bool,
+        outbox: &mut Outbox,
+    ) -> WallClock {
+        let others = self.others.iter().filter(|(peer, _)| counts(**peer));
+        let others = others.map(|(_, (reading, clock))| (*clock, reading.is_confirmed));
+        let mut all: Vec<_> = others.chain([(self.own, self.is_confirmed)]).collect();
+        all.sort_unstable();
+        let is_near = |clock: WallClock| clock.distance(self.own) <= TOLERANCE;
+        let near = all.iter().filter(|(clock, _)| is_near(*clock)).count();
+        // In a tie without evidence, the earlier clock wins, because it expires less.
+        let median = match (all[(all.len() - 1) / 2], all[all.len() / 2]) {
+            ((_, false), (later, true)) => later,
+            ((earlier, false), (later, false))
+                if earlier.distance(later) > TOLERANCE && is_slow(earlier) && !is_slow(later) =>
+            {
+                later
+            }
+            ((earlier, _), _) => earlier,
+        };
+        let steady = self.adopted.filter(|it| it.distance(median) < JITTER);
+        let adopted = (!is_near(median)).then(|| steady.unwrap_or(median));
+        self.is_confirmed =
+            adopted.is_none() && (self.is_confirmed || near > (all.len() / 2).max(1));
+        if std::mem::replace(&mut self.adopted, adopted).is_some() != adopted.is_some() {
+            match self.skew() {
+                Some(skew) => outbox.log(Level::Warn, format!("This server {skew}")),
+                None => outbox.log(
+                    Level::Info,
+                    "The clock of this server agrees with those of its cluster again".to_owned(),
+                ),
+            }
+        }
+        adopted.unwrap_or(self.own)
+    }
+
+    /// The skew of the server's clock, as the rest of a sentence about the server.
+    pub(super) fn skew(&self) -> Option<String> {
+        let median = self.adopted?;
+        let side = if self.own > median {
+            "ahead of"
+        } else {
+            "behind"
+        };
+        Some(format!(
+            "has a clock that is {:.0}s {side} those of its cluster. Its streams go by their time",
+            self.own.distance(median).as_secs_f64()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOON: u64 = 1_800_000_000;
+
+    fn clock(seconds: u64) -> WallClock {
+        WallClock::showing(Duration::from_secs(seconds), Now::ZERO)
+    }
+
+    /// Sets the clocks of servers, lets them exchange beats, and returns what each goes by.
+    fn agreed(servers: &mut [Clocks], shown: &[u64]) -> Vec<WallClock> {
+        for (server, seconds) in servers.iter_mut().zip(shown) {
+            server.set_own(Moment::on(clock(*seconds), Now::ZERO));
+        }
+        let readings: Vec<_> = servers.iter().map(|it| it.reading(Now::ZERO)).collect();
+        let review = |(me, server): (u64, &mut Clocks)| {
+            for (peer, reading) in (0..).zip(&readings).filter(|(peer, _)| *peer != me) {
+                server.hear(Peer(peer), *reading, Now::ZERO);
+            }
+            server.review(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default())
+        };
+        (0..).zip(servers).map(review).collect()
+    }
+
+    #[test]
+    fn one_clock_is_overruled_and_a_majority_is_followed() {
+        for wrong in [NOON - 7200, NOON + 7200] {
+            let servers = &mut <[Clocks; 3]>::default();
+            assert_eq!(agreed(servers, &[wrong, NOON, NOON]), [clock(NOON); 3]);
+            assert!(servers[0].skew().is_some() && servers[1].skew().is_none());
+            assert_eq!(agreed(servers, &[wrong, wrong, NOON]), [clock(wrong); 3]);
+        }
+    }
+
+    #[test]
+    fn of_two_clocks_the_one_without_a_step_wins() {
+        for wrong in [NOON - 7200, NOON + 7200] {
+            let servers = &mut <[Clocks; 2]>::default();
+            agreed(servers, &[NOON, NOON]);
+            assert_eq!(agreed(servers, &[wrong, NOON]), [clock(NOON); 2]);
+            assert_eq!(agreed(servers, &[wrong, wrong]), [clock(wrong); 2]);
+        }
+    }
+
+    #[test]
+    fn of_two_new_clocks_the_earlier_one_wins_unless_its_time_has_passed() {
+        for wrong in [NOON - 7200, NOON + 7200] {
+            let servers = &mut <[Clocks; 2]>::default();
+            assert_eq!(agreed(servers, &[wrong, NOON]), [clock(NOON); 2]);
+        }
+    }
+
+    #[test]
+    fn late_beats_are_no_skew() {
+        let servers = &mut <[Clocks; 3]>::default();
+        agreed(servers, &[NOON; 3]);
+        let (reading, late) = (servers[1].reading(Now::ZERO), Duration::from_secs(30));
+        for peer in [1, 2] {
+            servers[0].hear(Peer(peer), reading, Now::from_duration(late));
+        }
+        assert_eq!(
+            servers[0].review(|_| true, |it| it < clock(NOON - 60), &mut Outbox::default()),
+            clock(NOON)
+        );
+    }
+}

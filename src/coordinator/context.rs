@@ -1,0 +1,222 @@
+//! This server as every part of its coordinator sees it, and the ways to address other servers and
+//! clients. *Control path.*
+//!
+//! Invariant: an answer reaches its client only through the server at which the client has asked.
+
+use super::beat::BeatTimer;
+use super::disk_watch::DiskWatch;
+use super::operator_request;
+use super::outbox::Outbox;
+use super::rooms::{REPORT_WITHIN, RoomReport, RoomReports};
+use super::setup::{Network, Setup};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_api::advisory::{ClusterEvent, Origin};
+use trunkline_api::errors::ApiError;
+use trunkline_api::json::Time;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::rng::Rng;
+use trunkline_base::secrets::Secrets;
+use trunkline_consensus::{Peer, Peers};
+use trunkline_jetstream::api::Call;
+use trunkline_jetstream::cluster::messages::{
+    self, Base64Bytes, ClientRequest, ControlMessage, HostCommand,
+};
+use trunkline_jetstream::cluster::subjects;
+use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::stream;
+
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) setup: Setup,
+    /// Another number after each start.
+    pub(super) boot: u64,
+    pub(super) rng: Rng,
+    /// Of the present call.
+    pub(super) time: Moment,
+    pub(super) known_peers: Arc<Peers>,
+    pub(super) beat_timer: BeatTimer,
+    pub(super) disk: DiskWatch,
+    pub(super) rooms: RoomReports,
+    /// When this server, or another one that is up, was last seen to be slow.
+    pub(super) slow_at: Option<Now>,
+    pub(super) outbox: Outbox,
+    /// The next run has something to do.
+    pub(super) has_work: bool,
+    /// For names that clients see.
+    names: Secrets,
+    /// The accounts whose fronts can be given answers, by name.
+    accounts: BTreeMap<String, AccountId>,
+    /// Answers and receipts for accounts from which the coordinator has had no request.
+    unanswered: Vec<(String, HostCommand)>,
+}
+
+/// A request waits so much longer at most while servers are slow. Clients wait 5 s in all.
+const EXTENSION_MAX: Duration = Duration::from_millis(1500);
+/// A server that has been slow gets this time to catch up.
+const RECOVERY: Duration = Duration::from_millis(500);
+
+impl Context {
+    pub(super) fn new(setup: Setup, seed: u64, time: Moment) -> Context {
+        let mut rng = Rng::from_seed(seed);
+        Context {
+            boot: rng.next_u64(),
+            names: Secrets::from_seed(rng.next_u64()),
+            rng,
+            time,
+            known_peers: Arc::new(Peers {
+                me: Peer::named(&setup.server.name),
+                ..Peers::default()
+            }),
+            setup,
+            beat_timer: BeatTimer::default(),
+            disk: DiskWatch::default(),
+            rooms: RoomReports::default(),
+            slow_at: None,
+            outbox: Outbox::default(),
+            has_work: true,
+            accounts: BTreeMap::new(),
+            unanswered: Vec::new(),
+        }
+    }
+
+    /// Whether other servers should lead: this one is about to stop, or is short of room.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.setup.is_leaving
+            || self.setup.server.capacity.disk.is_full()
+            || self.rooms.is_cramped()
+    }
+
+    /// Takes the room that a beat of another server reports.
+    pub(super) fn handle_room(&mut self, peer: Peer, report: Option<RoomReport>) {
+        let (capacity, now) = (&self.setup.server.capacity, self.time.now);
+        if (self.rooms).handle_report((peer, report), capacity, &self.known_peers, now) {
+            self.report_room_soon();
+        }
+    }
+
+    /// Works out the room of the servers that are up now.
+    pub(super) fn review_rooms(&mut self) {
+        let (capacity, now) = (&self.setup.server.capacity, self.time.now);
+        if self.rooms.review(capacity, &self.known_peers, now) {
+            self.report_room_soon();
+        }
+    }
+
+    pub(super) fn report_room_soon(&mut self) {
+        self.beat_timer.send_within(self.time.now, REPORT_WITHIN);
+    }
+
+    /// The bytes that streams may reserve here, in memory and in files. A full disk has none.
+    pub(super) fn free_capacity(&self) -> [u64; 2] {
+        let [memory, files] = self.setup.capacity;
+        [
+            memory,
+            if self.setup.server.capacity.disk.is_full() {
+                0
+            } else {
+                files
+            },
+        ]
+    }
+
+    /// Whether a request that waits for other servers `until` then has waited enough.
+    pub(super) fn is_overdue(&self, until: Now) -> bool {
+        let recovered_at = self.slow_at.map_or(until, |at| at.after(RECOVERY));
+        recovered_at.clamp(until, until.after(EXTENSION_MAX)) <= self.time.now
+    }
+
+    /// The start of a server, as far as it is known.
+    pub(super) fn boot_of(&self, server: Peer) -> u64 {
+        self.known_peers
+            .servers
+            .get(&server)
+            .map_or(0, |server| server.boot)
+    }
+
+    /// Sends a message to the coordinator of another server.
+    pub(super) fn send(&mut self, to: Peer, control: &ControlMessage) {
+        let subject = subjects::coordinator(self.known_peers.cluster, to);
+        self.outbox.publish(subject, messages::write(control));
+    }
+
+    /// Publishes an advisory in the system account.
+    pub(super) fn advise(&mut self, event: &ClusterEvent<'_>) {
+        let (id, time) = (self.names.name(), Time::since_epoch(self.time.wall));
+        let origin = Origin {
+            id: &id,
+            time,
+            domain: &self.setup.server.domain,
+        };
+        let payload = event.payload(&origin, &self.setup.cluster_name, "");
+        self.outbox.publish(event.subject(), payload);
+    }
+
+    pub(super) fn refuse(&mut self, asked: ClientRequest, error: ApiError) {
+        let payload = match Call::of(asked.subject.as_bytes()) {
+            Some(call) => stream::refusal(&call, error),
+            None => operator_request::refusal(&asked.subject, error),
+        };
+        self.answer(asked, payload, true);
+    }
+
+    /// Sends an answer to the server of the client, which knows the client's subscription.
+    pub(super) fn answer(&mut self, mut asked: ClientRequest, payload: Vec<u8>, is_refusal: bool) {
+        if asked.audited.is_none() {
+            asked.body = Base64Bytes::default();
+        }
+        match asked.origin == self.known_peers.me {
+            true => self.answer_here(Box::new(asked), payload, is_refusal),
+            false => self.send(
+                asked.origin,
+                &ControlMessage::Answer(Box::new(asked), Base64Bytes(payload), is_refusal),
+            ),
+        }
+    }
+
+    pub(super) fn answer_here(
+        &mut self,
+        asked: Box<ClientRequest>,
+        payload: Vec<u8>,
+        is_refusal: bool,
+    ) {
+        if asked.account == self.setup.system_account {
+            let reply = String::from_utf8(asked.reply.0)
+                .ok()
+                .filter(|reply| !reply.is_empty());
+            if let Some(reply) = reply {
+                self.outbox.publish(reply, payload);
+            }
+        } else {
+            let account = asked.account.clone();
+            self.tell_front(account, HostCommand::Answer(asked, payload, is_refusal));
+        }
+    }
+
+    /// Sends a command to the front of the account with this name.
+    pub(super) fn tell_front(&mut self, name: String, command: HostCommand) {
+        if let Some(account) = self.accounts.get(&name) {
+            self.outbox.send_to_front(*account, command);
+        } else {
+            self.unanswered.push((name, command));
+            self.has_work = true;
+        }
+    }
+
+    /// Answers for the account of this name go to its front from now on.
+    pub(super) fn learn_account(&mut self, name: &str, id: AccountId) {
+        self.accounts.insert(name.to_owned(), id);
+    }
+
+    /// Passes on the answers whose accounts were unknown. It drops those of accounts that the shard
+    /// does not have either.
+    pub(super) fn flush_answers(&mut self, network: &mut dyn Network) {
+        for (name, command) in std::mem::take(&mut self.unanswered) {
+            if let Some(account) = network.account(&name) {
+                self.outbox.send_to_front(account, command);
+            }
+        }
+    }
+}

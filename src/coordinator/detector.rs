@@ -1,0 +1,216 @@
+//! The failure detector: the last beat of each other server, and which of them are up. *Control
+//! path.*
+//!
+//! A server is up from a beat which says that it hears this server too. Slow is not dead:
+//!
+//! | what is seen | when the server is down |
+//! |---|---|
+//! | its links end | at once |
+//! | its kernel answers nothing | after `unreachable_timeout` |
+//! | its kernel answers, and its process says nothing | after `peer_timeout` |
+//! | bytes come on any link, however slowly | never |
+//!
+//! After a pause of this server, both times begin anew.
+//!
+//! Invariants
+//! - A server that is up is heard.
+//! - This server has no entry, and there are at most [`SERVERS_MAX`].
+
+use super::beat::Beat;
+use super::context::Context;
+use super::setup::{Network, Setup};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{Peer, PeerLiveness};
+use trunkline_jetstream::cluster::{BEAT_EVERY, messages, subjects};
+
+#[derive(Debug, Default)]
+pub(super) struct FailureDetector {
+    heard: BTreeMap<Peer, Heard>,
+    /// When the last pause of this server has ended.
+    resumed_at: Now,
+}
+
+#[derive(Debug)]
+struct Heard {
+    beat: Beat,
+    at: Now,
+    signs: PeerLiveness,
+    /// Another start under its name has sent a beat since, so the signs may be of that one.
+    has_twin: bool,
+    /// It shows signs of life, and its links are open.
+    is_heard: bool,
+    /// Since when it and this server hear each other.
+    up_since: Option<Now>,
+}
+
+/// A server without beats makes way for a later one of its name after this time.
+const TWIN_AFTER: Duration = Duration::from_millis(1500);
+const SERVERS_MAX: usize = 2048;
+
+impl Heard {
+    fn is_alive(&self, setup: &Setup, resumed_at: Now, now: Now) -> bool {
+        if self.has_twin {
+            return now.since(self.at.max(resumed_at)) < TWIN_AFTER;
+        }
+        now.since(self.signs.heard_at().max(resumed_at)) < setup.peer_timeout
+            && self.signs.unreachable_for(resumed_at) < setup.unreachable_timeout
+    }
+}
+
+impl FailureDetector {
+    /// This server has stood still, so the beats of the others wait in its sockets.
+    pub(super) fn handle_pause(&mut self, now: Now) {
+        self.resumed_at = now;
+    }
+
+    /// Records a beat, and returns it with its server unless it is ignored.
+    pub(super) fn handle_beat(
+        &mut self,
+        bytes: &[u8],
+        has_spread_sessions: bool,
+        context: &mut Context,
+    ) -> Option<(Peer, &mut Beat)> {
+        let Some(beat) = messages::read::<Beat>(bytes) else {
+            context
+                .outbox
+                .log_once("A beat of another server cannot be read, and is ignored");
+            return None;
+        };
+        if beat.boot == context.boot {
+            return None;
+        } else if has_spread_sessions && !beat.spreads_sessions {
+            // It would serve the first stream of an account as if that were the only one.
+            context.outbox.log_once(&format!(
+                "Server {:?} runs an earlier release, and takes no part in JetStream: this cluster \
+                 has an account with several MQTT session stores",
+                beat.name
+            ));
+            return None;
+        }
+        let (peer, now) = (Peer::named(&beat.name), context.time.now);
+        let known = self.heard.get(&peer);
+        let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
+        if peer == context.known_peers.me || is_twin {
+            // After a power cut, the beats of a server may overtake the end of its old links.
+            if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
+                let name = &beat.name;
+                context.outbox.log_once(&format!(
+                    "Two servers have the name {name:?}: the later one takes no part in JetStream \
+                     until it has a server_name of its own"
+                ));
+            }
+            if let Some(known) = self.heard.get_mut(&peer) {
+                known.has_twin = true;
+            }
+            return None;
+        }
+        if known.is_none() && self.heard.len() >= SERVERS_MAX {
+            return None;
+        }
+        let is_new = known.is_none_or(|known| {
+            !known.is_heard || known.beat.offer != beat.offer || known.beat.cluster != beat.cluster
+        });
+        let up_since = known
+            .filter(|known| known.beat.boot == beat.boot)
+            .and_then(|it| it.up_since);
+        if is_new {
+            context.beat_timer.send_soon();
+        }
+        let signs = known.map_or_else(
+            || context.setup.server.capacity.signs.of(&beat.name),
+            |known| known.signs.clone(),
+        );
+        signs.note_beat(beat.is_stalled, now);
+        signs.set_watched(true);
+        self.heard.insert(
+            peer,
+            Heard {
+                beat,
+                at: now,
+                signs,
+                has_twin: false,
+                is_heard: true,
+                up_since,
+            },
+        );
+        debug_assert!(self.heard.len() <= SERVERS_MAX);
+        self.heard.get_mut(&peer).map(|one| (peer, &mut one.beat))
+    }
+
+    /// Finds out which servers are up. It runs with each beat of this server at least.
+    pub(super) fn review(&mut self, context: &Context, network: &mut dyn Network) {
+        let (now, boot) = (context.time.now, context.boot);
+        for one in self.heard.values_mut().filter(|one| one.is_heard) {
+            one.is_heard = one.is_alive(&context.setup, self.resumed_at, now)
+                && network.has_receiver(&subjects::presence(one.beat.boot));
+            if !one.is_heard {
+                one.signs.set_watched(false);
+            }
+            let is_up = one.is_heard && one.beat.hears.contains(&boot);
+            one.up_since = is_up.then(|| one.up_since.unwrap_or(now));
+        }
+        debug_assert!(
+            self.heard
+                .values()
+                .all(|one| one.is_heard || one.up_since.is_none())
+        );
+        debug_assert!(!self.heard.contains_key(&context.known_peers.me));
+    }
+
+    /// The other servers that are up, of any cluster.
+    pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
+        let up = self.heard.iter().filter(|(_, one)| one.up_since.is_some());
+        up.map(|(peer, one)| (*peer, &one.beat))
+    }
+
+    /// The other servers that are up, and in the JetStream cluster with this id.
+    pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
+        self.up().filter(move |(_, beat)| beat.cluster == cluster)
+    }
+
+    /// Each server that has ever been heard, with its last beat, and since when it is up.
+    pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Beat, Option<Now>)> {
+        self.heard
+            .iter()
+            .map(|(peer, one)| (*peer, &one.beat, one.up_since))
+    }
+
+    /// Whether a server is alive, which it can be without hearing this one.
+    pub(super) fn is_heard(&self, server: Peer) -> bool {
+        self.heard.get(&server).is_some_and(|one| one.is_heard)
+    }
+
+    /// The last beat of a server, which may be down.
+    pub(super) fn last_beat(&self, server: Peer) -> Option<&Beat> {
+        self.heard.get(&server).map(|one| &one.beat)
+    }
+
+    pub(super) fn signs(&self, server: Peer) -> PeerLiveness {
+        let known = self.heard.get(&server);
+        known.map(|one| one.signs.clone()).unwrap_or_default()
+    }
+
+    /// Whether this server has just stood still, or one that is up is slow.
+    pub(super) fn is_any_slow(&self, now: Now) -> bool {
+        let mut up = self.heard.values().filter(|one| one.up_since.is_some());
+        !self.has_waited_for(now, now) || up.any(|one| one.signs.is_slow(now))
+    }
+
+    /// How long ago the last beat of a server came.
+    pub(super) fn silence(&self, server: Peer, now: Now) -> Option<Duration> {
+        self.heard.get(&server).map(|one| now.since(one.at))
+    }
+
+    /// The boots of the servers that are heard.
+    pub(super) fn heard_boots(&self) -> Vec<u64> {
+        let heard = self.heard.values().filter(|one| one.is_heard);
+        heard.map(|one| one.beat.boot).collect()
+    }
+
+    /// Whether beats that were due at `deadline` are missing, and do not only wait to be read.
+    pub(super) fn has_waited_for(&self, deadline: Now, now: Now) -> bool {
+        deadline.max(self.resumed_at.after(2 * BEAT_EVERY)) <= now
+    }
+}

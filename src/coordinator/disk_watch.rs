@@ -1,0 +1,105 @@
+//! Finds out from beat to beat whether this server's disk stands still. *Control path.*
+//!
+//! | the disk has had work and finished none | it is | so |
+//! |---|---|---|
+//! | for [`STALL_MIN`] | stalled | new streams avoid the server |
+//! | for twice `peer_timeout` | stuck | the server is not healthy, and logs that |
+
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_jetstream::cluster::BEAT_EVERY;
+
+#[derive(Debug, Default)]
+pub(super) struct DiskWatch {
+    /// The progress of the disk while it has work, and the beat that has first seen it.
+    progress: Option<(u64, Now)>,
+    observed_at: Now,
+    /// The time without progress. Pauses of this server do not count, since it sees none then.
+    still_for: Duration,
+    is_stuck: bool,
+}
+
+const STALL_MIN: Duration = Duration::from_secs(1);
+
+impl DiskWatch {
+    /// Takes the count of finished writes, which is `None` while the disk has no work, and the
+    /// longest pause that is forgiven. Returns a line for the log if the verdict has changed.
+    pub(super) fn observe(
+        &mut self,
+        progress: Option<u64>,
+        patience: Duration,
+        now: Now,
+    ) -> Option<(Level, String)> {
+        let step = now.since(self.observed_at).min(2 * BEAT_EVERY);
+        self.observed_at = now;
+        if progress.is_none() || progress != self.progress.map(|(seen, _)| seen) {
+            self.progress = progress.map(|progress| (progress, now));
+            let seconds = std::mem::take(&mut self.still_for).as_secs();
+            return std::mem::take(&mut self.is_stuck).then(|| {
+                let text = format!("JetStream's disk writes again after {seconds}s");
+                (Level::Info, text)
+            });
+        }
+        self.still_for += step;
+        if self.is_stuck || self.still_for < patience.saturating_mul(2) {
+            return None;
+        }
+        self.is_stuck = true;
+        let text = format!(
+            "JetStream's disk has finished no write for {}s: this server stores nothing, and does \
+             not count for the majority of any stream",
+            self.still_for.as_secs()
+        );
+        Some((Level::Error, text))
+    }
+
+    pub(super) fn is_stalled(&self, now: Now) -> bool {
+        self.progress
+            .is_some_and(|(_, since)| now.since(since) >= STALL_MIN)
+    }
+
+    /// How long the disk has finished nothing, if it is stuck.
+    pub(super) fn stuck_for(&self) -> Option<Duration> {
+        self.is_stuck.then_some(self.still_for)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(4);
+
+    /// Shows one progress at the beats of some seconds. Returns the levels of the logged lines.
+    fn watch(disk: &mut DiskWatch, progress: Option<u64>, seconds: u64) -> Vec<Level> {
+        let end = disk.observed_at.after(Duration::from_secs(seconds));
+        let mut levels = Vec::new();
+        while disk.observed_at < end {
+            let line = disk.observe(progress, PATIENCE, disk.observed_at.after(BEAT_EVERY));
+            levels.extend(line.map(|(level, _)| level));
+        }
+        levels
+    }
+
+    #[test]
+    fn a_disk_is_stuck_after_twice_the_patience_until_it_finishes_a_write() {
+        let mut disk = DiskWatch::default();
+        for (progress, seconds) in [(None, 20), (Some(1), 7), (Some(2), 7)] {
+            assert_eq!(watch(&mut disk, progress, seconds), []);
+            assert_eq!(disk.stuck_for(), None);
+        }
+        assert_eq!(watch(&mut disk, Some(2), 20), [Level::Error]);
+        assert_eq!(disk.stuck_for().map(|it| it.as_secs()), Some(26));
+        assert_eq!(watch(&mut disk, Some(3), 1), [Level::Info]);
+        assert_eq!(disk.stuck_for(), None);
+    }
+
+    #[test]
+    fn a_pause_of_the_server_is_not_held_against_its_disk() {
+        let mut disk = DiskWatch::default();
+        watch(&mut disk, Some(1), 1);
+        let later = disk.observed_at.after(Duration::from_secs(60));
+        assert_eq!(disk.observe(Some(1), PATIENCE, later), None);
+    }
+}

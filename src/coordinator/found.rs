@@ -1,0 +1,308 @@
+//! The streams that the start has found in the store, until a host gets them. *Control path.*
+//!
+//! They wait until the catalog is current. A stream then goes to a host, is offered for adoption if
+//! it has never been in a cluster, or is left out and stays as it is.
+//!
+//! Invariant: no stream is added after the start.
+
+use super::beat::Declined;
+use super::catalog::Catalog;
+use super::context::Context;
+use super::left_out::{self, LeftOut, REPORTED_MAX, Reason};
+use super::outbox::Outbox;
+use super::removals::Removals;
+use std::collections::{BTreeMap, btree_map};
+use std::sync::Arc;
+use trunkline_api::patterns::Comparison;
+use trunkline_base::budget::Meter;
+use trunkline_base::log::Level;
+use trunkline_jetstream::catalog::Entry;
+use trunkline_jetstream::cluster::messages::{FoundFiles, StatusUpdate};
+use trunkline_jetstream::cluster::report::LeftOutReport;
+use trunkline_jetstream::cluster::{Assignment, Phase};
+use trunkline_jetstream::restored::Restored;
+use trunkline_jetstream::stream::has_been_in_cluster;
+use trunkline_log::StreamDirectory;
+use trunkline_wal::Replay;
+
+#[derive(Debug, Default)]
+pub(super) struct FoundStreams {
+    /// The streams that no host has got, by their numbers.
+    unclaimed: BTreeMap<u64, Unclaimed>,
+    /// The cluster does not run these streams from the files here, which stay untouched.
+    left_out: BTreeMap<u64, LeftOut>,
+}
+
+#[derive(Debug)]
+struct Unclaimed {
+    found: FoundFiles,
+    /// `None` if it cannot be read.
+    entry: Option<Entry>,
+    has_been_in_cluster: bool,
+}
+
+impl Unclaimed {
+    fn is_new(&self) -> bool {
+        !self.has_been_in_cluster && self.entry.is_some()
+    }
+
+    fn last_sequence(&self) -> u64 {
+        match &self.found.restored {
+            Restored::Read(opened) => opened.log.state().last,
+            Restored::Unread(checkpoint, _) => checkpoint.state.last,
+            Restored::Offline(_) | Restored::Unlisted => 0,
+        }
+    }
+}
+
+impl FoundStreams {
+    /// Pairs streams with their members. It removes unfinished streams and stray members.
+    pub(super) fn new(
+        streams: Vec<(Arc<StreamDirectory>, Restored)>,
+        mut replay: Replay,
+        removals: &mut Removals,
+        outbox: &mut Outbox,
+    ) -> FoundStreams {
+        let mut own = FoundStreams::default();
+        for (directory, restored) in streams {
+            let number = directory.number;
+            let is_unfinished = matches!(&restored, Restored::Read(opened)
+                if opened.states.is_empty() && opened.log.state().last == 0);
+            let member = replay.members.remove(&number);
+            let states = restored.states();
+            let entry = states.as_deref().and_then(Entry::read);
+            let has_been_in_cluster = states.is_some_and(|it| has_been_in_cluster(&it))
+                || member.is_some()
+                || replay.lost.contains(&number);
+            let found = FoundFiles {
+                directory,
+                restored,
+                member,
+            };
+            if is_unfinished {
+                removals.remove_found(found);
+            } else if let btree_map::Entry::Vacant(place) = own.unclaimed.entry(number) {
+                let unclaimed = Unclaimed {
+                    found,
+                    entry,
+                    has_been_in_cluster,
+                };
+                place.insert(unclaimed);
+            } else {
+                let StreamDirectory {
+                    account, stream, ..
+                } = &*found.directory;
+                let text = format!(
+                    "Stream {stream:?} of account {account:?} is left out, and its files stay: its \
+                     number is that of another stream"
+                );
+                outbox.log(Level::Warn, text);
+            }
+        }
+        for (stream, member) in &replay.members {
+            removals.remove_member(*stream, member);
+        }
+        own
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.unclaimed.is_empty()
+    }
+
+    pub(super) fn contains(&self, number: u64) -> bool {
+        self.unclaimed.contains_key(&number)
+    }
+
+    pub(super) fn numbers(&self) -> impl Iterator<Item = u64> {
+        self.unclaimed.keys().copied()
+    }
+
+    pub(super) fn left_out(&self) -> impl Iterator<Item = u64> {
+        self.left_out.keys().copied()
+    }
+
+    /// The directories of the streams that are not left out.
+    pub(super) fn undecided(&self) -> impl Iterator<Item = &StreamDirectory> {
+        let all = self.unclaimed.values().map(|it| &*it.found.directory);
+        all.filter(|it| !self.left_out.contains_key(&it.number))
+    }
+
+    pub(super) fn has_streams_of_cluster(&self) -> bool {
+        self.unclaimed.values().any(|one| one.has_been_in_cluster)
+    }
+
+    /// Gives up the files of a stream, to a host or for their removal.
+    pub(super) fn claim(&mut self, number: u64) -> Option<FoundFiles> {
+        self.unclaimed
+            .remove(&number)
+            .map(|unclaimed| unclaimed.found)
+    }
+
+    /// A host has ended this stream and kept its files, because the catalog does not place it here.
+    pub(super) fn mark_abandoned(&mut self, stream: &Assignment) {
+        let left = LeftOut {
+            account: stream.account.clone(),
+            stream: stream.name().to_owned(),
+            reason: Reason::Unplaced,
+        };
+        self.left_out.insert(stream.number, left);
+    }
+
+    /// The catalog names this server as a holder of the stream, so it is not left out.
+    pub(super) fn mark_placed(&mut self, number: u64) {
+        self.left_out.remove(&number);
+    }
+
+    /// Offers a stream that the catalog does not place here for adoption, or leaves it out.
+    /// Returns what the catalog's leader must be told.
+    pub(super) fn offer(
+        &mut self,
+        number: u64,
+        catalog: &mut Catalog,
+        context: &mut Context,
+    ) -> Option<StatusUpdate> {
+        let unclaimed = self.unclaimed.get(&number)?;
+        let (directory, me) = (
+            Arc::clone(&unclaimed.found.directory),
+            context.known_peers.me,
+        );
+        let meter = Meter::default();
+        let is_declined = catalog
+            .servers
+            .get(&me)
+            .is_some_and(|it| it.declined.contains(&number));
+        let before = self.left_out.get(&number).map(|it| it.reason);
+        // An operator has asked for its adoption.
+        if !is_declined
+            && matches!(
+                before,
+                Some(Reason::Taken {
+                    is_declined: true,
+                    ..
+                })
+            )
+        {
+            self.left_out.remove(&number);
+        }
+        let (account, last) = (&directory.account, unclaimed.last_sequence());
+        let reason = match &unclaimed.entry {
+            _ if unclaimed.has_been_in_cluster => Reason::Unplaced,
+            None => Reason::Unreadable,
+            Some(Entry { config, created }) => {
+                let comparison = Comparison::unlimited(&meter);
+                let is_free = !is_declined
+                    && !self.left_out.contains_key(&number)
+                    && catalog.named(account, &config.name).is_none()
+                    && !catalog.streams.contains_key(&number)
+                    && (catalog.are_free(account, &config.subjects, &[], comparison)).is_ok();
+                if is_free {
+                    return Some(StatusUpdate::Adopt(Box::new(Assignment {
+                        account: account.clone(),
+                        number,
+                        config: config.clone(),
+                        created: *created,
+                        phase: Phase::Ready,
+                        revision: 1,
+                        wanted: vec![me],
+                        active: vec![me],
+                        holders: vec![me],
+                        voters: vec![me],
+                        adopted_at: Some(last),
+                        ..Assignment::default()
+                    })));
+                }
+                Reason::Taken {
+                    created: *created,
+                    last,
+                    is_declined,
+                }
+            }
+        };
+        let (account, stream) = (account.clone(), directory.stream.clone());
+        self.leave_out(
+            number,
+            LeftOut {
+                account,
+                stream,
+                reason,
+            },
+            catalog,
+            &mut context.outbox,
+        );
+        // Otherwise its old messages would come back when the other stream is deleted.
+        matches!(
+            reason,
+            Reason::Taken {
+                is_declined: false,
+                ..
+            }
+        )
+        .then_some(StatusUpdate::Decline(number))
+    }
+
+    /// Notes that a stream stays as it is. The log says so once.
+    fn leave_out(&mut self, number: u64, left: LeftOut, catalog: &Catalog, outbox: &mut Outbox) {
+        if !self.left_out.contains_key(&number) {
+            let LeftOutReport {
+                account,
+                stream,
+                why,
+                ..
+            } = left.explain(number, Some(catalog));
+            let text = format!(
+                "Stream {stream:?} of account {account:?} is left out, and its files stay: {why}"
+            );
+            outbox.log(Level::Warn, text);
+        }
+        self.left_out.insert(number, left);
+    }
+
+    /// How many streams this server offers for adoption, or will when its catalog is current.
+    pub(super) fn offer_count(&self, catalog: Option<&Catalog>) -> usize {
+        let is_known = |number: &u64| catalog.is_some_and(|it| it.streams.contains_key(number));
+        let found = self.unclaimed.iter();
+        found
+            .filter(|(number, it)| it.is_new() && !is_known(number))
+            .filter(|(number, _)| !self.left_out.contains_key(number))
+            .count()
+    }
+
+    pub(super) fn declined(&self) -> Vec<Declined> {
+        let all = self
+            .left_out
+            .iter()
+            .filter_map(|(number, it)| match it.reason {
+                Reason::Taken {
+                    last,
+                    is_declined: true,
+                    ..
+                } => Some(Declined {
+                    key: left_out::key_of(&it.account, &it.stream),
+                    number: *number,
+                    last,
+                }),
+                _ => None,
+            });
+        all.take(REPORTED_MAX).collect()
+    }
+
+    /// The streams that are left out. On a server that is shut out of its cluster, all are.
+    pub(super) fn report(
+        &self,
+        catalog: Option<&Catalog>,
+        is_shut_out: bool,
+    ) -> Vec<LeftOutReport> {
+        let found = self.unclaimed.values().map(|it| &it.found.directory);
+        let shut_out = found.filter(|_| is_shut_out).map(|directory| {
+            let left = LeftOut {
+                account: directory.account.clone(),
+                stream: directory.stream.clone(),
+                reason: Reason::ShutOut,
+            };
+            left.explain(directory.number, catalog)
+        });
+        let known = self.left_out.iter();
+        let known = known.map(|(number, left)| left.explain(*number, catalog));
+        known.chain(shut_out).take(REPORTED_MAX).collect()
+    }
+}

@@ -1,0 +1,115 @@
+//! The hosts on this server: which of them get the list of peers, and how many streams each has.
+//! *Control path.*
+//!
+//! Invariants
+//! - A host gets the list of peers before its first stream, and again after each change.
+//! - Each stream counts once for its host and once for its shard, and no count is 0.
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::outbox::HostId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_jetstream::capacity::AccountCapacity;
+use trunkline_jetstream::cluster::messages::HostCommand;
+use trunkline_jetstream::cluster::{Assignment, Phase};
+
+#[derive(Debug, Default)]
+pub(super) struct Hosts {
+    /// The hosts that get the list of peers.
+    known: BTreeSet<HostId>,
+    /// The streams on each shard: of each host, and of all accounts.
+    counts: BTreeMap<HostId, usize>,
+    totals: BTreeMap<ShardId, usize>,
+    capacities: BTreeMap<AccountId, Arc<AccountCapacity>>,
+}
+
+/// The lowest [`Assignment::ordinal`] that no stream has. Such numbers spread evenly over any
+/// number of shards.
+pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
+    let mut is_taken = vec![false; catalog.streams.len() + 1];
+    let streams = catalog.streams.values();
+    let streams = streams.filter(|it| it.phase != Phase::Deleted);
+    for ordinal in streams.filter_map(|it| it.ordinal) {
+        if let Some(place) = is_taken.get_mut(ordinal as usize) {
+            *place = true;
+        }
+    }
+    let free = (0..).zip(is_taken).find(|(_, is_taken)| !is_taken);
+    free.map_or(0, |(ordinal, _)| ordinal)
+}
+
+impl Hosts {
+    /// A host gets the list of peers from now on.
+    pub(super) fn register(&mut self, host: HostId, context: &mut Context) {
+        if self.known.insert(host) {
+            context
+                .outbox
+                .send_to_host(host, HostCommand::Peers(Arc::clone(&context.known_peers)));
+        }
+    }
+
+    pub(super) fn send_known_peers(&self, context: &mut Context) {
+        for host in &self.known {
+            context
+                .outbox
+                .send_to_host(*host, HostCommand::Peers(Arc::clone(&context.known_peers)));
+        }
+    }
+
+    /// Chooses the host for a further stream of this account, and counts it. A replicated stream
+    /// gets the shard with the same number on all servers, so that few replica links are needed.
+    /// Any other goes to the host with the fewest streams.
+    pub(super) fn add_stream(
+        &mut self,
+        account: AccountId,
+        stream: &Assignment,
+        context: &Context,
+    ) -> HostId {
+        // Servers that share a machine begin with different shards.
+        let count = context.setup.shards;
+        let place = context
+            .known_peers
+            .servers
+            .range(..context.known_peers.me)
+            .count();
+        let all = (0..=u8::MAX).take(count).map(ShardId);
+        let shards = all.cycle().skip((place + 1) % count.max(1)).take(count);
+        let load = |shard: &ShardId| {
+            (
+                self.counts.get(&(account, *shard)).copied(),
+                self.totals.get(shard).copied(),
+            )
+        };
+        let common = (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
+        let common = common.and_then(|it| u8::try_from(it % count.max(1) as u64).ok());
+        let shard = common.map(ShardId).or_else(|| shards.min_by_key(load));
+        let host = (account, shard.unwrap_or(ShardId(0)));
+        self.count_stream(host);
+        host
+    }
+
+    pub(super) fn count_stream(&mut self, host: HostId) {
+        *self.counts.entry(host).or_default() += 1;
+        *self.totals.entry(host.1).or_default() += 1;
+    }
+
+    pub(super) fn remove_stream(&mut self, host: HostId) {
+        fn decrease<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+            let count = counts.remove(&key).expect("the stream has been counted") - 1;
+            counts.extend((count > 0).then_some((key, count)));
+        }
+        decrease(&mut self.counts, host);
+        decrease(&mut self.totals, host.1);
+        debug_assert_eq!(
+            self.counts.values().sum::<usize>(),
+            self.totals.values().sum::<usize>()
+        );
+    }
+
+    /// All hosts of an account share this capacity.
+    pub(super) fn capacity(&mut self, account: AccountId) -> Arc<AccountCapacity> {
+        Arc::clone(self.capacities.entry(account).or_default())
+    }
+}

@@ -1,0 +1,85 @@
+//! Chooses the streams that a list or the information about an account needs. *Control path.*
+
+use super::Decider;
+use crate::leader::gathering::Gathering;
+use crate::leader::outcome::Outcome;
+use std::sync::Arc;
+use trunkline_api::errors::ApiError;
+use trunkline_api::{config, json};
+use trunkline_jetstream::api::{self, Kind, List, NamesRequest, Page};
+use trunkline_jetstream::catalog::{NAMES_SHOWN, STREAMS_SHOWN, read, shown_bytes};
+use trunkline_jetstream::cluster::messages::ClientRequest;
+use trunkline_jetstream::cluster::{Assignment, Phase};
+use trunkline_jetstream::stream::Request;
+
+/// An account with more streams is shown with the figures of the last beats.
+const SURVEYED_MAX: usize = 256;
+
+impl Decider<'_> {
+    pub(super) fn plan_gathering(
+        &self,
+        asked: &ClientRequest,
+        request: &Request<'_>,
+    ) -> Result<Outcome, ApiError> {
+        let all = self
+            .round
+            .catalog
+            .of_account(&asked.account)
+            .filter(|it| it.phase != Phase::Creating);
+        if request.call.kind != Kind::StreamNames && self.gatherings.is_full() {
+            return Ok(Outcome::Later);
+        }
+        if request.call.kind == Kind::AccountInfo {
+            let streams = Some(all.clone()).filter(|all| all.clone().nth(SURVEYED_MAX).is_none());
+            let streams = streams.into_iter().flatten().cloned().collect();
+            return Ok(Outcome::Gather(Gathering::new(None, streams)));
+        }
+        let mut options = NamesRequest::default();
+        if json::has_options(request.body) {
+            options = read(request.body, &self.round.context.setup.server)?;
+        }
+        let subject = &options.subject;
+        let has_subject = |it: &Assignment| {
+            it.config
+                .subjects
+                .iter()
+                .any(|own| config::overlap(own, subject))
+        };
+        let all: Vec<_> = all
+            .filter(|it| subject.is_empty() || has_subject(it))
+            .collect();
+        let offset = usize::try_from(options.offset).unwrap_or(0).min(all.len());
+        let (total, rest) = (all.len(), all[offset..].iter());
+        if request.call.kind == Kind::StreamNames {
+            let names: Vec<String> = rest
+                .take(NAMES_SHOWN)
+                .map(|it| it.name().to_owned())
+                .collect();
+            let page = Page {
+                total,
+                offset,
+                limit: NAMES_SHOWN,
+            };
+            let list = List {
+                page,
+                streams: Some(names).filter(|names| !names.is_empty()),
+            };
+            return Ok(Outcome::Answer(api::answer(request.call.answer, Ok(list))));
+        }
+        let count = api::fitting(
+            rest.clone()
+                .take(STREAMS_SHOWN)
+                .map(|it| shown_bytes(&it.config)),
+        );
+        let page = Page {
+            total,
+            offset,
+            limit: STREAMS_SHOWN,
+        };
+        let streams = rest.take(count).map(|it| Arc::clone(it)).collect();
+        Ok(Outcome::Gather(Gathering::new(
+            Some(page.cut_to(count)),
+            streams,
+        )))
+    }
+}

@@ -1,0 +1,326 @@
+//! Decides about requests. This file has those for new, changed and deleted streams. *Control
+//! path.*
+//!
+//! | file | the requests that it decides |
+//! |---|---|
+//! | `lists` | lists of streams, and the information about an account |
+//! | `peers` | removing or evacuating a peer of a stream, and cancelling a move |
+//! | `operators` | those of the system account: about the leader, servers and whole accounts |
+//!
+//! Invariant: a request that is refused or put off leaves the draft as it is.
+
+mod lists;
+mod operators;
+mod peers;
+
+use super::adoption;
+use super::awaited::AwaitedAnswers;
+use super::gathering::Gatherings;
+use super::offers::Offers;
+use super::outcome::Outcome;
+use super::round::RoundContext;
+use super::statuses::ReplicaStatuses;
+use crate::catalog::Draft;
+use crate::definitions;
+use crate::hosts::free_ordinal;
+use crate::setup::Network;
+use trunkline_api::config::{self, AccountLimits, StreamConfig};
+use trunkline_api::errors::{self, ApiError};
+use trunkline_api::json::{self, Time};
+use trunkline_api::patterns::Comparison;
+use trunkline_base::budget::Meter;
+use trunkline_configuration::config::mqtt::further_store_of;
+use trunkline_jetstream::api::{self, Call, Kind, Success, needs_higher_level};
+use trunkline_jetstream::catalog::{read, read_new, reservation};
+use trunkline_jetstream::cluster::DELETED_MARK;
+use trunkline_jetstream::cluster::messages::ClientRequest;
+use trunkline_jetstream::cluster::{Assignment, Phase, is_for_stream};
+use trunkline_jetstream::stream::Request;
+
+/// Decides the requests of one round, with the parts of the leader that bear on them.
+pub(super) struct Decider<'a> {
+    pub(super) round: RoundContext<'a>,
+    pub(super) awaited: &'a mut AwaitedAnswers,
+    pub(super) gatherings: &'a Gatherings,
+    pub(super) offers: &'a Offers,
+    pub(super) statuses: &'a ReplicaStatuses,
+}
+
+impl Decider<'_> {
+    /// Decides about a request. It changes `draft` only if it succeeds.
+    pub(super) fn decide(
+        &mut self,
+        asked: &ClientRequest,
+        draft: &mut Draft,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        if needs_higher_level(&asked.headers.0) {
+            return Err(errors::REQUIRED_API_LEVEL);
+        }
+        let Some(call) = Call::of(asked.subject.as_bytes()) else {
+            return self.decide_for_operator(asked, draft, network);
+        };
+        let request = Request {
+            call,
+            reply: &asked.reply.0,
+            headers: &asked.headers.0,
+            body: &asked.body.0,
+        };
+        let limits =
+            AccountLimits::from_numbers(&asked.limits).ok_or(errors::NOT_ENABLED_FOR_ACCOUNT)?;
+        let stream = self
+            .round
+            .catalog
+            .named(&asked.account, call.stream)
+            .cloned();
+        let found = || stream.as_deref().ok_or(errors::STREAM_NOT_FOUND);
+        // A stream that waits for its adoption is not absent, and no empty one takes its place.
+        if stream.is_none()
+            && adoption::is_imminent(
+                &asked.account,
+                call.stream,
+                self.offers,
+                self.awaited,
+                &self.round,
+            )
+        {
+            return Ok(Outcome::Later);
+        }
+        match call.kind {
+            Kind::StreamCreate | Kind::Restore
+                if further_store_of(call.stream).is_some() && !self.round.can_spread_sessions() =>
+            {
+                Err(errors::REQUIRED_API_LEVEL)
+            }
+            Kind::StreamCreate | Kind::Restore => self.create(asked, &request, &limits, draft),
+            Kind::StreamUpdate => self.update(asked, &request, &limits, draft, network),
+            Kind::StreamDelete if !json::is_empty(request.body) => Err(errors::NOT_EMPTY_REQUEST),
+            Kind::StreamDelete => {
+                let stream = found()?;
+                draft.put(Assignment {
+                    phase: Phase::Deleted,
+                    ..stream.clone()
+                });
+                Ok(Outcome::Removal(
+                    vec![stream.number],
+                    api::answer(call.answer, Ok(Success::DONE)),
+                ))
+            }
+            Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => {
+                self.plan_gathering(asked, &request)
+            }
+            _ if call.is_adoption() => adoption::decide(&asked.account, &call, &self.round, draft),
+            Kind::ConsumerDelete if json::is_empty(request.body) => {
+                Ok(self.delete_consumer(found()?, &call, draft))
+            }
+            _ if is_for_stream(&call) => found().map(|_| Outcome::AwaitLeader),
+            _ => self.decide_about_peers(found()?, &request, draft, network),
+        }
+    }
+
+    /// Marks a consumer as deleted, if no server of its stream is up to delete it.
+    fn delete_consumer(&self, stream: &Assignment, call: &Call<'_>, draft: &mut Draft) -> Outcome {
+        let is_up = |peer| self.round.context.known_peers.is_up(peer);
+        let definition = definitions::get(&self.round.catalog.log, stream.number, call.consumer);
+        match definition.filter(|it| !it.starts_with(DELETED_MARK)) {
+            Some([b'{', fields @ ..]) if !stream.active.iter().copied().any(is_up) => {
+                let state = definitions::state_of(stream.number, call.consumer);
+                draft
+                    .definitions
+                    .insert(state, Some([DELETED_MARK, fields].concat()));
+                Outcome::Answer(api::answer(call.answer, Ok(Success::DONE)))
+            }
+            _ => Outcome::AwaitLeader,
+        }
+    }
+
+    fn check_config(
+        &self,
+        account: &str,
+        config: StreamConfig,
+        limits: &AccountLimits,
+    ) -> Result<StreamConfig, ApiError> {
+        let pedantic = config.pedantic;
+        let mut config = config::check(config, limits, &self.round.context.setup.server.limits)?;
+        let find = |name: &str| Some(&self.round.catalog.named(account, name)?.config);
+        config::check_origins(&mut config, pedantic, find)?;
+        Ok(config)
+    }
+
+    /// Refuses to turn consistent reads on while a server would ignore them.
+    fn check_servers_for_reads(
+        &self,
+        old: Option<&StreamConfig>,
+        new: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        let is_on = |config: &StreamConfig| config::consistent_reads(config) == Some(true);
+        if is_on(new)
+            && !old.is_some_and(is_on)
+            && let Some(server) = self.round.server_without_consistent_reads()
+        {
+            return Err(errors::STREAM_INVALID_CONFIG.with(format_args!(
+                "{} needs a later release on the server {server}",
+                config::CONSISTENT_READS_KEY
+            )));
+        }
+        Ok(())
+    }
+
+    fn create(
+        &mut self,
+        asked: &ClientRequest,
+        request: &Request<'_>,
+        limits: &AccountLimits,
+        draft: &mut Draft,
+    ) -> Result<Outcome, ApiError> {
+        let config = read_new(request, &self.round.context.setup.server)?;
+        let tier = limits
+            .of_replicas(config.num_replicas.min(5))
+            .ok_or(errors::NO_LIMITS)?;
+        let config = self.check_config(&asked.account, config, &tier)?;
+        let is_restore = request.call.kind == Kind::Restore;
+        if let Some(existing) = self.round.catalog.named(&asked.account, &config.name) {
+            if is_restore {
+                return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
+            }
+            return match config::is_same(&existing.config, &config) {
+                true => Ok(Outcome::Show(existing.number, existing.revision, false)),
+                false => Err(errors::STREAM_NAME_IN_USE),
+            };
+        }
+        self.check_servers_for_reads(None, &config)?;
+        self.check_account(&asked.account, &config, &tier, &[])?;
+        let wanted = self.round.placer().place(
+            &config,
+            &[],
+            &self
+                .round
+                .context
+                .known_peers
+                .clusters_from(&[asked.origin]),
+        )?;
+        // Half of all numbers are those of Raft logs.
+        let number = (self.round.context.rng.next_u64() >> 1).max(2);
+        let now = Time::since_epoch(self.round.context.time.wall);
+        draft.put(Assignment {
+            account: asked.account.clone(),
+            number,
+            created: config.original_created().unwrap_or(now),
+            revision: 1,
+            group: u64::from(wanted.len() > 1),
+            ordinal: (wanted.len() > 1).then(|| free_ordinal(self.round.catalog)),
+            founder: Some((wanted[0], self.round.context.boot_of(wanted[0]))),
+            restore_for: is_restore.then(|| asked.reply.clone()),
+            active: wanted.clone(),
+            holders: wanted.clone(),
+            wanted,
+            config,
+            ..Assignment::default()
+        });
+        Ok(if is_restore {
+            Outcome::LeftToFounder
+        } else {
+            Outcome::Show(number, 1, true)
+        })
+    }
+
+    fn update(
+        &mut self,
+        asked: &ClientRequest,
+        request: &Request<'_>,
+        limits: &AccountLimits,
+        draft: &mut Draft,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        let config: StreamConfig = read(request.body, &self.round.context.setup.server)?;
+        let tier = limits
+            .of_replicas(config.num_replicas.min(5))
+            .ok_or(errors::NO_LIMITS)?;
+        let config = self.check_config(&asked.account, config, &tier)?;
+        if config.name != request.call.stream {
+            return Err(errors::STREAM_MISMATCH);
+        }
+        let old = self
+            .round
+            .catalog
+            .named(&asked.account, &config.name)
+            .cloned();
+        let old = old.ok_or(errors::STREAM_NOT_FOUND)?;
+        let config = config::update(&old.config, config)?;
+        self.check_servers_for_reads(Some(&old.config), &config)?;
+        if !old
+            .active
+            .iter()
+            .any(|peer| self.round.context.known_peers.is_up(*peer))
+        {
+            return Err(errors::STREAM_IS_OFFLINE);
+        }
+        let is_reshaped = config.num_replicas != old.config.num_replicas
+            || config.placement != old.config.placement;
+        let can_change =
+            self.round.is_led(&old, network) || is_reshaped && self.round.lacks_server(&old);
+        if old.previous.is_some() || old.phase != Phase::Ready || !can_change {
+            return Ok(Outcome::Later);
+        }
+        self.check_account(&asked.account, &config, &tier, &old.subjects())?;
+        let mut new = self.round.placer().replace(&old, &config, asked.origin)?;
+        (new.previous, new.revision) = (
+            Some(std::mem::replace(&mut new.config, config)),
+            old.revision + 1,
+        );
+        let outcome = Outcome::Show(new.number, new.revision, true);
+        self.awaited.forget_refusal(new.number);
+        draft.put(new);
+        Ok(outcome)
+    }
+
+    /// Checks that an account has room for a stream, in the place of the one of its name. `own`
+    /// are the subjects of that one. A plain limit counts each replica, and a tier counts one.
+    fn check_account(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+        limits: &AccountLimits,
+        own: &[String],
+    ) -> Result<(), ApiError> {
+        let catalog = &mut *self.round.catalog;
+        let is_counted = |it: &StreamConfig| {
+            it.name != config.name && (!limits.is_tier || it.num_replicas == config.num_replicas)
+        };
+        let others = || {
+            catalog
+                .of_account(account)
+                .map(|stream| &stream.config)
+                .filter(|it| is_counted(it))
+        };
+        let max = StreamConfig::limit(limits.max_streams).filter(|max| *max > 0);
+        if max.is_some_and(|max| others().count() as u64 >= max) {
+            return Err(errors::MAXIMUM_STREAMS_LIMIT);
+        }
+        let weigh = |it: &StreamConfig| match limits.is_tier {
+            true => reservation(it),
+            false => reservation(it).saturating_mul(it.num_replicas.unsigned_abs()),
+        };
+        let before = catalog
+            .named(account, &config.name)
+            .map(|old| (weigh(&old.config), old.config.num_replicas));
+        let grows = before.is_none_or(|(bytes, replicas)| {
+            bytes < weigh(config) || replicas != config.num_replicas
+        });
+        if grows && (limits.max_memory >= 0 || limits.max_storage >= 0) {
+            let reserved = others()
+                .filter(|it| it.storage == config.storage)
+                .map(weigh);
+            let reserved = reserved.fold(0, u64::saturating_add);
+            let is_new = before.is_none_or(|(_, old)| limits.is_tier && old != config.num_replicas);
+            let bytes = weigh(config).max(u64::from(is_new));
+            config::check_reservation(limits, config.storage, bytes, reserved, u64::MAX)?;
+        }
+        catalog.are_free(
+            account,
+            &config.subjects,
+            own,
+            Comparison::new(&Meter::default()),
+        )
+    }
+}

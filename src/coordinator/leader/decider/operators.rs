@@ -1,0 +1,149 @@
+//! Decides the requests of the system account: about the catalog's leader, servers, and whole
+//! accounts. *Control path.*
+
+use super::Decider;
+use crate::catalog::{Draft, ServerRecord};
+use crate::leader::outcome::Outcome;
+use crate::operator_request::{OperatorRequest, Purged, ServerRequest};
+use crate::setup::Network;
+use trunkline_api::advisory::ClusterEvent;
+use trunkline_api::errors::{self, ApiError};
+use trunkline_api::json::{self, Time};
+use trunkline_base::log::Level;
+use trunkline_jetstream::api::{self, StreamInfo, Success};
+use trunkline_jetstream::catalog::read;
+use trunkline_jetstream::cluster::messages::ClientRequest;
+use trunkline_jetstream::cluster::stepdown::successor;
+use trunkline_jetstream::cluster::{Assignment, Phase};
+
+impl Decider<'_> {
+    pub(super) fn decide_for_operator(
+        &mut self,
+        asked: &ClientRequest,
+        draft: &mut Draft,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        let request = OperatorRequest::of(&asked.subject)
+            .filter(|_| asked.account == self.round.context.setup.system_account);
+        let ((request, answer), body) = (request.ok_or(errors::BAD_REQUEST)?, &asked.body.0[..]);
+        match request {
+            OperatorRequest::StepDown => {
+                let now = self.round.context.time.now;
+                let next = successor(
+                    self.round.group,
+                    body,
+                    &self.round.context.known_peers,
+                    &self.round.context.setup.server,
+                    now,
+                )?;
+                return Ok(Outcome::StepDown(
+                    next,
+                    api::answer(answer, Ok(Success::DONE)),
+                ));
+            }
+            OperatorRequest::RemoveServer => self.dismiss(body, true, draft)?,
+            OperatorRequest::EvacuateServer => self.dismiss(body, false, draft)?,
+            OperatorRequest::Purge(account) => {
+                self.round.context.outbox.log(
+                    Level::Info,
+                    format!("Purge request for account {account:?}"),
+                );
+                for stream in self.round.catalog.of_account(account) {
+                    draft.put(Assignment {
+                        phase: Phase::Deleted,
+                        ..(**stream).clone()
+                    });
+                }
+                let payload = api::answer(answer, Ok(Purged { initiated: true }));
+                return Ok(Outcome::Removal(
+                    draft.streams.keys().copied().collect(),
+                    payload,
+                ));
+            }
+            OperatorRequest::Move(account, name) | OperatorRequest::CancelMove(account, name) => {
+                let stream = self
+                    .round
+                    .catalog
+                    .named(account, name)
+                    .ok_or(errors::STREAM_NOT_FOUND)?;
+                let can_change =
+                    self.round.is_led(stream, network) || self.round.lacks_server(stream);
+                if stream.previous.is_some() || !can_change {
+                    return Ok(Outcome::Later);
+                }
+                let new = match request {
+                    OperatorRequest::Move(..) => self.round.placer().move_off(stream, body)?,
+                    _ => self.round.placer().cancel_move(stream)?,
+                };
+                let (config, created, time) = (
+                    new.config.clone(),
+                    new.created,
+                    Time::since_epoch(self.round.context.time.wall),
+                );
+                draft.put(new);
+                let info = StreamInfo {
+                    config,
+                    created,
+                    time,
+                    ..StreamInfo::default()
+                };
+                return Ok(Outcome::Answer(api::answer(answer, Ok(Some(info)))));
+            }
+            OperatorRequest::Rescue => return Err(errors::BAD_REQUEST),
+        }
+        Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
+    }
+
+    /// A server gets no more streams, and loses those that it has.
+    fn dismiss(
+        &mut self,
+        body: &[u8],
+        is_removed: bool,
+        draft: &mut Draft,
+    ) -> Result<(), ApiError> {
+        if json::is_empty(body) {
+            return Err(errors::BAD_REQUEST);
+        }
+        let ServerRequest { peer, peer_id } = read(body, &self.round.context.setup.server)?;
+        let peer =
+            self.round
+                .context
+                .known_peers
+                .find(if peer_id.is_empty() { &peer } else { &peer_id });
+        let record = peer
+            .and_then(|peer| self.round.catalog.servers.get(&peer))
+            .filter(|it| !it.is_removed);
+        let (peer, record) = peer
+            .zip(record.cloned())
+            .ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
+        if is_removed
+            && self
+                .round
+                .catalog
+                .servers
+                .values()
+                .filter(|it| !it.is_removed)
+                .count()
+                == 1
+        {
+            return Err(errors::BAD_REQUEST);
+        }
+        if is_removed {
+            self.round.context.advise(&ClusterEvent::ServerRemoved {
+                server: &record.name,
+                peer: &peer.to_string(),
+            });
+        } else {
+            self.round.placer().check_evacuation(peer)?;
+        }
+        draft.servers.insert(
+            peer,
+            ServerRecord {
+                dismissed: Some(self.round.context.boot_of(peer)),
+                is_removed,
+                ..record
+            },
+        );
+        Ok(())
+    }
+}

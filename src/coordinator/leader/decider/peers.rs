@@ -1,0 +1,84 @@
+//! Decides the requests of an account about the servers of one of its streams. *Control path.*
+
+use super::Decider;
+use crate::catalog::Draft;
+use crate::leader::outcome::Outcome;
+use crate::setup::Network;
+use serde::Deserialize;
+use trunkline_api::errors::{self, ApiError};
+use trunkline_api::json;
+use trunkline_jetstream::api::{self, Success};
+use trunkline_jetstream::catalog::read;
+use trunkline_jetstream::cluster::{Assignment, Phase};
+use trunkline_jetstream::stream::Request;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiStreamRemovePeerRequest")]
+struct PeerRequest {
+    peer: String,
+}
+
+impl Decider<'_> {
+    /// Decides about a request to remove or evacuate a peer, or to cancel a move.
+    pub(super) fn decide_about_peers(
+        &self,
+        stream: &Assignment,
+        request: &Request<'_>,
+        draft: &mut Draft,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        let answer = request.call.answer;
+        if stream.previous.is_some() && self.round.is_led(stream, network)
+            || stream.phase == Phase::Creating
+        {
+            return Ok(Outcome::Later);
+        }
+        let new = if answer.ends_with("cancel_move_response") {
+            self.round.placer().cancel_move(stream)?
+        } else {
+            if json::is_empty(request.body) {
+                return Err(errors::BAD_REQUEST);
+            }
+            let PeerRequest { peer } = read(request.body, &self.round.context.setup.server)?;
+            if peer.is_empty() {
+                return Err(errors::BAD_REQUEST);
+            }
+            let is_given_up =
+                answer.ends_with("remove_peer_response") && self.is_stranded(stream, network);
+            // A stream without a leader may wait for a replica that it no longer wants.
+            let servers = if is_given_up {
+                &stream.active
+            } else {
+                &stream.wanted
+            };
+            let peer = self
+                .round
+                .context
+                .known_peers
+                .find(&peer)
+                .filter(|it| servers.contains(it));
+            let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
+            let moved = match stream.wanted.contains(&peer) {
+                true => self.round.placer().without(stream, &stream.config, peer),
+                false => Ok(stream.clone()),
+            };
+            let moved = moved.map_err(|_| errors::PEER_REMAP);
+            match is_given_up {
+                true => self.round.placer().give_up_replica(stream, peer, moved)?,
+                false => moved?,
+            }
+        };
+        draft.put(new);
+        Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
+    }
+
+    /// Whether a stream has no leader, and gets none by waiting for an election.
+    fn is_stranded(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
+        let has_statuses = self.statuses.has(stream.number);
+        let is_down = !stream
+            .active
+            .iter()
+            .any(|peer| self.round.context.known_peers.is_up(*peer));
+        !self.round.is_led(stream, network) && (has_statuses || is_down || stream.group == 0)
+    }
+}

@@ -1,0 +1,241 @@
+//! Answers that need the figures of many streams: lists, and the information about an account.
+//! *Control path.*
+//!
+//! Invariant: a gathering keeps at most one answer of each stream that it has asked.
+
+use super::round::leader_subject;
+use crate::catalog::Catalog;
+use crate::context::Context;
+use crate::setup::Network;
+use crate::usage::Usage;
+use serde::Serialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_api::config::{AccountLimits, Storage};
+use trunkline_base::clock::Now;
+use trunkline_jetstream::api::{self, AccountInfo, AccountStats, Call, List, Page, Server, Tier};
+use trunkline_jetstream::catalog::reservation;
+use trunkline_jetstream::cluster::messages::{self, ClientRequest, StreamUsage, ToReplica};
+use trunkline_jetstream::cluster::{Assignment, subjects};
+
+#[derive(Debug, Default)]
+pub(crate) struct Gatherings {
+    /// By the number of the survey.
+    open: BTreeMap<u64, Gathering>,
+}
+
+/// A request that waits for the leaders of some streams.
+#[derive(Debug, Default)]
+pub(super) struct Gathering {
+    asked: ClientRequest,
+    /// `None`: the request is about the account.
+    page: Option<Page>,
+    streams: Vec<Arc<Assignment>>,
+    /// By the number of the stream.
+    infos: BTreeMap<u64, Option<Value>>,
+    awaited: usize,
+    until: Option<Now>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct StreamList {
+    #[serde(flatten)]
+    list: List<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<String>,
+}
+
+/// Clients wait 5 s. An account's figures are known roughly without any answer.
+const LIST_WITHIN: Duration = Duration::from_secs(2);
+const ACCOUNT_WITHIN: Duration = Duration::from_millis(250);
+const GATHERINGS_MAX: usize = 256;
+
+impl Gathering {
+    /// A gathering for a page of a list, or without one for the information about an account.
+    pub(super) fn new(page: Option<Page>, streams: Vec<Arc<Assignment>>) -> Box<Gathering> {
+        Box::new(Gathering {
+            page,
+            streams,
+            ..Gathering::default()
+        })
+    }
+}
+
+impl Gatherings {
+    pub(super) fn is_full(&self) -> bool {
+        self.open.len() >= GATHERINGS_MAX
+    }
+
+    /// Asks the streams of a gathering.
+    pub(super) fn begin(
+        &mut self,
+        asked: ClientRequest,
+        mut gathering: Gathering,
+        context: &mut Context,
+        network: &mut dyn Network,
+    ) {
+        let (number, with_info) = (context.rng.next_u64(), gathering.page.is_some());
+        let survey = messages::write(&ToReplica::Survey {
+            number,
+            from: context.known_peers.me,
+            with_info,
+        });
+        for stream in &gathering.streams {
+            let cluster = context.known_peers.cluster;
+            // Without a leader, any replica shows a stream.
+            let up = stream
+                .active
+                .iter()
+                .find(|peer| with_info && stream.group > 0 && context.known_peers.is_up(**peer));
+            let subject = leader_subject(stream, &context.known_peers, network)
+                .or_else(|| up.map(|peer| subjects::replica(cluster, *peer, stream.number)));
+            gathering.awaited += usize::from(subject.is_some());
+            if let Some(subject) = subject {
+                context.outbox.publish(subject, survey.clone());
+            }
+        }
+        gathering.until = Some(context.time.now.after(if with_info {
+            LIST_WITHIN
+        } else {
+            ACCOUNT_WITHIN
+        }));
+        gathering.asked = asked;
+        self.open.insert(number, gathering);
+    }
+
+    pub(crate) fn handle_surveyed(
+        &mut self,
+        number: u64,
+        figures: StreamUsage,
+        info: Option<Value>,
+        usage: &mut Usage,
+    ) {
+        let Some(gathering) = self.open.get_mut(&number) else {
+            return;
+        };
+        let is_asked = gathering
+            .streams
+            .iter()
+            .any(|it| it.number == figures.number);
+        if is_asked
+            && gathering.infos.insert(figures.number, info).is_none()
+            && gathering.page.is_none()
+        {
+            usage.handle_surveyed(figures);
+        }
+        debug_assert!(gathering.infos.len() <= gathering.streams.len());
+    }
+
+    /// Answers the requests that have all their figures, and those that have waited too long.
+    pub(super) fn review(&mut self, catalog: &Catalog, usage: &Usage, context: &mut Context) {
+        let now = context.time.now;
+        let is_over = |it: &Gathering| {
+            let is_late = |at| at <= now && (it.page.is_none() || context.is_overdue(at));
+            it.infos.len() >= it.awaited || it.until.is_some_and(is_late)
+        };
+        let (over, open) = std::mem::take(&mut self.open)
+            .into_iter()
+            .partition(|(_, it)| is_over(it));
+        self.open = open;
+        for Gathering {
+            asked,
+            page,
+            streams,
+            mut infos,
+            ..
+        } in BTreeMap::into_values(over)
+        {
+            let kind = Call::of(asked.subject.as_bytes()).map_or("", |call| call.answer);
+            let payload = match page {
+                None => api::answer(
+                    kind,
+                    Ok(AccountInfo {
+                        stats: account_stats(&asked, catalog, usage, &context.setup.server),
+                    }),
+                ),
+                Some(page) => {
+                    let (mut shown, mut missing) = (Vec::new(), Vec::new());
+                    for stream in &streams {
+                        match infos.remove(&stream.number).flatten() {
+                            Some(info) => shown.push(info),
+                            None => missing.push(stream.name().to_owned()),
+                        }
+                    }
+                    // Clients page by the number of streams that they have got.
+                    let page = Page {
+                        total: page.total - missing.len(),
+                        ..page
+                    };
+                    api::answer(
+                        kind,
+                        Ok(StreamList {
+                            list: List {
+                                page,
+                                streams: Some(shown),
+                            },
+                            missing,
+                        }),
+                    )
+                }
+            };
+            context.answer(asked, payload, false);
+        }
+    }
+}
+
+/// A plain limit counts the bytes of each replica, and a tier those of one.
+fn account_stats(
+    asked: &ClientRequest,
+    catalog: &Catalog,
+    usage: &Usage,
+    server: &Server,
+) -> Option<AccountStats> {
+    let limits = AccountLimits::from_numbers(&asked.limits)?;
+    let empty = |limits| Tier {
+        memory: 0,
+        storage: 0,
+        reserved_memory: 0,
+        reserved_storage: 0,
+        streams: 0,
+        consumers: 0,
+        limits,
+    };
+    let tiers = (1..=5)
+        .filter(|_| limits.is_tier)
+        .filter_map(|tier| Some((format!("R{tier}"), empty(limits.of_replicas(tier)?))));
+    let mut tiers: BTreeMap<String, Tier> = tiers.collect();
+    let mut whole = empty(if limits.is_tier {
+        AccountLimits::ZERO
+    } else {
+        limits
+    });
+    for stream in catalog.of_account(&asked.account) {
+        let figures = usage
+            .of(stream.number)
+            .map(|(it, _)| it)
+            .unwrap_or_default();
+        let bytes = figures.bytes.saturating_mul(stream.replicas() as u64);
+        for sum in tiers
+            .get_mut(&format!("R{}", stream.replicas()))
+            .into_iter()
+            .chain([&mut whole])
+        {
+            let (used, reserved) = match stream.config.storage {
+                Storage::Memory => (&mut sum.memory, &mut sum.reserved_memory),
+                Storage::File => (&mut sum.storage, &mut sum.reserved_storage),
+            };
+            *used = used.saturating_add(bytes);
+            *reserved = reserved.saturating_add(reservation(&stream.config));
+            sum.streams += 1;
+            sum.consumers = sum.consumers.saturating_add(figures.consumers);
+        }
+    }
+    Some(AccountStats {
+        whole,
+        domain: server.domain.clone(),
+        api: asked.counts,
+        tiers,
+    })
+}

@@ -1,0 +1,250 @@
+//! The catalog's leader. All of its state ends with its term. *Control path.*
+//!
+//! It works in *rounds*. A round begins when all entries are applied, so each decision sees the
+//! committed catalog. It takes the status updates of the servers, or requests up to the first one
+//! that changes something.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `round` | the cluster as a round sees it |
+//! | `decider` | decides about requests |
+//! | `outcome` | a decision, and how its client hears of it |
+//! | `awaited` | answers that wait for their streams |
+//! | `gathering` | answers that wait for the figures of many streams |
+//! | `upkeep` | the changes that no request asks for |
+//! | `servers` | admits servers, and moves streams off those that have gone |
+//! | `adoption` | takes in the streams that servers bring along |
+//! | `offers` | which copy of a stream is adopted, and when |
+//! | `statuses` | hears replicas without a leader, and restarts their groups |
+//! | `restart` | whether a group that has lost its majority can begin anew |
+//! | `redefinitions` | takes the definitions of consumers into the catalog |
+//! | `placer` | the servers of a stream, for each kind of change |
+//! | `placement` | the rules by which servers are chosen |
+//!
+//! Invariants
+//! - No answer leaves before its round is committed, or confirmed by a majority.
+//! - At most one round is under way, and only in the leader's own term.
+
+mod adoption;
+mod awaited;
+mod decider;
+mod gathering;
+mod offers;
+mod outcome;
+mod placement;
+mod placer;
+mod redefinitions;
+mod restart;
+mod round;
+mod servers;
+mod statuses;
+mod upkeep;
+
+#[cfg(test)]
+mod tests;
+
+pub(super) use round::ClusterView;
+
+use super::catalog::Draft;
+use super::catalog_replica::CatalogReplica;
+use super::context::Context;
+use super::decision_queue::DecisionQueue;
+use super::requests::WaitingRequests;
+use super::setup::Network;
+use awaited::AwaitedAnswers;
+use decider::Decider;
+use gathering::Gatherings;
+use outcome::Outcome;
+use round::RoundContext;
+use trunkline_api::advisory::ClusterEvent;
+use trunkline_api::errors;
+use trunkline_api::json::Time;
+use trunkline_base::clock::Now;
+use trunkline_consensus::Group;
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::cluster::messages::ClientRequest;
+use upkeep::Upkeep;
+
+#[derive(Debug)]
+pub(super) struct Leader {
+    term: u64,
+    since: Time,
+    began: Now,
+    pub(super) queue: DecisionQueue,
+    pub(super) upkeep: Upkeep,
+    pub(super) gatherings: Gatherings,
+    awaited: AwaitedAnswers,
+    round: Option<Round>,
+    /// Requests have had the last round.
+    were_requests_last: bool,
+}
+
+#[derive(Debug)]
+struct Round {
+    /// The index of its entry, or else the number of its read.
+    index: u64,
+    read: u64,
+    outcomes: Vec<(ClientRequest, Outcome)>,
+}
+
+const REQUESTS_A_ROUND: usize = 32;
+
+impl Leader {
+    /// Takes office, and tells the system account.
+    pub(super) fn begin(own: &CatalogReplica, context: &mut Context) -> Leader {
+        context.beat_timer.send_soon();
+        context.has_work = true;
+        let mut cluster = own.describe(&context.known_peers, context.time.now);
+        // Unlike the advisory of a stream, it has the peer id.
+        cluster.leader = context.known_peers.me.to_string();
+        context.advise(&ClusterEvent::CatalogLeader(&cluster));
+        Leader {
+            term: own.group().term(),
+            since: Time::since_epoch(context.time.wall),
+            began: context.time.now,
+            queue: DecisionQueue::default(),
+            upkeep: Upkeep::new(),
+            gatherings: Gatherings::default(),
+            awaited: AwaitedAnswers::default(),
+            round: None,
+            were_requests_last: false,
+        }
+    }
+
+    pub(super) fn since(&self) -> Time {
+        self.since
+    }
+
+    /// Whether this server still leads the group, in the term in which it began.
+    pub(super) fn is_in_office(&self, group: &Group) -> bool {
+        group.is_leader() && self.term == group.term()
+    }
+
+    /// Requests that nothing was decided about go to the next leader.
+    pub(super) fn end(mut self, requests: &mut WaitingRequests, context: &mut Context) {
+        let is_read = self.round.as_ref().is_some_and(|round| round.read > 0);
+        for (asked, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
+            // The entry may be committed, or not. Only a creation can be made twice.
+            let call = Call::of(asked.subject.as_bytes());
+            match is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
+                true => requests.hold(asked, context),
+                false => context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE),
+            }
+        }
+        while let Some((asked, _)) = self.queue.pop() {
+            requests.hold(asked, context);
+        }
+        self.awaited.conclude_all(requests, context);
+        context.beat_timer.send_soon();
+    }
+
+    /// Ends the round that is over, answers what has waited, and begins the next round.
+    pub(super) fn run(
+        &mut self,
+        own: &mut CatalogReplica,
+        view: ClusterView<'_>,
+        requests: &mut WaitingRequests,
+        context: &mut Context,
+        network: &mut dyn Network,
+    ) {
+        assert!(
+            self.is_in_office(own.group()),
+            "a leader ends with its term"
+        );
+        let (applied, confirmed) = (
+            own.catalog.log.applied().index,
+            own.group().confirmed_read(),
+        );
+        let is_over = |round: &mut Round| round.index <= applied && round.read <= confirmed;
+        for (asked, outcome) in self
+            .round
+            .take_if(is_over)
+            .into_iter()
+            .flat_map(|it| it.outcomes)
+        {
+            if let Outcome::StepDown(Some(next), _) = outcome {
+                own.replica
+                    .group
+                    .transfer(next, "a step-down was requested", context.time.now);
+            }
+            match outcome {
+                Outcome::Gather(gathering) => {
+                    self.gatherings.begin(asked, *gathering, context, network)
+                }
+                outcome => self.awaited.add(asked, outcome, requests, context),
+            }
+        }
+        self.awaited.review(&own.catalog, requests, context);
+        self.gatherings.review(&own.catalog, view.usage, context);
+        if own.is_ready_to_lead() && self.round.is_none() {
+            self.begin_round(own, view, context, network);
+        }
+    }
+
+    fn begin_round(
+        &mut self,
+        own: &mut CatalogReplica,
+        view: ClusterView<'_>,
+        context: &mut Context,
+        network: &mut dyn Network,
+    ) {
+        let (mut draft, mut outcomes, now) = (Draft::default(), Vec::new(), context.time.now);
+        let is_established = own.is_established();
+        let mut round = RoundContext {
+            catalog: &mut own.catalog,
+            group: &own.replica.group,
+            view,
+            led_for: context.time.now.since(self.began),
+            context,
+        };
+        let is_turn_of_upkeep = self.were_requests_last || self.queue.is_empty();
+        if is_turn_of_upkeep {
+            self.upkeep.draft(&mut self.awaited, &mut round, &mut draft);
+        }
+        self.were_requests_last = draft.is_empty();
+        let mut decider = Decider {
+            round,
+            awaited: &mut self.awaited,
+            gatherings: &self.gatherings,
+            offers: &self.upkeep.offers,
+            statuses: &self.upkeep.statuses,
+        };
+        let mut later = Vec::new();
+        while draft.is_empty()
+            && is_established
+            && outcomes.len() < REQUESTS_A_ROUND
+            && let Some((asked, until)) = self.queue.pop()
+        {
+            let decision = decider.decide(&asked, &mut draft, network);
+            debug_assert!(draft.is_empty() || !matches!(decision, Err(_) | Ok(Outcome::Later)));
+            match decision {
+                Ok(Outcome::Later) if until > now => later.push((asked, until)),
+                Ok(Outcome::Later) => {
+                    outcomes.push((asked, Outcome::Refuse(errors::CLUSTER_NOT_AVAILABLE)))
+                }
+                Ok(outcome) => outcomes.push((asked, outcome)),
+                Err(error) => outcomes.push((asked, Outcome::Refuse(error))),
+            }
+        }
+        self.queue.put_back(later);
+        let group = &mut own.replica.group;
+        self.round = match (draft.is_empty(), outcomes.is_empty()) {
+            (true, true) => {
+                context.has_work |= !is_turn_of_upkeep;
+                None
+            }
+            (true, false) => Some(Round {
+                index: 0,
+                read: group.read(now),
+                outcomes,
+            }),
+            (false, _) => Some(Round {
+                index: group.propose(&draft.to_changes(), now),
+                read: 0,
+                outcomes,
+            }),
+        };
+        // A group of one has confirmed a read at once.
+        context.has_work |= self.round.is_some();
+    }
+}

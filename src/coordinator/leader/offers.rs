@@ -1,0 +1,123 @@
+//! The streams that servers offer for adoption, as the catalog's leader knows them. *Control path.*
+//!
+//! After a migration, several servers have a copy of one stream, and some copies may be behind. So
+//! nothing is adopted until all expected servers have made their offers, or [`WAIT_MAX`] is over.
+//! Then the copy with the highest last sequence wins.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::Assignment;
+
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
+/// A server repeats its offers with each beat, until they are taken or it withdraws them.
+pub(super) const OFFER_FOR: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Offers {
+    /// By account and name: the last sequence of each copy, and when it was last offered.
+    copies: BTreeMap<(String, String), BTreeMap<Peer, (u64, Now)>>,
+    /// When the first of them came.
+    since: Option<Now>,
+    is_decided: bool,
+}
+
+fn key(account: &str, name: &str) -> (String, String) {
+    (account.to_owned(), name.to_owned())
+}
+
+impl Offers {
+    pub(super) fn is_empty(&self) -> bool {
+        self.copies.is_empty()
+    }
+
+    pub(super) fn has(&self, account: &str, name: &str) -> bool {
+        !self.is_empty() && self.copies.contains_key(&key(account, name))
+    }
+
+    pub(super) fn add(&mut self, from: Peer, stream: &Assignment, now: Now) {
+        if self.is_empty() {
+            (self.since, self.is_decided) = (Some(now), false);
+        }
+        let copies = self.copies.entry(key(&stream.account, stream.name()));
+        let last = stream.adopted_at.unwrap_or(0);
+        copies.or_default().insert(from, (last, now));
+    }
+
+    /// Ends the wait if it can. `up` has each server that is up, with the number of streams that it
+    /// offers.
+    pub(super) fn review(&mut self, up: &[(Peer, usize)], expected: usize, now: Now) {
+        let mut counts = BTreeMap::<Peer, usize>::new();
+        self.copies.retain(|_, copies| {
+            copies.retain(|_, (_, at)| now.since(*at) < OFFER_FOR);
+            for peer in copies.keys() {
+                *counts.entry(*peer).or_default() += 1;
+            }
+            !copies.is_empty()
+        });
+        let has_offered =
+            |(peer, count): &(Peer, usize)| counts.get(peer).copied().unwrap_or(0) >= *count;
+        self.is_decided |= up.len() >= expected && up.iter().all(has_offered)
+            || self.since.is_some_and(|since| now.since(since) >= WAIT_MAX);
+    }
+
+    /// Ends the offers of a name.
+    pub(super) fn close(&mut self, stream: &Assignment) {
+        self.copies.remove(&key(&stream.account, stream.name()));
+    }
+
+    /// Whether this server's copy is to be adopted now. If so, the offers of its name are over.
+    pub(super) fn take(&mut self, from: Peer, stream: &Assignment) -> bool {
+        let key = key(&stream.account, stream.name());
+        let is_best = self.copies.get(&key).is_some_and(|copies| {
+            let best = copies.values().map(|(last, _)| *last).max();
+            copies.get(&from).map(|(last, _)| *last) == best
+        });
+        let is_taken = self.is_decided && is_best;
+        if is_taken {
+            self.copies.remove(&key);
+        }
+        is_taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(last: u64) -> Assignment {
+        Assignment {
+            adopted_at: Some(last),
+            ..Assignment::default()
+        }
+    }
+
+    #[test]
+    fn the_newest_copy_wins_when_all_have_offered() {
+        let (mut offers, now) = (Offers::default(), Now::ZERO);
+        let all = [(Peer(1), 1), (Peer(2), 0), (Peer(3), 1)];
+        offers.add(Peer(1), &copy(10), now);
+        for up in [&all[..2], &all] {
+            offers.review(up, 3, now);
+            assert!(!offers.take(Peer(1), &copy(10)));
+        }
+        offers.add(Peer(3), &copy(20), now);
+        offers.review(&all, 3, now);
+        assert!(!offers.take(Peer(1), &copy(10)));
+        assert!(offers.take(Peer(3), &copy(20)) && offers.is_empty());
+    }
+
+    #[test]
+    fn neither_a_missing_server_nor_a_withdrawn_offer_is_awaited_for_ever() {
+        let mut offers = Offers::default();
+        offers.add(Peer(2), &copy(20), Now::ZERO);
+        let taken_at = (0..100).map(Duration::from_secs).find(|waited| {
+            let now = Now::ZERO.after(*waited);
+            offers.add(Peer(1), &copy(10), now);
+            offers.review(&[(Peer(1), 1)], 3, now);
+            offers.take(Peer(1), &copy(10))
+        });
+        assert_eq!(taken_at, Some(WAIT_MAX));
+    }
+}

@@ -1,0 +1,208 @@
+//! Chooses the servers of a stream. *Control path.* Pure.
+//!
+//! Invariant: the servers that it chooses are in one cluster.
+
+use crate::catalog::Load;
+use std::collections::BTreeSet;
+use trunkline_api::config::{Storage, StreamConfig};
+use trunkline_api::errors::{ApiError, CLUSTER_NO_PEERS};
+use trunkline_consensus::{Peer, Presence, majority};
+use trunkline_jetstream::catalog::reservation;
+use trunkline_jetstream::cluster::storage_index;
+
+/// A server that could get a replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    pub(super) peer: Peer,
+    pub(super) presence: &'a Presence,
+    pub(super) load: Load,
+    /// What its streams may reserve: in memory, and in files.
+    pub(super) capacity: [u64; 2],
+    /// Its disk stands still, so a stream that it founds would wait.
+    pub(super) is_stalled: bool,
+}
+
+/// Where a stream may go, and what the configuration says.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules<'a> {
+    /// The first of these that has room gets the stream, unless its placement names a cluster.
+    pub(super) clusters: &'a [&'a str],
+    /// The replicas of a stream differ in their tags with this prefix. Empty: none.
+    pub(super) unique_tag: &'a str,
+    /// Replicated streams on one server. 0: any number.
+    pub(super) replicated_max: u64,
+    /// A minority of the servers may be down, or have full disks. They get their copies later.
+    pub(super) takes_offline: bool,
+}
+
+/// Why servers were passed over, in all clusters that were tried.
+#[derive(Debug, Default)]
+struct Reasons<'a> {
+    /// Each with its place in the text.
+    texts: BTreeSet<(u8, &'static str)>,
+    lacked: BTreeSet<&'a String>,
+}
+
+/// A server with this tag gets no stream.
+const EXCLUDED: &str = "!jetstream";
+
+/// The tags of a placement that a server does not meet. With `!` before it, a tag excludes.
+pub(super) fn unmet_tags<'t>(
+    config: &'t StreamConfig,
+    server: &Presence,
+) -> impl Iterator<Item = &'t String> {
+    let tags = config.placement.iter().flat_map(|it| &it.tags);
+    tags.filter(|tag| match tag.strip_prefix('!') {
+        Some(excluded) => server.has_tag(excluded),
+        None => !server.has_tag(tag),
+    })
+}
+
+impl Candidate<'_> {
+    /// The tags of a placement that it does not meet.
+    pub(super) fn lacks<'t>(&self, config: &'t StreamConfig) -> impl Iterator<Item = &'t String> {
+        unmet_tags(config, self.presence)
+    }
+
+    fn free(&self, config: &StreamConfig) -> u64 {
+        let kind = storage_index(config.storage);
+        self.capacity[kind].saturating_sub(self.load.reserved[kind])
+    }
+
+    /// Whether the stream needs files, and the server reports that its disk takes none.
+    fn has_full_disk(&self, config: &StreamConfig) -> bool {
+        config.storage == Storage::File
+            && self.presence.is_leaving
+            && self.capacity[storage_index(Storage::File)] == 0
+    }
+
+    fn unique_tag(&self, prefix: &str) -> Option<&str> {
+        self.presence
+            .tags
+            .iter()
+            .map(String::as_str)
+            .find(|tag| tag.starts_with(prefix))
+    }
+}
+
+/// Adds servers to those that are `kept`, until there are `count`. Without kept ones, the first
+/// one is meant to lead. A server in another cluster than the chosen one is not kept.
+///
+/// # Errors
+/// If too few servers suit, with nats-server's reasons.
+pub(super) fn choose(
+    config: &StreamConfig,
+    count: usize,
+    kept: &[Peer],
+    candidates: &[Candidate<'_>],
+    rules: &Rules<'_>,
+) -> Result<Vec<Peer>, ApiError> {
+    let named = config.placement.as_ref().map(|it| it.cluster.as_str());
+    let named = named.filter(|name| !name.is_empty());
+    let mut reasons = Reasons::default();
+    for cluster in named.as_ref().map_or(rules.clusters, std::slice::from_ref) {
+        let (inside, outside): (Vec<Candidate<'_>>, Vec<_>) = candidates
+            .iter()
+            .partition(|it| it.presence.cluster_name == *cluster);
+        let is_outside = |peer: &Peer| {
+            let mut known = outside
+                .iter()
+                .filter(|it| !it.presence.cluster_name.is_empty());
+            known.any(|it| it.peer == *peer)
+        };
+        let kept: Vec<Peer> = kept.iter().copied().filter(|it| !is_outside(it)).collect();
+        if let Some(chosen) = choose_among(config, count, &kept, &inside, rules, &mut reasons) {
+            return Ok(chosen);
+        }
+    }
+    let Reasons { texts, lacked } = reasons;
+    let mut text: String = texts.iter().flat_map(|(_, text)| [", ", text]).collect();
+    for (what, excludes) in [("not matched", false), ("excluded", true)] {
+        let own = lacked.iter().filter(|tag| tag.starts_with('!') == excludes);
+        let own = own.map(|tag| format!("'{}'", tag.trim_start_matches('!')));
+        let tags: Vec<String> = own.collect();
+        if !tags.is_empty() {
+            text += &format!(", tags {what} [{}]", tags.join(", "));
+        }
+    }
+    Err(CLUSTER_NO_PEERS.with(text))
+}
+
+/// [`choose`] within one cluster.
+fn choose_among<'a>(
+    config: &'a StreamConfig,
+    count: usize,
+    kept: &[Peer],
+    candidates: &[Candidate<'_>],
+    rules: &Rules<'_>,
+    reasons: &mut Reasons<'a>,
+) -> Option<Vec<Peer>> {
+    // A placement that names such a tag asks for its servers.
+    let mut tags = config.placement.iter().flat_map(|it| &it.tags);
+    let is_named = tags.any(|tag| tag.to_lowercase().starts_with(rules.unique_tag));
+    let prefix = Some(rules.unique_tag).filter(|prefix| !prefix.is_empty() && !is_named);
+    let (old, mut new): (Vec<_>, Vec<_>) =
+        candidates.iter().partition(|it| kept.contains(&it.peer));
+    let tag_of = |it: &&Candidate<'_>| it.unique_tag(prefix?).map(str::to_owned);
+    let mut taken: BTreeSet<String> = old.iter().filter_map(tag_of).collect();
+    new.sort_by_key(|it: &&Candidate<'_>| {
+        let replicated = if count > 1 { it.load.replicated } else { 0 };
+        (
+            !it.presence.is_up,
+            it.presence.is_leaving,
+            it.has_full_disk(config),
+            it.is_stalled,
+            replicated,
+            it.load.streams,
+            std::cmp::Reverse(it.free(config)),
+        )
+    });
+    let can_store = |it: &Candidate<'_>| it.presence.is_up && !it.has_full_disk(config);
+    let mut up = old.iter().filter(|it| can_store(it)).count();
+    let mut chosen = Vec::new();
+    for it in new {
+        let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
+        let may_come_later = rules.takes_offline && up >= majority(count);
+        // The catalog cannot tell how much a server with a full disk can reserve.
+        let may_be_full = may_come_later && it.has_full_disk(config) && reservation(config) == 0;
+        let reason = if kept.len() + chosen.len() >= count {
+            break;
+        } else if !(it.presence.is_up || may_come_later) {
+            (0, "peer offline")
+        } else if it.presence.has_tag(EXCLUDED) {
+            (1, "exclude tag set")
+        } else if it.lacks(config).next().is_some() {
+            reasons.lacked.extend(it.lacks(config).take(1));
+            continue;
+        } else if it.free(config) < reservation(config).max(1) && !may_be_full {
+            (2, "insufficient storage")
+        } else if is_crowded {
+            (4, "miscellaneous issue")
+        } else if prefix.is_some() && !tag_of(&it).is_some_and(|tag| taken.insert(tag)) {
+            (3, "server tag not unique")
+        } else {
+            up += usize::from(can_store(it));
+            chosen.push(it);
+            continue;
+        };
+        reasons.texts.insert(reason);
+    }
+    if kept.len() + chosen.len() < count {
+        return None;
+    }
+    chosen.sort_by_key(|it| {
+        (
+            !it.presence.is_up,
+            it.presence.is_leaving,
+            it.has_full_disk(config),
+            it.is_stalled,
+            it.load.first,
+        )
+    });
+    Some(
+        kept.iter()
+            .copied()
+            .chain(chosen.iter().map(|it| it.peer))
+            .collect(),
+    )
+}

@@ -1,0 +1,330 @@
+//! Chooses the servers of a stream: for its creation, a scaling, a move, or in the place of a peer.
+//! *Control path.*
+//!
+//! It only changes the wanted servers. The stream's leader does the rest, after the answer.
+
+use super::placement::{self, Candidate, Rules, unmet_tags};
+use crate::catalog::Catalog;
+use crate::context::Context;
+use crate::detector::FailureDetector;
+use crate::operator_request::MoveRequest;
+use crate::usage::Usage;
+use trunkline_api::config::{Storage, StreamConfig};
+use trunkline_api::errors::{self, ApiError};
+use trunkline_consensus::Peer;
+use trunkline_jetstream::catalog::{read, reservation};
+use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
+
+/// Reads the catalog, the beats and the peers, and changes none of them.
+pub(super) struct Placer<'a> {
+    pub(super) catalog: &'a Catalog,
+    pub(super) detector: &'a FailureDetector,
+    pub(super) usage: &'a Usage,
+    pub(super) context: &'a Context,
+}
+
+impl Placer<'_> {
+    /// The servers that may get replicas.
+    fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
+        let catalog = self.catalog;
+        let admitted = catalog
+            .servers
+            .iter()
+            .filter(|(peer, it)| it.dismissed.is_none() && !excluded.contains(peer));
+        let all = admitted.filter_map(|(peer, _)| {
+            let heard = self.detector.last_beat(*peer);
+            Some(Candidate {
+                peer: *peer,
+                presence: self.context.known_peers.servers.get(peer)?,
+                load: catalog.loads.get(peer).copied().unwrap_or_default(),
+                capacity: heard.map_or_else(|| self.context.free_capacity(), |beat| beat.capacity),
+                is_stalled: heard.map_or_else(
+                    || self.context.disk.is_stalled(self.context.time.now),
+                    |beat| beat.is_stalled,
+                ),
+            })
+        });
+        all.collect()
+    }
+
+    /// The servers for a stream in one of `clusters`: those that are `kept`, and further ones.
+    pub(super) fn place(
+        &self,
+        config: &StreamConfig,
+        kept: &[Peer],
+        clusters: &[&str],
+    ) -> Result<Vec<Peer>, ApiError> {
+        let count = usize::try_from(config.num_replicas).unwrap_or(1);
+        let rules = Rules {
+            takes_offline: true,
+            ..self.rules(clusters)
+        };
+        placement::choose(config, count, kept, &self.candidates(&[]), &rules)
+            .map_err(|error| self.with_absent(error))
+    }
+
+    /// Chooses `count` servers for a stream. The new ones are up, and not `excluded`.
+    pub(super) fn place_some(
+        &self,
+        config: &StreamConfig,
+        count: usize,
+        kept: &[Peer],
+        excluded: &[Peer],
+        clusters: &[&str],
+    ) -> Result<Vec<Peer>, ApiError> {
+        placement::choose(
+            config,
+            count,
+            kept,
+            &self.candidates(excluded),
+            &self.rules(clusters),
+        )
+        .map_err(|error| self.with_absent(error))
+    }
+
+    /// Adds to a failed placement that servers are down, or have never joined.
+    fn with_absent(&self, mut error: ApiError) -> ApiError {
+        let records = self.catalog.servers.iter();
+        let members = records.filter(|(_, it)| !it.is_removed);
+        let running = members
+            .clone()
+            .filter(|(peer, _)| self.context.known_peers.is_up(**peer));
+        let running = running.count();
+        let all = (running + self.context.setup.routed.unanswered.len()).max(members.count());
+        if running < all {
+            let text = &error.description;
+            error.description = format!("{text}, {running} of {all} servers are running").into();
+        }
+        error
+    }
+
+    fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> Rules<'a> {
+        Rules {
+            clusters,
+            unique_tag: &self.context.setup.unique_tag,
+            replicated_max: self.context.setup.max_ha_assets,
+            takes_offline: false,
+        }
+    }
+
+    /// A stream with the servers that it needs for a new configuration, which a client of `origin`
+    /// has sent.
+    pub(super) fn replace(
+        &self,
+        old: &Assignment,
+        config: &StreamConfig,
+        origin: Peer,
+    ) -> Result<Assignment, ApiError> {
+        let is_scaled = config.num_replicas != old.config.num_replicas;
+        let is_moved = config.placement.is_some() && config.placement != old.config.placement;
+        if is_moved && is_scaled {
+            return Err(errors::STREAM_MOVE_AND_SCALE);
+        }
+        let is_moving = old
+            .origin
+            .as_ref()
+            .is_some_and(|(_, before)| before.placement != old.config.placement);
+        if (is_moved || is_scaled) && is_moving {
+            return Err(errors::STREAM_MOVE_IN_PROGRESS);
+        }
+        if is_moved && old.origin.is_some() {
+            return Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS);
+        }
+        let (all, mut kept) = (self.candidates(&[]), old.wanted.clone());
+        let (more, kind) = (
+            reservation(config).saturating_sub(reservation(&old.config)),
+            storage_index(config.storage),
+        );
+        let is_short = |it: &Candidate<'_>| {
+            more > 0
+                && it.presence.is_up
+                && it.capacity[kind].saturating_sub(it.load.reserved[kind]) < more
+        };
+        if all.iter().any(|it| kept.contains(&it.peer) && is_short(it)) {
+            return Err(match config.storage {
+                Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
+                Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
+            });
+        }
+        let mut new = old.clone();
+        if is_moved || is_scaled {
+            let suits = |peer: &Peer| {
+                all.iter()
+                    .any(|it| it.peer == *peer && it.lacks(config).next().is_none())
+            };
+            kept.retain(|peer| !is_moved || suits(peer));
+            if kept.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
+                let leader = self.usage.of(old.number).map(|(_, leader)| leader);
+                kept.sort_by_key(|peer| {
+                    (
+                        !self.context.known_peers.is_up(*peer),
+                        Some(*peer) != leader,
+                        !old.voters.contains(peer),
+                    )
+                });
+                kept.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
+            }
+            let clusters = match is_moved {
+                true => self.context.known_peers.clusters_from(&[origin]),
+                false => vec![self.context.known_peers.cluster_of(&old.wanted)],
+            };
+            let wanted = self.place(config, &kept, &clusters)?;
+            new.move_to(wanted, |peer| self.context.boot_of(peer));
+        }
+        Ok(new)
+    }
+
+    /// A stream with another server in the place of `peer`.
+    pub(super) fn without(
+        &self,
+        stream: &Assignment,
+        config: &StreamConfig,
+        peer: Peer,
+    ) -> Result<Assignment, ApiError> {
+        let own = self.context.known_peers.cluster_of(&stream.wanted);
+        self.without_in(stream, config, peer, &[own])
+    }
+
+    /// Replaces `peer` in a stream by a server of the first of `clusters` that has room.
+    fn without_in(
+        &self,
+        stream: &Assignment,
+        config: &StreamConfig,
+        peer: Peer,
+        clusters: &[&str],
+    ) -> Result<Assignment, ApiError> {
+        let kept: Vec<Peer> = stream
+            .wanted
+            .iter()
+            .copied()
+            .filter(|it| *it != peer)
+            .collect();
+        let wanted = self.place_some(config, kept.len() + 1, &kept, &[peer], clusters)?;
+        let mut new = stream.clone();
+        new.move_to(wanted, |peer| self.context.boot_of(peer));
+        Ok(new)
+    }
+
+    /// Replaces one server of a stream: the named one, or else preferably one that lacks a tag.
+    pub(super) fn move_off(
+        &self,
+        stream: &Assignment,
+        body: &[u8],
+    ) -> Result<Assignment, ApiError> {
+        let MoveRequest {
+            server,
+            cluster,
+            domain,
+            tags,
+        } = read(body, &self.context.setup.server)?;
+        let is_meant = |peer: &Peer| {
+            (cluster.is_empty() || cluster == self.context.known_peers.cluster_of(&[*peer]))
+                && (domain.is_empty() || domain == self.context.setup.server.domain)
+        };
+        let mut config = stream.config.clone();
+        config.placement.get_or_insert_default().tags.extend(tags);
+        let suits = |peer: &Peer| {
+            let presence = self.context.known_peers.servers.get(peer);
+            presence.is_some_and(|it| unmet_tags(&config, it).next().is_none())
+        };
+        let peer = match server.is_empty() {
+            true => stream.wanted.iter().copied().min_by_key(suits),
+            false => self.context.known_peers.find(&server).filter(is_meant),
+        };
+        let peer = peer.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
+        if !stream.wanted.contains(&peer) {
+            return Err(errors::CLUSTER_PEER_NOT_MEMBER);
+        }
+        if !stream.is_settled() {
+            return Err(errors::STREAM_MOVE_IN_PROGRESS);
+        }
+        let clusters = self.context.known_peers.clusters_from(&stream.wanted);
+        self.without_in(stream, &config, peer, &clusters)
+    }
+
+    /// A stream back on the servers that it had before a move or a scaling.
+    pub(super) fn cancel_move(&self, stream: &Assignment) -> Result<Assignment, ApiError> {
+        let (wanted, before) = stream
+            .origin
+            .clone()
+            .ok_or(errors::STREAM_MOVE_NOT_IN_PROGRESS)?;
+        let mut new = stream.clone();
+        new.move_to(wanted, |peer| self.context.boot_of(peer));
+        (new.config.placement, new.config.num_replicas) = (before.placement, before.num_replicas);
+        new.revision = stream.revision + 1;
+        Ok(new)
+    }
+
+    /// A stream without a dismissed server, with fewer replicas if no other server suits. `None` if
+    /// its only replica is there, and cannot be copied.
+    pub(super) fn take_off(
+        &self,
+        stream: &Assignment,
+        peer: Peer,
+        is_gone: bool,
+    ) -> Option<Assignment> {
+        if stream.active == [peer] && !self.context.known_peers.is_up(peer) {
+            return None;
+        }
+        let mut new = self
+            .without(stream, &stream.config, peer)
+            .ok()
+            .or_else(|| {
+                let mut new = stream.clone();
+                let kept = stream
+                    .wanted
+                    .iter()
+                    .copied()
+                    .filter(|it| *it != peer)
+                    .collect();
+                new.move_to(kept, |peer| self.context.boot_of(peer));
+                (!new.wanted.is_empty()).then_some(new)
+            })?;
+        if is_gone {
+            new.founder = new.founder.filter(|(founder, _)| *founder != peer);
+            new.is_forced = true;
+        }
+        Some(new)
+    }
+
+    /// Checks that each stream can leave a server.
+    pub(super) fn check_evacuation(&self, server: Peer) -> Result<(), ApiError> {
+        let streams = self.catalog.streams.values();
+        let mut alone = streams.filter(|it| it.phase != Phase::Deleted && it.wanted == [server]);
+        let Some(stuck) = alone.find(|it| self.take_off(it, server, false).is_none()) else {
+            return Ok(());
+        };
+        let text = format!(
+            "{}: the only replica of stream {:?} of account {:?} cannot move to another server",
+            errors::PEER_REMAP.description,
+            stuck.name(),
+            stuck.account
+        );
+        Err(ApiError {
+            description: text.into(),
+            ..errors::PEER_REMAP
+        })
+    }
+
+    /// An operator gives up the replica on `peer`, although the stream has no leader. `moved` is
+    /// the stream with a spare server in its place.
+    pub(super) fn give_up_replica(
+        &self,
+        stream: &Assignment,
+        peer: Peer,
+        moved: Result<Assignment, ApiError>,
+    ) -> Result<Assignment, ApiError> {
+        let is_up = self.context.known_peers.is_up(peer);
+        if stream.active == [peer] && (stream.group == 0 || !is_up) {
+            // Nothing could be copied. The operator can delete the stream.
+            return Err(errors::STREAM_IS_OFFLINE);
+        }
+        let mut new = moved.unwrap_or_else(|_| stream.clone());
+        if !is_up && new.wanted.len() > 1 {
+            new.wanted.retain(|it| *it != peer);
+        }
+        new.founder = new.founder.filter(|(founder, _)| *founder != peer);
+        (new.is_forced, new.revision) = (true, stream.revision + 1);
+        Ok(new)
+    }
+}

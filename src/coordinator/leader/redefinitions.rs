@@ -1,0 +1,71 @@
+//! Takes the definitions of consumers from the leaders of streams into the catalog. *Control path.*
+//!
+//! Invariant: `bytes` is the sum over the waiting messages.
+
+use crate::catalog::{Catalog, Draft};
+use crate::definitions;
+use crate::outbox::Outbox;
+use std::collections::BTreeMap;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::messages::DefinitionChanges;
+
+/// The catalog's leader keeps the last message of each stream here until it commits the changes.
+#[derive(Debug, Default)]
+pub(crate) struct Redefinitions {
+    waiting: BTreeMap<u64, (Peer, DefinitionChanges)>,
+    bytes: usize,
+}
+
+/// Leaders of streams repeat what is dropped beyond this.
+const WAITING_BYTES_MAX: usize = 4 << 20;
+/// A catalog with so many bytes of states takes no further definitions.
+const CATALOG_BYTES_MAX: u64 = 256 << 20;
+/// Definitions of deleted streams that one round removes.
+const REMOVALS_A_ROUND: usize = 1024;
+
+impl Redefinitions {
+    pub(crate) fn handle_changes(&mut self, from: Peer, redefined: DefinitionChanges) {
+        if self.bytes < WAITING_BYTES_MAX {
+            self.bytes += redefined.bytes();
+            let earlier = self.waiting.insert(redefined.number, (from, redefined));
+            self.bytes -= earlier.map_or(0, |(_, it)| it.bytes());
+        }
+    }
+
+    /// Adds to a round what has changed, and removes the definitions of streams that are gone.
+    pub(super) fn draft(&mut self, catalog: &Catalog, draft: &mut Draft, outbox: &mut Outbox) {
+        let Redefinitions { waiting, bytes } = std::mem::take(self);
+        debug_assert_eq!(
+            bytes,
+            waiting.values().map(|(_, it)| it.bytes()).sum::<usize>()
+        );
+        let (log, mut has_refused) = (&catalog.log, false);
+        let is_full = log.files().states_bytes() > CATALOG_BYTES_MAX;
+        for (number, (from, redefined)) in waiting {
+            let stream = catalog.streams.get(&number);
+            if !stream.is_some_and(|it| it.group == redefined.group && it.is_active_on(from)) {
+                continue;
+            }
+            for (name, new) in redefined.consumers {
+                let (old, new) = (definitions::get(log, number, &name), new.map(|it| it.0));
+                if is_full && new.as_ref().map(Vec::len) > old.map(<[u8]>::len) {
+                    has_refused = true;
+                } else if new.as_deref() != old {
+                    let state = definitions::state_of(number, &name);
+                    draft.definitions.insert(state, new);
+                }
+            }
+        }
+        let orphans = catalog.definitions.orphaned.iter().flat_map(|number| {
+            definitions::of_stream(log, *number).map(|(it, _)| definitions::state_of(*number, it))
+        });
+        let removals = orphans.take(REMOVALS_A_ROUND).map(|state| (state, None));
+        draft.definitions.extend(removals);
+        if has_refused {
+            outbox.log_once(
+                "The catalog has no room for the definitions of further consumers. These do not \
+                 come back if all replicas of their stream lose their data",
+            );
+        }
+    }
+}

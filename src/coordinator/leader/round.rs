@@ -1,0 +1,118 @@
+//! The cluster as the catalog's leader sees it while it drafts a round. *Control path.*
+//!
+//! Invariant: all entries of the catalog are applied, so a round sees the committed state.
+
+use super::placer::Placer;
+use crate::catalog::{Catalog, Draft};
+use crate::context::Context;
+use crate::detector::FailureDetector;
+use crate::found::FoundStreams;
+use crate::membership::Founding;
+use crate::membership::FoundingQuorum;
+use crate::setup::Network;
+use crate::usage::Usage;
+use std::time::Duration;
+use trunkline_consensus::{Group, Peer, Peers};
+use trunkline_jetstream::cluster::{Assignment, subjects};
+
+/// The other parts of the coordinator, which the leader only reads.
+#[derive(Clone, Copy)]
+pub(crate) struct ClusterView<'a> {
+    pub(crate) detector: &'a FailureDetector,
+    pub(crate) founding: &'a Founding,
+    pub(crate) found: &'a FoundStreams,
+    pub(crate) usage: &'a Usage,
+}
+
+pub(super) struct RoundContext<'a> {
+    /// A round changes it only by a draft. It is mutable because a check of subjects tries them.
+    pub(super) catalog: &'a mut Catalog,
+    pub(super) group: &'a Group,
+    pub(super) view: ClusterView<'a>,
+    pub(super) context: &'a mut Context,
+    /// How long this server has led the catalog.
+    pub(super) led_for: Duration,
+}
+
+/// Streams that one round changes.
+pub(super) const CHANGES_A_ROUND: usize = 256;
+/// A group begins anew without a server after this silence. That server then needs a new copy.
+const RETURN_WITHIN: Duration = Duration::from_secs(3);
+
+/// Returns the subject of a stream's leader, if it has one that serves.
+pub(super) fn leader_subject(
+    stream: &Assignment,
+    known_peers: &Peers,
+    network: &mut dyn Network,
+) -> Option<String> {
+    let subject = subjects::leader(known_peers.cluster, &stream.account, stream.name());
+    network.has_receiver(&subject).then_some(subject)
+}
+
+impl RoundContext<'_> {
+    pub(super) fn placer(&self) -> Placer<'_> {
+        Placer {
+            catalog: self.catalog,
+            detector: self.view.detector,
+            usage: self.view.usage,
+            context: self.context,
+        }
+    }
+
+    pub(super) fn quorum(&self) -> FoundingQuorum<'_> {
+        self.view.founding.quorum(self.view.detector, self.context)
+    }
+
+    /// A stream as the round has it so far.
+    pub(super) fn drafted<'a>(&'a self, number: u64, draft: &'a Draft) -> Option<&'a Assignment> {
+        draft
+            .streams
+            .get(&number)
+            .or_else(|| self.catalog.streams.get(&number).map(|it| &**it))
+    }
+
+    /// Whether a stream has a leader that serves.
+    pub(super) fn is_led(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
+        leader_subject(stream, &self.context.known_peers, network).is_some()
+    }
+
+    /// Whether some servers of a replicated stream are down, and others are up. Without a leader,
+    /// other servers may be just what it needs.
+    pub(super) fn lacks_server(&self, stream: &Assignment) -> bool {
+        let up = stream
+            .active
+            .iter()
+            .filter(|it| self.context.known_peers.is_up(**it));
+        (1..stream.active.len()).contains(&up.count())
+    }
+
+    /// Whether no server of an earlier release is a member, or can become one.
+    pub(super) fn can_spread_sessions(&self) -> bool {
+        let known = &self.context.known_peers;
+        let can = |peer: Peer| {
+            let beat = self.view.detector.last_beat(peer);
+            peer == known.me || known.is_up(peer) && beat.is_some_and(|it| it.spreads_sessions)
+        };
+        let mut servers = self.catalog.servers.iter();
+        self.catalog.further_session_stores > 0
+            || servers.all(|(peer, record)| can(*peer) || record.is_removed && !known.is_up(*peer))
+    }
+
+    /// The name of a member whose last beat was that of a release without consistent reads.
+    pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
+        let lacks = |peer: Peer| {
+            let beat = self.view.detector.last_beat(peer);
+            beat.is_some_and(|it| !it.has_metadata_settings)
+        };
+        let mut servers = self.catalog.servers.iter();
+        let found = servers.find(|(peer, record)| !record.is_removed && lacks(**peer));
+        found.map(|(_, record)| &*record.name)
+    }
+
+    /// Whether a server is up, or has only just gone.
+    pub(super) fn may_return(&self, server: Peer) -> bool {
+        let silence = self.view.detector.silence(server, self.context.time.now);
+        let silence = silence.unwrap_or(self.led_for);
+        self.context.known_peers.is_up(server) || silence < RETURN_WITHIN
+    }
+}

@@ -1,0 +1,131 @@
+//! Keeps the catalog in step with servers that come and go. *Control path.*
+
+use super::round::{CHANGES_A_ROUND, RoundContext};
+use crate::catalog::{Draft, ServerRecord};
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::{Assignment, Phase};
+
+/// Drafts the records of servers that have joined, come back, or changed their cluster.
+pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
+    let (records, group, now) = (&round.catalog.servers, round.group, round.context.time.now);
+    let has_entries =
+        |id: u64| id == group.identity().member || group.progress(id, now).matched > 1;
+    let founders = group
+        .members()
+        .voters()
+        .filter(|voter| has_entries(voter.id));
+    if records.is_empty() && !round.quorum().may_found(founders.map(|voter| voter.peer)) {
+        return;
+    }
+    for (peer, server) in round
+        .context
+        .known_peers
+        .servers
+        .iter()
+        .filter(|(_, server)| server.is_up)
+    {
+        // A dismissed server comes back with its next start.
+        let is_back =
+            |record: &ServerRecord| record.dismissed.is_some_and(|boot| boot != server.boot);
+        if records.get(peer).is_none_or(is_back) {
+            draft.servers.insert(
+                *peer,
+                ServerRecord {
+                    name: server.name.clone(),
+                    cluster_name: server.cluster_name.clone(),
+                    declined: records
+                        .get(peer)
+                        .map(|it| it.declined.clone())
+                        .unwrap_or_default(),
+                    ..ServerRecord::default()
+                },
+            );
+        } else if let Some(record) = records.get(peer)
+            && record.cluster_name != server.cluster_name
+            && !server.cluster_name.is_empty()
+        {
+            let mut record = record.clone();
+            record.cluster_name.clone_from(&server.cluster_name);
+            draft.servers.insert(*peer, record);
+        }
+    }
+    // A founder whose beats have not come yet is no stranger to be removed from the group.
+    if records.is_empty() {
+        for member in &group.members().0 {
+            let name = round
+                .view
+                .detector
+                .last_beat(member.peer)
+                .map(|beat| beat.name.clone());
+            let name = name.unwrap_or_else(|| round.context.known_peers.name(member.peer));
+            draft
+                .servers
+                .entry(member.peer)
+                .or_insert_with(|| ServerRecord {
+                    name,
+                    ..ServerRecord::default()
+                });
+        }
+    }
+}
+
+/// Moves streams off dismissed servers, and gives those that lack replicas further servers.
+pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
+    let (catalog, placer) = (&*round.catalog, round.placer());
+    let record = |peer: &Peer| {
+        catalog
+            .servers
+            .get(peer)
+            .filter(|it| it.dismissed.is_some())
+    };
+    let is_gone = |peer: &Peer| {
+        record(peer).is_some_and(|it| it.is_removed) && !round.context.known_peers.is_up(*peer)
+    };
+    let mut has_placed = false;
+    for stream in catalog.streams.values() {
+        let dismissed = stream
+            .wanted
+            .iter()
+            .find(|peer| record(peer).is_some())
+            .copied();
+        let mut new = None;
+        if stream
+            .holders
+            .iter()
+            .any(|peer| is_gone(peer) && !stream.is_active_on(*peer))
+        {
+            let holders = stream
+                .holders
+                .iter()
+                .copied()
+                .filter(|it| !is_gone(it) || stream.is_active_on(*it));
+            new = Some(Assignment {
+                holders: holders.collect(),
+                ..(**stream).clone()
+            });
+        } else if matches!(stream.phase, Phase::Creating | Phase::Deleted) || has_placed {
+            continue;
+        } else if let Some(peer) = dismissed {
+            new = placer.take_off(stream, peer, is_gone(&peer));
+            // The loads of the servers count each placement only when it is committed.
+            has_placed = new.is_some() && draft.streams.len() >= 16;
+        } else if stream.wanted.len() < stream.replicas() {
+            let (kept, own) = (
+                &stream.wanted,
+                round.context.known_peers.cluster_of(&stream.wanted),
+            );
+            new = placer
+                .place_some(&stream.config, kept.len() + 1, kept, &[], &[own])
+                .ok()
+                .map(|wanted| {
+                    let mut new = (**stream).clone();
+                    new.move_to(wanted, |peer| round.context.boot_of(peer));
+                    new
+                });
+        }
+        new.into_iter().for_each(|new| draft.put(new));
+        if draft.streams.len() >= CHANGES_A_ROUND {
+            break;
+        }
+    }
+}

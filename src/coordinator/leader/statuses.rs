@@ -1,0 +1,229 @@
+//! The statuses of replicas that have no leader, and the restart of their groups. *Control path.*
+//!
+//! Invariant: a stream has an entry only while it has a status, and a status counts only for the
+//! revision and the group that its replica knew.
+
+use super::restart::{Situation, Verdict, Wait};
+use super::round::RoundContext;
+use crate::catalog::Draft;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_api::config::Storage;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::{ABSENT_WAIT, Peer, Peers};
+use trunkline_jetstream::cluster::messages::ReplicaStatus;
+use trunkline_jetstream::cluster::report::WaitReport;
+use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
+
+#[derive(Debug, Default)]
+pub(super) struct ReplicaStatuses {
+    /// By the number of the stream.
+    streams: BTreeMap<u64, Leaderless>,
+}
+
+/// A stream without a leader.
+#[derive(Debug, Default)]
+struct Leaderless {
+    /// Each with the time at which it came.
+    statuses: BTreeMap<Peer, (ReplicaStatus, Now)>,
+    /// What it waits for, and since when.
+    wait: Option<(Wait, Now)>,
+    /// Since when it has waited for absent replicas, whichever they were.
+    absent_since: Option<Now>,
+    /// The wait as the log has told it.
+    told: Option<WaitReport>,
+}
+
+/// A replica without a leader repeats its status each second.
+const STATUS_FOR: Duration = Duration::from_millis(2500);
+/// Shorter waits belong to each start of a cluster.
+const TELL_AFTER: Duration = Duration::from_secs(3);
+
+impl ReplicaStatuses {
+    pub(super) fn has(&self, number: u64) -> bool {
+        let stream = self.streams.get(&number);
+        debug_assert!(stream.is_none_or(|it| !it.statuses.is_empty()));
+        stream.is_some()
+    }
+
+    /// A stream has a leader again.
+    pub(super) fn forget(&mut self, number: u64) {
+        self.streams.remove(&number);
+    }
+
+    pub(super) fn expire(&mut self, now: Now) {
+        self.streams.retain(|_, stream| {
+            stream
+                .statuses
+                .retain(|_, (_, at)| now.since(*at) < STATUS_FOR);
+            !stream.statuses.is_empty()
+        });
+    }
+
+    /// The streams that have waited for some time.
+    pub(super) fn waits(&self) -> impl Iterator<Item = &WaitReport> {
+        self.streams.values().filter_map(|it| it.told.as_ref())
+    }
+
+    /// Records a status, and returns the stream's new assignment if its group can go on now.
+    pub(super) fn handle_status(
+        &mut self,
+        from: Peer,
+        status: ReplicaStatus,
+        round: &mut RoundContext<'_>,
+        draft: &Draft,
+    ) -> Option<Assignment> {
+        if status.has_leader {
+            self.forget(status.number);
+            return None;
+        }
+        let stream = round.drafted(status.number, draft)?.clone();
+        let knows = (stream.revision, stream.group);
+        if status.knows != knows || !stream.is_active_on(from) {
+            return None;
+        }
+        if let Some((founder, _)) = stream.founder {
+            // The founder tells its status only when it has failed.
+            let has_failed = from == founder && status.has_given_up_founding;
+            return has_failed.then_some(Assignment {
+                founder: None,
+                ..stream
+            });
+        }
+        let now = round.context.time.now;
+        let own = self.streams.entry(stream.number).or_default();
+        own.statuses.insert(from, (status, now));
+        let heard = own.statuses.iter().filter(|(_, (it, _))| it.knows == knows);
+        let heard: BTreeMap<Peer, ReplicaStatus> =
+            heard.map(|(peer, (it, _))| (*peer, it.clone())).collect();
+        let known_peers = &round.context.known_peers;
+        let verdict = Situation {
+            stream: &stream,
+            heard: &heard,
+            may_return: &|it| round.may_return(it),
+            is_overdue: own
+                .absent_since
+                .is_some_and(|it| it.after(ABSENT_WAIT) <= now),
+            continues_without_majority: known_peers.continues_without_majority,
+        }
+        .judge();
+        let lists_losses = |peer| {
+            known_peers
+                .servers
+                .get(&peer)
+                .is_some_and(|it| !it.lacks_repairs)
+        };
+        let verdict = match verdict {
+            // A founder of an earlier release would go on without a word.
+            Verdict::Found {
+                founder,
+                loss: Some(LostEnd::Unknown),
+                ..
+            } if !lists_losses(founder)
+                && !stream.is_forced
+                && stream.config.storage == Storage::File =>
+            {
+                Verdict::Wait(Wait::Operator {
+                    empty: Vec::new(),
+                    absent: Vec::new(),
+                })
+            }
+            verdict => verdict,
+        };
+        match verdict {
+            Verdict::Wait(wait) => {
+                own.note_wait(wait, &stream, round);
+                None
+            }
+            Verdict::Close => Some(Assignment {
+                phase: Phase::Restarting,
+                closed_group: Some(stream.group),
+                group: stream.group + 1,
+                ..stream
+            }),
+            Verdict::Found {
+                founder,
+                group,
+                loss,
+            } => {
+                self.streams.remove(&stream.number);
+                let (name, account) = (stream.name(), &stream.account);
+                let server = known_peers.name(founder);
+                let risk = loss.map_or("", |_| ", which may lack acknowledged messages");
+                let text = format!(
+                    "Stream {name:?} of account {account:?} goes on from its replica on {server:?}{risk}"
+                );
+                round.context.outbox.log(Level::Warn, text);
+                let unheard = stream.holders.iter().filter(|it| !heard.contains_key(it));
+                let mut bypassed = stream.bypassed.clone();
+                bypassed
+                    .extend(unheard.filter(|it| loss.is_some() && !stream.bypassed.contains(it)));
+                Some(Assignment {
+                    phase: Phase::Restarting,
+                    committed: 0,
+                    group,
+                    founder: Some((founder, round.context.boot_of(founder))),
+                    loss,
+                    bypassed,
+                    ..stream
+                })
+            }
+        }
+    }
+}
+
+impl Leaderless {
+    /// Keeps the time of a wait, and logs one that lasts.
+    fn note_wait(&mut self, wait: Wait, stream: &Assignment, round: &mut RoundContext<'_>) {
+        let now = round.context.time.now;
+        // After a close, the replicas need a moment to tell their statuses again.
+        let goes_on = matches!(wait, Wait::Absent(_)) || stream.closed_group.is_some();
+        self.absent_since = goes_on.then(|| self.absent_since.unwrap_or(now));
+        if self.wait.take_if(|(before, _)| *before != wait).is_some() {
+            self.told = None;
+        }
+        let (wait, since) = self.wait.get_or_insert((wait, now));
+        if self.told.is_none()
+            && now.since(*since) >= TELL_AFTER
+            && let Some(why) = explain(wait, &round.context.known_peers)
+        {
+            let (name, account) = (stream.name(), &stream.account);
+            let text = format!("Stream {name:?} of account {account:?} {why}");
+            round.context.outbox.log(Level::Error, text);
+            self.told = Some(WaitReport {
+                account: account.clone(),
+                stream: name.to_owned(),
+                why,
+            });
+        }
+    }
+}
+
+/// The rest of a sentence about a stream that waits. `None` for an election, which is repeated.
+fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
+    Some(match wait {
+        Wait::Election => return None,
+        Wait::Majority(absent) => format!(
+            "waits for {}: too few of its replicas are running",
+            known_peers.names(absent)
+        ),
+        Wait::Absent(absent) => format!(
+            "waits for {}, which may have messages that the other replicas lack. After a minute, \
+             it goes on without these messages, and reports a loss",
+            known_peers.names(absent)
+        ),
+        Wait::Operator { empty, absent } => {
+            let servers: Vec<Peer> = empty.iter().chain(absent).copied().collect();
+            let awaited = match servers.is_empty() {
+                true => String::new(),
+                false => format!(" for the data of {}", known_peers.names(&servers)),
+            };
+            format!(
+                "has lost data on a majority of its replicas, and waits{awaited}. To go on with \
+                 what is left, remove one of its peers, or set `on_lost_majority: continue`"
+            )
+        }
+        Wait::Files => "waits until one of its servers can open its files".to_owned(),
+    })
+}

@@ -1,0 +1,568 @@
+//! The pure decisions of the catalog, as tables: placement, restarts of groups, and assignments.
+
+use super::placement::{Candidate, Rules, choose};
+use super::restart::{Situation, Verdict, Wait};
+use crate::catalog::Load;
+use trunkline_api::config::{Placement, Storage, StreamConfig};
+use trunkline_api::errors::CLUSTER_NOT_AVAILABLE;
+use trunkline_consensus::{Member, Members, Peer, Presence};
+use trunkline_jetstream::cluster::LostEnd;
+use trunkline_jetstream::cluster::messages::{LeaderReport, ReplicaStatus};
+use trunkline_jetstream::cluster::{Assignment, Phase};
+
+fn peers(numbers: &[u64]) -> Vec<Peer> {
+    numbers.iter().copied().map(Peer).collect()
+}
+
+fn texts(texts: &[&str]) -> Vec<String> {
+    texts.iter().map(|text| (*text).to_owned()).collect()
+}
+
+/// The servers 1 to 4 and a stream of three replicas, before a case changes them.
+struct Placing {
+    servers: [(Presence, Load); 4],
+    config: StreamConfig,
+    rules: Rules<'static>,
+    count: usize,
+    kept: Vec<Peer>,
+}
+
+impl Placing {
+    fn with(change: fn(&mut Placing)) -> Result<Vec<Peer>, String> {
+        let server = |zone| {
+            let presence = Presence {
+                cluster_name: "C".to_owned(),
+                tags: texts(&[zone]),
+                is_up: true,
+                ..Presence::default()
+            };
+            (presence, Load::default())
+        };
+        let mut own = Placing {
+            servers: ["az:a", "az:a", "az:b", "az:c"].map(server),
+            config: StreamConfig::default(),
+            rules: Rules {
+                clusters: &["C", "D"],
+                unique_tag: "",
+                replicated_max: 0,
+                takes_offline: false,
+            },
+            count: 3,
+            kept: Vec::new(),
+        };
+        change(&mut own);
+        let numbered = (1..).zip(&own.servers);
+        let candidates = numbered.map(|(number, (presence, load))| Candidate {
+            peer: Peer(number),
+            presence,
+            load: *load,
+            capacity: [100, 1000],
+            is_stalled: false,
+        });
+        let candidates: Vec<_> = candidates.collect();
+        choose(&own.config, own.count, &own.kept, &candidates, &own.rules)
+            .map_err(|error| error.description.into_owned())
+    }
+
+    fn presence(&mut self, server: usize) -> &mut Presence {
+        &mut self.servers[server - 1].0
+    }
+
+    fn load(&mut self, server: usize) -> &mut Load {
+        &mut self.servers[server - 1].1
+    }
+
+    fn place(&mut self, cluster: &str, tags: &[&str]) {
+        self.config.placement = Some(Placement {
+            cluster: cluster.to_owned(),
+            tags: texts(tags),
+            ..Placement::default()
+        });
+    }
+}
+
+#[test]
+fn a_stream_goes_to_suitable_servers_with_the_least_load() {
+    #[track_caller]
+    fn case(wanted: &[u64], change: fn(&mut Placing)) {
+        assert_eq!(Placing::with(change), Ok(peers(wanted)));
+    }
+    case(&[1, 2, 3], |it| it.place("C", &[]));
+    case(&[2, 3, 4], |it| it.load(1).streams = 1);
+    case(&[1, 3, 4], |it| it.load(2).reserved = [0, 1]);
+    case(&[1, 3, 4], |it| it.presence(2).is_up = false);
+    case(&[1, 3, 4], |it| it.presence(2).is_leaving = true);
+    // A server that is down comes last, and never leads.
+    case(&[2, 3, 4, 1], |it| {
+        (it.count, it.rules.takes_offline, it.presence(1).is_up) = (4, true, false);
+    });
+    case(&[1, 3, 4], |it| {
+        it.presence(2).tags = texts(&["!jetstream"])
+    });
+    case(&[1, 3, 4], |it| it.rules.unique_tag = "az:");
+    // Replicated streams count first, but only for another replicated one.
+    case(&[3, 4, 1], |it| {
+        (it.load(1).streams, it.load(2).replicated) = (9, 1);
+    });
+    case(&[1], |it| {
+        (it.count, it.load(1).replicated, it.rules.replicated_max) = (1, 9, 1);
+    });
+    // The first server leads: one that leads few, and that stays.
+    case(&[2, 3, 1], |it| it.load(1).first = 1);
+    case(&[3, 4, 2, 1], |it| {
+        (it.count, it.presence(1).is_leaving, it.load(2).first) = (4, true, 1);
+    });
+    case(&[1, 2], |it| {
+        (it.count, it.rules.unique_tag) = (2, "az:");
+        it.place("", &["AZ:a"]);
+    });
+    // A server that is kept need not suit, and its zone is taken.
+    case(&[2, 3, 4], |it| {
+        (it.kept, it.rules.unique_tag) = (peers(&[2]), "az:");
+        it.presence(2).is_up = false;
+    });
+}
+
+#[test]
+fn all_replicas_are_in_one_cluster() {
+    fn two_clusters(it: &mut Placing) {
+        it.count = 2;
+        for server in [3, 4] {
+            it.presence(server).cluster_name = "D".to_owned();
+        }
+    }
+    assert_eq!(Placing::with(two_clusters), Ok(peers(&[1, 2])));
+    let named = Placing::with(|it| {
+        two_clusters(it);
+        it.kept = peers(&[1, 2]);
+        it.place("D", &[]);
+    });
+    assert_eq!(named, Ok(peers(&[3, 4])));
+    let next = Placing::with(|it| {
+        two_clusters(it);
+        it.presence(2).is_up = false;
+    });
+    assert_eq!(next, Ok(peers(&[3, 4])));
+    let nowhere = Placing::with(|it| {
+        two_clusters(it);
+        (it.presence(2).is_up, it.presence(3).tags) = (false, texts(&["!jetstream"]));
+    });
+    let reasons = "no suitable peers for placement, peer offline, exclude tag set";
+    assert_eq!(nowhere, Err(reasons.to_owned()));
+}
+
+#[test]
+fn a_placement_that_fails_tells_the_reasons() {
+    #[track_caller]
+    fn case(reasons: &str, change: fn(&mut Placing)) {
+        let wanted = format!("no suitable peers for placement{reasons}");
+        assert_eq!(Placing::with(change), Err(wanted));
+    }
+    case("", |it| it.count = 5);
+    case("", |it| it.place("other", &[]));
+    case(", tags not matched ['az:b']", |it| it.place("", &["az:b"]));
+    case(", tags excluded ['az:a']", |it| it.place("", &["!az:a"]));
+    case(", insufficient storage", |it| it.config.max_bytes = 1001);
+    case(", insufficient storage", |it| {
+        (it.config.storage, it.config.max_bytes) = (Storage::Memory, 101);
+    });
+    case(", server tag not unique", |it| {
+        (it.count, it.rules.unique_tag) = (4, "az:");
+    });
+    case(", miscellaneous issue", |it| {
+        (it.count, it.load(1).replicated, it.rules.replicated_max) = (4, 2, 2);
+    });
+    case(", peer offline, exclude tag set", |it| {
+        it.presence(1).tags = texts(&["!jetstream"]);
+        it.presence(2).is_up = false;
+    });
+}
+
+/// A file stream that is ready on these servers.
+fn ready(servers: &[u64]) -> Assignment {
+    Assignment {
+        phase: Phase::Ready,
+        revision: 4,
+        group: u64::from(servers.len() > 1),
+        wanted: peers(servers),
+        active: peers(servers),
+        holders: peers(servers),
+        voters: peers(servers),
+        ..Assignment::default()
+    }
+}
+
+/// A voter among the servers 1 to 3, with the term and the index of its last entry.
+fn whole(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
+    let id_on = |server: u64| 2 * server + 1;
+    let voter = |server| Member {
+        id: id_on(server),
+        peer: Peer(server),
+        is_voter: true,
+    };
+    let standing = ReplicaStatus {
+        group: 1,
+        applied: 5,
+        log: Some((id_on(server), last)),
+        members: Members([1, 2, 3].map(voter).into()),
+        is_whole: true,
+        can_found: true,
+        ..ReplicaStatus::default()
+    };
+    (Peer(server), standing)
+}
+
+/// Its stream is damaged, and its Raft log is not.
+fn damaged(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
+    let (peer, mut standing) = whole(server, last);
+    (standing.is_whole, standing.reach) = (false, Some(last));
+    (peer, standing)
+}
+
+fn wiped(server: u64) -> (Peer, ReplicaStatus) {
+    let standing = ReplicaStatus {
+        group: 1,
+        can_found: true,
+        ..ReplicaStatus::default()
+    };
+    (Peer(server), standing)
+}
+
+type Heard = [(Peer, ReplicaStatus)];
+
+/// With the default policy, just after the absent servers have gone for good.
+fn judge(stream: &Assignment, heard: &Heard) -> Verdict {
+    judge_with(stream, heard, |_| {})
+}
+
+fn judge_with(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -> Verdict {
+    let mut situation = Situation {
+        stream,
+        heard: &heard.iter().cloned().collect(),
+        may_return: &|_| false,
+        is_overdue: false,
+        continues_without_majority: false,
+    };
+    change(&mut situation);
+    situation.judge()
+}
+
+fn found(server: u64, group: u64, loss: Option<LostEnd>) -> Verdict {
+    let founder = Peer(server);
+    Verdict::Found {
+        founder,
+        group,
+        loss,
+    }
+}
+
+fn needs_operator(empty: &[u64], absent: &[u64]) -> Verdict {
+    let (empty, absent) = (peers(empty), peers(absent));
+    Verdict::Wait(Wait::Operator { empty, absent })
+}
+
+/// Damage has taken the end of its Raft log.
+fn cut(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
+    let (peer, mut standing) = damaged(server, last);
+    standing.log = None;
+    (peer, standing)
+}
+
+const OLD: (u64, u64) = (2, 9);
+const NEW: (u64, u64) = (3, 7);
+const UNKNOWN: Option<LostEnd> = Some(LostEnd::Unknown);
+
+#[track_caller]
+fn case(wanted: &Verdict, heard: &Heard, change: fn(&mut Assignment)) {
+    let mut stream = ready(&[1, 2, 3]);
+    change(&mut stream);
+    assert_eq!(judge(&stream, heard), *wanted);
+}
+
+#[test]
+fn a_group_reports_no_loss_only_where_nothing_is_lost() {
+    let election = Verdict::Wait(Wait::Election);
+    case(&election, &[], |_| {});
+    case(&election, &[whole(1, NEW), whole(2, OLD), wiped(3)], |_| {});
+    // Two of three logs are known, so the newer one has all that is committed.
+    for other in [OLD, NEW] {
+        case(
+            &found(1, 2, None),
+            &[whole(1, NEW), damaged(2, other), wiped(3)],
+            |_| {},
+        );
+    }
+    case(
+        &found(2, 2, None),
+        &[whole(1, OLD), damaged(2, NEW), wiped(3)],
+        |_| {},
+    );
+    // Its files are older than its Raft log.
+    let mut heard = [whole(1, OLD), damaged(2, NEW), wiped(3)];
+    heard[1].1.reach = None;
+    case(&found(1, 2, UNKNOWN), &heard, |_| {});
+    case(
+        &found(2, 2, UNKNOWN),
+        &[whole(1, OLD), cut(2, NEW), cut(3, OLD)],
+        |_| {},
+    );
+    // The founder of group 2 has crashed before it began.
+    let mut heard = [whole(1, OLD), whole(2, NEW), whole(3, OLD)];
+    case(&found(2, 3, None), &heard, |it| it.group = 2);
+    heard[1].1.can_found = false;
+    case(&found(3, 3, UNKNOWN), &heard, |it| it.group = 2);
+    heard.iter_mut().for_each(|(_, it)| it.can_found = false);
+    case(&Verdict::Wait(Wait::Files), &heard, |it| it.group = 2);
+}
+
+#[test]
+fn a_sole_voter_goes_on_and_reports_what_it_may_lack() {
+    let alone = |it: &mut Assignment| {
+        *it = ready(&[1]);
+        (it.group, it.committed) = (1, 3);
+    };
+    for (mut only, loss) in [
+        (damaged(1, NEW), None),
+        (cut(1, NEW), UNKNOWN),
+        (wiped(1), UNKNOWN),
+    ] {
+        only.1.members.0.truncate(1);
+        case(&found(1, 2, loss), &[only], alone);
+    }
+}
+
+#[test]
+fn an_empty_majority_waits_for_an_operator_or_a_policy() {
+    let heard = [whole(1, NEW), wiped(2), wiped(3)];
+    case(&needs_operator(&[2, 3], &[]), &heard, |_| {});
+    case(
+        &needs_operator(&[1, 2, 3], &[]),
+        &[wiped(1), wiped(2), wiped(3)],
+        |_| {},
+    );
+    case(&needs_operator(&[2], &[3]), &heard[..2], |_| {});
+    case(&found(1, 2, UNKNOWN), &heard, |it| it.is_forced = true);
+    case(&found(1, 2, UNKNOWN), &heard, |it| {
+        it.config.storage = Storage::Memory
+    });
+    case(&Verdict::Close, &[whole(1, OLD)], |it| {
+        (it.is_forced, it.wanted) = (true, peers(&[1]));
+    });
+    case(&found(1, 3, UNKNOWN), &[whole(1, OLD)], |it| {
+        (it.is_forced, it.wanted) = (true, peers(&[1]));
+        (it.group, it.closed_group) = (2, Some(1));
+    });
+    let continues =
+        |it: &mut Situation<'_>| (it.continues_without_majority, it.is_overdue) = (true, true);
+    let stream = ready(&[1, 2, 3]);
+    assert_eq!(judge_with(&stream, &heard, continues), found(1, 2, UNKNOWN));
+    // The two others may be running in another part of the network.
+    let minority = Verdict::Wait(Wait::Majority(peers(&[2, 3])));
+    assert_eq!(judge_with(&stream, &heard[..1], continues), minority);
+    case(&minority, &heard[..1], |it| it.is_forced = true);
+}
+
+#[test]
+fn an_absent_replica_is_awaited_until_the_deadline() {
+    let (mut stream, heard) = (ready(&[1, 2, 3]), [whole(1, OLD), cut(2, OLD)]);
+    assert_eq!(
+        judge(&stream, &heard),
+        Verdict::Wait(Wait::Absent(peers(&[3])))
+    );
+    let overdue = |it: &mut Situation<'_>| it.is_overdue = true;
+    assert_eq!(judge_with(&stream, &heard, overdue), Verdict::Close);
+    (stream.group, stream.closed_group) = (2, Some(1));
+    assert_eq!(judge_with(&stream, &heard, overdue), found(1, 3, UNKNOWN));
+}
+
+#[test]
+fn the_server_of_a_stand_in_is_not_awaited() {
+    let mut stream = ready(&[1, 2, 3, 4, 5]);
+    stream.voters = peers(&[1, 2, 3]);
+    let voter = |server| {
+        let (peer, mut standing) = whole(server, (2, 9 - server));
+        standing.members.0.push(Member::stand_in(Peer(4), 7));
+        (peer, standing)
+    };
+    let all = [voter(1), voter(2), voter(3)];
+    assert_eq!(judge(&stream, &all), Verdict::Wait(Wait::Election));
+    let one_silent = [voter(1), wiped(2)];
+    assert_eq!(
+        judge(&stream, &one_silent),
+        Verdict::Wait(Wait::Majority(peers(&[3])))
+    );
+    // Two of four voters cannot elect.
+    assert_eq!(
+        judge(&stream, &[voter(1), voter(2), wiped(3)]),
+        found(1, 2, None)
+    );
+    let two_lost = [voter(1), wiped(2), wiped(3)];
+    assert_eq!(judge(&stream, &two_lost), needs_operator(&[2, 3], &[]));
+    stream.config.storage = Storage::Memory;
+    assert_eq!(judge(&stream, &two_lost), found(1, 2, UNKNOWN));
+}
+
+#[test]
+fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
+    /// The servers 1 and 2 vote, and 1 is gone. `None`: the stream waits for it.
+    #[track_caller]
+    fn case(wanted: Option<Verdict>, change: fn(&mut Assignment, &mut ReplicaStatus)) {
+        let (mut stream, (second, mut voter)) = (ready(&[1, 2, 3]), whole(2, (2, 9)));
+        stream.voters = peers(&[1, 2]);
+        voter.members.0.truncate(2);
+        voter.last_members = Some(voter.members.clone());
+        change(&mut stream, &mut voter);
+        let heard = [(second, voter), wiped(3)];
+        let waits = Verdict::Wait(Wait::Majority(peers(&[1])));
+        assert_eq!(
+            judge_with(&stream, &heard, |it| it.may_return = &|_| true),
+            waits
+        );
+        assert_eq!(judge(&stream, &heard), wanted.unwrap_or(waits));
+    }
+    case(Some(Verdict::Close), |_, _| {});
+    case(Some(found(2, 3, None)), |stream, _| {
+        (stream.group, stream.closed_group) = (2, Some(1));
+    });
+    case(None, |stream, _| stream.wanted = peers(&[1, 2]));
+    case(Some(Verdict::Close), |stream, _| {
+        stream.wanted = peers(&[2])
+    });
+    // Its log may lack what is committed.
+    case(None, |_, voter| voter.is_whole = false);
+    case(None, |stream, _| stream.committed = 10);
+    case(None, |stream, _| stream.group = 2);
+    // The two others may have committed more, before the third one was wiped.
+    case(None, |_, voter| {
+        voter.last_members = Some(whole(1, (0, 0)).1.members);
+    });
+    case(None, |_, voter| voter.last_members = None);
+}
+
+/// The leader has done all that the assignment says.
+fn done(stream: &Assignment) -> LeaderReport {
+    LeaderReport {
+        group: stream.group,
+        revision: stream.revision,
+        voters: stream.wanted.clone(),
+        is_established: true,
+        is_done: true,
+        ..LeaderReport::default()
+    }
+}
+
+fn moved(mut stream: Assignment, servers: &[u64]) -> Assignment {
+    stream.move_to(peers(servers), |peer| 100 + peer.0);
+    stream
+}
+
+#[test]
+fn a_move_keeps_the_old_servers_until_the_leader_is_done() {
+    let before = ready(&[1, 2, 3]);
+    assert_eq!(moved(before.clone(), &[3, 1, 2]), before);
+    let moving = moved(moved(before.clone(), &[2, 3, 4]), &[3, 4, 5]);
+    let all = peers(&[1, 2, 3, 4, 5]);
+    let wanted = Assignment {
+        revision: 6,
+        wanted: peers(&[3, 4, 5]),
+        active: all.clone(),
+        holders: all.clone(),
+        origin: Some((before.wanted.clone(), before.config.clone())),
+        ..before
+    };
+    assert_eq!(moving, wanted);
+
+    let halfway = LeaderReport {
+        is_done: false,
+        voters: peers(&[2, 3, 4]),
+        ..done(&moving)
+    };
+    let moving = moving.after(&halfway).expect("the voters are news");
+    assert_eq!((&moving.voters, &moving.active), (&halfway.voters, &all));
+    assert!(!moving.is_settled() && moving.after(&halfway).is_none());
+
+    let settled = moving.after(&done(&moving)).expect("the end is news");
+    assert_eq!((&settled.active, &settled.holders), (&settled.wanted, &all));
+    assert!(settled.is_settled() && !settled.is_active_on(Peer(1)));
+}
+
+#[test]
+fn the_only_replica_founds_the_group_of_a_stream_that_grows() {
+    let grown = moved(ready(&[2]), &[1, 2, 3]);
+    assert_eq!((grown.group, grown.founder), (1, Some((Peer(2), 102))));
+    let settled = grown.after(&done(&grown)).expect("it is news");
+    assert_eq!((settled.group, settled.founder), (1, None));
+}
+
+#[test]
+fn a_report_changes_the_phase_only_if_it_is_current() {
+    use Phase::{Creating, Deleted, Ready, Restarting};
+    #[track_caller]
+    fn case(phase: Phase, wanted: Option<Phase>, change: fn(&mut LeaderReport)) {
+        let stream = Assignment {
+            phase,
+            is_forced: true,
+            ..ready(&[1, 2, 3])
+        };
+        let mut report = done(&stream);
+        change(&mut report);
+        let after = stream.after(&report);
+        assert_eq!(after.as_ref().map(|it| it.phase), wanted);
+        assert!(after.is_none_or(|it| it.phase != Ready || !it.is_forced));
+    }
+    let refuse = |it: &mut LeaderReport| it.refusal = Some(CLUSTER_NOT_AVAILABLE);
+    for phase in [Creating, Restarting] {
+        case(phase, Some(Ready), |_| {});
+        case(phase, None, |it| it.is_established = false);
+        case(phase, None, |it| it.revision -= 1);
+        case(phase, None, |it| it.group += 1);
+    }
+    case(Deleted, None, |_| {});
+    case(Creating, Some(Deleted), refuse);
+    case(Ready, None, refuse);
+}
+
+#[test]
+fn a_refused_update_goes_back_with_its_scaling() {
+    let before = ready(&[1, 2, 3]);
+    let mut updated = moved(before.clone(), &[1, 2, 3, 4, 5]);
+    (updated.previous, updated.config.num_replicas) = (Some(before.config.clone()), 5);
+    let mut report = done(&updated);
+    let taken = updated.after(&report).expect("it is news");
+    assert_eq!((&taken.config, taken.previous), (&updated.config, None));
+
+    report.refusal = Some(CLUSTER_NOT_AVAILABLE);
+    let back = updated.after(&report).expect("it is news");
+    assert_eq!(
+        (&back.config, &back.wanted),
+        (&before.config, &before.wanted)
+    );
+    // The new servers may have members already.
+    assert_eq!((back.revision, &back.active), (6, &updated.active));
+    assert_eq!((back.after(&report), back.previous), (None, None));
+}
+
+#[test]
+fn a_refused_scaling_goes_back_to_one_that_is_not_over() {
+    let scaled = |stream: &Assignment, wanted: &[u64]| {
+        let mut new = moved(stream.clone(), wanted);
+        new.previous = Some(stream.config.clone());
+        new.config.num_replicas = wanted.len().try_into().expect("few");
+        new
+    };
+    let cases: [[&[u64]; 3]; 2] = [
+        [&[1, 2], &[1, 2, 3], &[1, 2, 3, 4, 5]],
+        [&[1, 2], &[1, 2, 3, 4, 5], &[1, 2, 3, 4]],
+    ];
+    for [first, second, refused] in cases {
+        let mut updated = scaled(&scaled(&ready(first), second), refused);
+        updated.voters = peers(first);
+        let mut report = done(&updated);
+        report.refusal = Some(CLUSTER_NOT_AVAILABLE);
+        let back = updated.after(&report).expect("it is news");
+        assert_eq!(
+            (back.replicas(), back.wanted),
+            (second.len(), peers(second))
+        );
+    }
+}

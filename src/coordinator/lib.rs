@@ -1,0 +1,699 @@
+//! The part of one server that keeps it in its cluster. It is pure, as a host is. *Control path.*
+//!
+//! A [`Coordinator`] only routes inputs to its parts, and runs these in turn. Each file uses only
+//! those above it.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `setup` | the configuration, and the questions for the shard |
+//! | `outbox` | everything that the shard is to do |
+//! | `operator_request` | reads the requests of the system account |
+//! | `rooms` | reports the room of this server, and works out that of the others |
+//! | `beat` | what a server tells all others, and when |
+//! | `disk_watch` | whether the disk of this server stands still |
+//! | `context` | this server as every part sees it; sends messages and answers |
+//! | `detector` | the beats of the other servers, and which of these are up |
+//! | `definitions` | what the catalog keeps of consumers |
+//! | `catalog` | the committed states of the catalog |
+//! | `known_peers` | derives the known peers from the beats and the catalog |
+//! | `removals` | removes directories and members that no host has |
+//! | `clocks` | the time of day that most servers agree on |
+//! | `catalog_replica` | the catalog with this server's member of its Raft group |
+//! | `left_out` | why the cluster does not run a stream whose files are here |
+//! | `found` | the streams that the start has found; offers them for adoption |
+//! | `hosts` | the hosts here, and the choice of a shard for a stream |
+//! | `usage` | what the streams of accounts hold |
+//! | `balancer` | spreads the leaders of streams |
+//! | `assignments` | tells the hosts here which replicas to run |
+//! | `stream_moves` | holds back commands while a stream moves to another shard |
+//! | `membership` | founds, joins, repairs and rescues the catalog's group |
+//! | `decision_queue` | requests that wait for a round of the leader |
+//! | `offline_consumers` | lists the consumers of a stream that cannot answer |
+//! | `requests` | takes requests to the server that answers them, and holds them meanwhile |
+//! | `leader` | the catalog's leader: its rounds, decisions and upkeep |
+//! | `status` | collects the beat, and the report for the monitor |
+//!
+//! How to use a [`Coordinator`]
+//! - Give it each input by its `handle_*` method. Then, and at [`Coordinator::poll_timeout`], call
+//!   [`Coordinator::run`].
+//! - After that, carry out all that [`Coordinator::poll_output`] returns.
+//!
+//! Invariant: there is a leader only while the server has a replica of the catalog.
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
+
+mod assignments;
+mod balancer;
+mod beat;
+mod catalog;
+mod catalog_replica;
+mod clocks;
+mod context;
+mod decision_queue;
+mod definitions;
+mod detector;
+mod disk_watch;
+mod found;
+mod hosts;
+mod known_peers;
+mod leader;
+mod left_out;
+mod membership;
+mod offline_consumers;
+mod operator_request;
+mod outbox;
+mod removals;
+mod requests;
+mod rooms;
+mod setup;
+mod status;
+mod stream_moves;
+mod usage;
+
+pub use outbox::{Address, Output};
+pub use setup::{Network, Setup};
+
+use assignments::{LocalAssignments, Reconciler};
+use balancer::LeadBalancer;
+use catalog_replica::{CATALOG, CatalogReplica};
+use clocks::Clocks;
+use context::Context;
+use detector::FailureDetector;
+use found::FoundStreams;
+use hosts::Hosts;
+use leader::{ClusterView, Leader};
+use membership::{Founding, Membership};
+use operator_request::OperatorRequest;
+use outbox::HostId;
+use removals::Removals;
+use requests::{Forwarder, WaitingRequests};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use stream_moves::StreamMoves;
+use trunkline_api::errors;
+use trunkline_api::json::Time;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_consensus::{Frame, Peer, VERSION};
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::cluster::messages::{
+    self, ControlMessage, DefinitionChanges, HostCommand, HostEvent, ToCoordinator,
+};
+use trunkline_jetstream::cluster::subjects;
+use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_jetstream::interest::{InterestChange, InterestId};
+use trunkline_jetstream::restored::Restored;
+use trunkline_jetstream::stream::{self, Publication};
+use trunkline_log::{FileResult, StreamDirectory, Ticket};
+use trunkline_wal::{News, Replay};
+use usage::Usage;
+
+#[derive(Debug)]
+pub struct Coordinator {
+    context: Context,
+    detector: FailureDetector,
+    clocks: Clocks,
+    founding: Founding,
+    membership: Membership,
+    removals: Removals,
+    hosts: Hosts,
+    assignments: LocalAssignments,
+    moves: StreamMoves,
+    usage: Usage,
+    balancer: LeadBalancer,
+    requests: WaitingRequests,
+    /// When replicas here were found to have forked, by account and name.
+    forks: BTreeMap<(String, String), Now>,
+    /// While it leads the catalog.
+    leader: Option<Box<Leader>>,
+    is_stopping: bool,
+}
+
+const BEATS: InterestId = InterestId(1);
+const PRESENCE: InterestId = InterestId(2);
+const OPERATORS: InterestId = InterestId(3);
+const RESCUE: InterestId = InterestId(4);
+/// The first of three by which a hub picks one server for a request to the domain. The request
+/// itself is mapped, and comes to [`OPERATORS`].
+const OF_DOMAIN: InterestId = InterestId(5);
+/// Each cluster that the server has been in since its start has a further one.
+const FIRST_INBOX: InterestId = InterestId(8);
+
+impl Coordinator {
+    /// `found` has the directories of the store, and `replay` its members. `seed` is another one
+    /// after each start.
+    pub fn new(
+        setup: Setup,
+        found: Vec<(Arc<StreamDirectory>, Restored)>,
+        mut replay: Replay,
+        seed: u64,
+        time: Moment,
+    ) -> Coordinator {
+        let mut context = Context::new(setup, seed, time);
+        let founding = Founding::new(&mut context);
+        let system = |id, pattern: &str| InterestChange::AddInSystem {
+            id,
+            pattern: pattern.into(),
+        };
+        for change in [
+            system(PRESENCE, &subjects::presence(context.boot)),
+            system(BEATS, subjects::BEATS),
+            system(RESCUE, operator_request::RESCUE_SUBJECT),
+            InterestChange::AddShared {
+                id: OPERATORS,
+                pattern: "$JS.API.>".into(),
+            },
+        ] {
+            context.outbox.change_interest(change);
+        }
+        let domain = &context.setup.server.domain;
+        let kinds = ["META", "SERVER", "ACCOUNT"]
+            .iter()
+            .filter(|_| !domain.is_empty());
+        for (id, kind) in (OF_DOMAIN.0..).map(InterestId).zip(kinds) {
+            let pattern = format!("$JS.{domain}.API.{kind}.>").into();
+            context
+                .outbox
+                .change_interest(InterestChange::AddShared { id, pattern });
+        }
+        let (own, streams): (Vec<_>, _) =
+            (found.into_iter()).partition(|(directory, _)| directory.account == RAFT_ACCOUNT);
+        let own = own
+            .into_iter()
+            .find(|(directory, _)| directory.number == CATALOG);
+        let (member, mut removals) = (replay.members.remove(&CATALOG), Removals::default());
+        let found = FoundStreams::new(streams, replay, &mut removals, &mut context.outbox);
+        let membership = Membership::open(own, member, FIRST_INBOX, &mut removals, &mut context);
+        Coordinator {
+            context,
+            detector: FailureDetector::default(),
+            clocks: Clocks::default(),
+            founding,
+            membership,
+            removals,
+            hosts: Hosts::default(),
+            assignments: LocalAssignments::new(found),
+            moves: StreamMoves::default(),
+            usage: Usage::default(),
+            balancer: LeadBalancer::default(),
+            requests: WaitingRequests::default(),
+            forks: BTreeMap::new(),
+            leader: None,
+            is_stopping: false,
+        }
+    }
+
+    /// `own` is on the server's own clock, and the coordinator goes by that of the cluster.
+    fn set_time(&mut self, own: Moment) {
+        if self.clocks.set_own(own) {
+            self.context.beat_timer.send_soon();
+        }
+        let agreed = self.context.known_peers.clock;
+        self.context.time = agreed.map_or(own, |clock| Moment::on(clock, own.now));
+    }
+
+    /// Takes the configuration after a reload, a change of accounts, or in lame duck mode.
+    pub fn handle_setup(&mut self, setup: Setup) {
+        if setup.is_leaving != self.context.setup.is_leaving {
+            self.context.beat_timer.send_soon();
+        }
+        self.context.setup = setup;
+        self.assignments.retry_accounts();
+        self.context.has_work = true;
+    }
+
+    /// Subscriptions of the system account have begun or ended, on any server.
+    pub fn handle_interest_change(&mut self) {
+        self.requests.retry_soon();
+        self.context.has_work = true;
+    }
+
+    /// Takes what a subscription has got. `is_from_client`: of this server.
+    pub fn handle_message(
+        &mut self,
+        id: InterestId,
+        message: &Publication<'_>,
+        is_from_client: bool,
+        time: Moment,
+    ) {
+        self.set_time(time);
+        self.context.has_work = true;
+        let bytes = message.payload;
+        match id {
+            OPERATORS | RESCUE => self.handle_operator_message(message, id == RESCUE),
+            _ if is_from_client || id == PRESENCE || (OF_DOMAIN..FIRST_INBOX).contains(&id) => {}
+            BEATS => self.handle_beat(bytes),
+            _ if messages::is_control(bytes) => match messages::read(bytes) {
+                Some(control) => self.handle_control(control),
+                None => self
+                    .context
+                    .outbox
+                    .log_once("A message of another server cannot be read, and is ignored"),
+            },
+            _ => match (Frame::read(bytes), self.membership.replica_mut()) {
+                (Some(frame), Some(CatalogReplica { catalog, replica })) => {
+                    replica.take(frame, Some(&catalog.log), time.now);
+                }
+                (None, _) if bytes.first() > Some(&VERSION) => {
+                    self.context.outbox.log_once(
+                        "Another server sends frames of a later version: upgrade this one",
+                    );
+                }
+                _ => {}
+            },
+        }
+    }
+
+    /// Takes a message to the API in the system account. Each server gets one about a rescue.
+    fn handle_operator_message(&mut self, message: &Publication<'_>, is_rescue: bool) {
+        let context = &mut self.context;
+        let Some(asked) = operator_request::accept(message, &context.setup, context.known_peers.me)
+        else {
+            return;
+        };
+        match (
+            OperatorRequest::of(&asked.subject),
+            Call::of(message.subject.as_bytes()),
+        ) {
+            (Some((OperatorRequest::Rescue, answer)), _) if is_rescue => {
+                let quorums = self.membership.handle_rescue(
+                    message.payload,
+                    &mut self.founding,
+                    &self.detector,
+                    context,
+                );
+                let payload = operator_request::rescue_answer(answer, quorums, &context.setup);
+                context.answer(asked, payload, false);
+            }
+            (Some((OperatorRequest::Rescue, _)), _) | (None, None) => {}
+            (Some(_), _) => self.requests.hold(asked, context),
+            (None, Some(mut call)) => {
+                if call.kind != Kind::AccountInfo {
+                    call.answer = "io.nats.jetstream.api.v1.system_response";
+                }
+                let payload = stream::refusal(&call, errors::NOT_ENABLED_FOR_ACCOUNT);
+                context.answer(asked, payload, true);
+            }
+        }
+    }
+
+    fn handle_beat(&mut self, bytes: &[u8]) {
+        let catalog = self.membership.catalog();
+        let is_spread = catalog.is_some_and(|it| it.further_session_stores > 0);
+        let Some((peer, beat)) = self
+            .detector
+            .handle_beat(bytes, is_spread, &mut self.context)
+        else {
+            return;
+        };
+        if let Some(reading) = beat.clock {
+            self.clocks.hear(peer, reading, self.context.time.now);
+        }
+        if beat.cluster == self.context.known_peers.cluster {
+            self.context.handle_room(peer, beat.room.take());
+            let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
+            self.usage
+                .handle_figures(peer, figures, catalog, self.membership.has_been_current());
+            for number in std::mem::take(&mut beat.stepdowns) {
+                self.balancer
+                    .handle_stepdown(number, catalog, self.context.time.now);
+            }
+        }
+    }
+
+    fn handle_control(&mut self, control: ControlMessage) {
+        match (control, &mut self.leader) {
+            (ControlMessage::Request(asked), _) => self.requests.hold(*asked, &mut self.context),
+            (ControlMessage::Answer(asked, payload, is_refusal), _) => {
+                self.context.answer_here(asked, payload.0, is_refusal)
+            }
+            (ControlMessage::Receipts(account, tickets), _) => {
+                self.context
+                    .tell_front(account, HostCommand::Receipts(tickets));
+            }
+            (ControlMessage::Updates(from, updates), Some(leader)) => {
+                leader.upkeep.handle_updates(from, updates)
+            }
+            (ControlMessage::Redefined(from, changes), Some(leader)) => {
+                leader.upkeep.redefinitions.handle_changes(from, changes)
+            }
+            (ControlMessage::Surveyed(number, figures, info), Some(leader)) => leader
+                .gatherings
+                .handle_surveyed(number, figures, info, &mut self.usage),
+            // The sender repeats its message to the next leader, or its survey has ended.
+            (
+                ControlMessage::Updates(..)
+                | ControlMessage::Redefined(..)
+                | ControlMessage::Surveyed(..),
+                None,
+            ) => {}
+        }
+    }
+
+    pub fn handle_host_message(&mut self, message: ToCoordinator, time: Moment) {
+        self.set_time(time);
+        let (context, catalog) = (&mut self.context, self.membership.catalog());
+        context.has_work = true;
+        let host = (message.account, message.shard);
+        self.hosts.register(host, context);
+        match message.news {
+            HostEvent::Request(mut asked) => {
+                // Its answer goes to this host's account.
+                context.learn_account(&asked.account, message.account);
+                if asked.hops == 0 {
+                    asked.origin = context.known_peers.me;
+                }
+                self.requests.hold(*asked, context);
+            }
+            HostEvent::Status(update) => self.assignments.push_update(update),
+            HostEvent::Redefined(changes) => self.send_definitions(changes),
+            HostEvent::Figures(figures) => {
+                let has_been_current = self.membership.has_been_current();
+                if self
+                    .usage
+                    .handle_own_figures(host, figures, catalog, has_been_current, context)
+                {
+                    self.balancer.handle_new_lead(figures.number);
+                }
+            }
+            HostEvent::Resized => context.report_room_soon(),
+            HostEvent::StepsDown(number) => {
+                self.balancer.handle_own_stepdown(number, catalog, context)
+            }
+            HostEvent::Resigned(number) => self.usage.handle_resignation(number, catalog),
+            HostEvent::WantsMove(number, to) => {
+                self.moves.request(host, number, to, &mut context.outbox)
+            }
+            HostEvent::Arrived(number) => {
+                self.assignments
+                    .handle_arrival(number, host, &mut self.hosts);
+                self.finish_move(number, host);
+            }
+            HostEvent::Stayed(number) => self.finish_move(number, host),
+            HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
+            HostEvent::Kept(number) => self.assignments.handle_kept(number),
+            HostEvent::Forked(account, stream) => {
+                self.forks
+                    .retain(|_, at| time.now.since(*at) < status::FORK_SHOWN_FOR);
+                self.forks.insert((account, stream), time.now);
+            }
+            HostEvent::Leads(account, stream) => context.outbox.log(
+                Level::Info,
+                format!("JetStream cluster new stream leader for '{account} > {stream}'"),
+            ),
+        }
+    }
+
+    /// A move is over, and `host` has answered for it.
+    fn finish_move(&mut self, number: u64, host: HostId) {
+        self.moves.finish(host.0);
+        let place = self.assignments.place_of(number);
+        self.usage.handle_move(number, host.0, place);
+    }
+
+    /// The work for a file is done.
+    pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult) {
+        self.context.has_work = true;
+        let own = self.membership.replica_mut();
+        if let Some(own) = own.filter(|_| id.stream() == StreamId::CATALOG) {
+            own.catalog.log.completed(ticket, result);
+        } else if let Some(stream) = self.removals.handle_file_result(id, ticket, result) {
+            self.assignments.review(stream);
+        }
+    }
+
+    /// Takes what the write-ahead log says about the member of a stream.
+    pub fn handle_wal_news(&mut self, stream: StreamId, news: News) {
+        self.context.has_work = true;
+        let own = self.membership.replica_mut();
+        let raft_log = own.and_then(|own| own.replica.group.raft_log.as_mut());
+        if let Some(raft_log) = raft_log.filter(|_| stream == StreamId::CATALOG) {
+            raft_log.hear(news);
+        } else if self.removals.hear_wal(stream, news) && stream != StreamId::CATALOG {
+            self.assignments.review(stream.0);
+        }
+    }
+
+    /// Does one slice of the work that is due.
+    pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
+        self.set_time(time);
+        self.context.has_work = false;
+        if self.context.beat_timer.is_overdue(time.now) {
+            self.detector.handle_pause(time.now);
+        }
+        self.update_known_peers(network);
+        if self.detector.is_any_slow(time.now) || self.context.disk.is_stalled(time.now) {
+            self.context.slow_at = Some(time.now);
+        }
+        self.run_membership(network);
+        self.run_assignments(network);
+        self.send_updates();
+        self.run_requests(network);
+        self.run_leader(network);
+        let is_current = self.is_catalog_current();
+        let (context, catalog) = (&mut self.context, self.membership.catalog());
+        self.usage.run(catalog, context);
+        let domain = &context.setup.server.capacity.domain;
+        if catalog.is_some_and(|it| !it.streams.is_empty()) {
+            domain.note_stream();
+        }
+        domain.knows_catalog.store(is_current, Relaxed);
+        self.balancer
+            .run(catalog, &self.usage, &self.detector, context);
+        self.membership.finish_run(context);
+        self.send_beat();
+        self.submit_file_ops();
+    }
+
+    /// The server stops: what the catalog has applied is written.
+    pub fn stop(&mut self) {
+        self.is_stopping = true;
+        self.submit_file_ops();
+    }
+
+    /// Returns the next thing that the shard must do.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.moves.poll(&mut self.context.outbox, &self.assignments)
+    }
+
+    /// When [`Coordinator::run`] has something to do.
+    pub fn poll_timeout(&self) -> Now {
+        if self.context.has_work {
+            return Now::ZERO;
+        }
+        let own = self.membership.replica();
+        let replica = own.map_or(Now::NEVER, |own| own.replica.next_time());
+        // All slower timers are looked at with each beat.
+        let beat = self.context.beat_timer.next_time();
+        beat.min(replica).min(self.requests.next_time())
+    }
+
+    /// Finds out which servers are up, and tells the other parts if that has changed.
+    fn update_known_peers(&mut self, network: &mut dyn Network) {
+        let (context, membership) = (&mut self.context, &mut self.membership);
+        self.detector.review(context, network);
+        let counts = |peer| {
+            let record = membership.catalog().and_then(|it| it.servers.get(&peer));
+            self.detector.is_heard(peer) || record.is_some_and(|it| !it.is_removed)
+        };
+        let is_slow = |clock| {
+            let time = Time::since_epoch(Moment::on(clock, context.time.now).wall);
+            let mut streams = membership
+                .catalog()
+                .into_iter()
+                .flat_map(|it| it.streams.values());
+            streams.any(|it| it.created > time)
+        };
+        let clock = self.clocks.review(counts, is_slow, &mut context.outbox);
+        let new = known_peers::derive(
+            membership.cluster(),
+            clock,
+            membership.catalog(),
+            &self.detector,
+            context,
+        );
+        if new == *context.known_peers {
+            return;
+        }
+        if known_peers::log_changes(
+            &context.known_peers,
+            &new,
+            &self.detector,
+            &mut context.outbox,
+        ) {
+            self.usage.report_all_again();
+        }
+        context.known_peers = Arc::new(new);
+        context.review_rooms();
+        self.hosts.send_known_peers(context);
+        self.requests.retry_soon();
+        if let Some(own) = membership.replica_mut() {
+            own.replica.group.look_around(context.time.now);
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.upkeep.handle_server_change();
+        }
+    }
+
+    fn run_membership(&mut self, network: &mut dyn Network) {
+        self.membership.review(
+            &mut self.founding,
+            &self.assignments,
+            &mut self.removals,
+            &self.detector,
+            &mut self.context,
+            network,
+        );
+        if self.membership.replica().is_none() {
+            self.end_leader();
+        }
+        if self.membership.update_inbox(&mut self.context) {
+            self.update_known_peers(network);
+        }
+        let changes = self.membership.run_replica(&mut self.context);
+        if changes.have_servers_changed {
+            self.context.beat_timer.send_soon();
+            self.assignments.review_left_out();
+            if let Some(leader) = &mut self.leader {
+                leader.upkeep.handle_server_change();
+            }
+        }
+        if changes.has_new_leader {
+            self.requests.retry_soon();
+        }
+    }
+
+    fn run_assignments(&mut self, network: &mut dyn Network) {
+        if self.is_catalog_current() && self.membership.mark_current() {
+            self.assignments.review_all();
+        }
+        // A copy may bring the streams of a name in any order.
+        if self.membership.has_been_current()
+            && let Some(own) = self.membership.replica_mut()
+            && !own.replica.is_receiving()
+        {
+            let mut reconciler = Reconciler {
+                local: &mut self.assignments,
+                catalog: &mut own.catalog,
+                hosts: &mut self.hosts,
+                removals: &mut self.removals,
+                usage: &mut self.usage,
+                context: &mut self.context,
+            };
+            reconciler.run(network);
+        }
+    }
+
+    /// Sends the status updates of this server. They wait while it has no replica of the catalog.
+    fn send_updates(&mut self) {
+        if self.membership.replica().is_none() {
+            return;
+        }
+        let updates = self.assignments.take_updates();
+        if let Some(leader) = self.catalog_leader().filter(|_| !updates.is_empty()) {
+            self.deliver(
+                leader,
+                ControlMessage::Updates(self.context.known_peers.me, updates),
+            );
+        }
+    }
+
+    /// Passes on the definitions that a host here has sent. An earlier version could not read them.
+    fn send_definitions(&mut self, changes: DefinitionChanges) {
+        let me = self.context.known_peers.me;
+        let can_read = |peer: &Peer| {
+            *peer == me
+                || self
+                    .detector
+                    .last_beat(*peer)
+                    .is_some_and(|beat| beat.takes_definitions)
+        };
+        if let Some(leader) = self.catalog_leader().filter(can_read) {
+            self.deliver(leader, ControlMessage::Redefined(me, changes));
+        }
+    }
+
+    /// Gives a message to the coordinator of a server, which may be this one.
+    fn deliver(&mut self, to: Peer, control: ControlMessage) {
+        match to == self.context.known_peers.me {
+            true => self.handle_control(control),
+            false => self.context.send(to, &control),
+        }
+    }
+
+    fn run_requests(&mut self, network: &mut dyn Network) {
+        self.context.flush_answers(network);
+        let forwarder = Forwarder {
+            catalog: self.membership.catalog(),
+            is_catalog_current: self.is_catalog_current(),
+            catalog_leader: self.catalog_leader(),
+            queue: self.leader.as_mut().map(|leader| &mut leader.queue),
+            context: &mut self.context,
+        };
+        self.requests.run(forwarder, network);
+    }
+
+    fn run_leader(&mut self, network: &mut dyn Network) {
+        let Some(own) = self.membership.replica_mut() else {
+            assert!(self.leader.is_none(), "a leader ends with its replica");
+            return;
+        };
+        let leader = match &mut self.leader {
+            Some(leader) if leader.is_in_office(own.group()) => leader,
+            Some(_) => return self.end_leader(),
+            vacant if own.is_ready_to_lead() => {
+                self.requests.retry_soon();
+                vacant.insert(Box::new(Leader::begin(own, &mut self.context)))
+            }
+            None => return,
+        };
+        let view = ClusterView {
+            detector: &self.detector,
+            founding: &self.founding,
+            found: &self.assignments.found,
+            usage: &self.usage,
+        };
+        leader.run(own, view, &mut self.requests, &mut self.context, network);
+    }
+
+    fn end_leader(&mut self) {
+        if let Some(leader) = self.leader.take() {
+            leader.end(&mut self.requests, &mut self.context);
+        }
+    }
+
+    fn submit_file_ops(&mut self) {
+        let now = if self.is_stopping {
+            Now::NEVER
+        } else {
+            self.context.time.now
+        };
+        self.removals.submit_file_ops(now, &mut self.context.outbox);
+        self.membership.submit_file_ops(now, &mut self.context);
+    }
+
+    fn catalog_leader(&self) -> Option<Peer> {
+        self.membership
+            .catalog_leader(&self.detector, &self.context.known_peers)
+    }
+
+    fn is_catalog_current(&self) -> bool {
+        self.membership.is_current(
+            self.leader.is_some(),
+            &self.detector,
+            self.context.known_peers.me,
+        )
+    }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        if let Some(own) = &self.membership.replica {
+            own.catalog.log.check_invariants();
+            own.replica.check_invariants();
+        }
+    }
+}

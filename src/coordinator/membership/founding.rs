@@ -1,0 +1,233 @@
+//! How servers without a cluster agree to found one, and which servers they wait for. *Control
+//! path.*
+//!
+//! Each offers to found a cluster with all such servers that it hears. When these agree, wait for
+//! no further server, and are a quorum, they do. They wait because a majority with empty stores
+//! cannot know whether an absent server has a catalog or streams.
+//!
+//! Invariants
+//! - A server agrees to no founding while one that it knows of is absent, unless an operator says
+//!   so, or the log has warned for [`ABSENCE_MAX`].
+//! - The id of a member is never 0, which in a beat means that there is no offer.
+//! - A server is a voter of the cluster that it founds.
+
+use super::quorum::FoundingQuorum;
+use crate::context::Context;
+use crate::detector::FailureDetector;
+use crate::found::FoundStreams;
+use crate::outbox::Outbox;
+use crate::setup::Network;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::codec::Put;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::log::Level;
+use trunkline_base::rng::Rng;
+use trunkline_consensus::{Member, Members, Peer};
+
+#[derive(Debug)]
+pub(crate) struct Founding {
+    /// The id of this server's next member of the catalog's group.
+    member: u64,
+    /// The founders that it wants, as a hash, and since when. 0 while it waits for further ones.
+    proposal: (u64, Now),
+    /// Since when the configured clusters have their links.
+    gateways: BTreeMap<String, Now>,
+    /// While enough founders wait for further servers: their number, and those servers.
+    waiting: Option<(usize, String)>,
+    /// When they have first waited, and when the log has last said so.
+    waiting_since: Option<Now>,
+    warned_at: Option<Now>,
+    /// The wait is over, whichever servers are absent.
+    is_released: bool,
+}
+
+/// How long founders wait for further ones, unless all configured servers are there.
+const SETTLE_FOR: Duration = Duration::from_millis(500);
+/// Servers that start together find each other within this time.
+const STARTED_WITHIN: Duration = Duration::from_secs(2);
+/// Kubernetes replaces the last pod of a rollout within this time.
+const ABSENCE_MAX: Duration = Duration::from_secs(300);
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+impl Founding {
+    pub(crate) fn new(context: &mut Context) -> Founding {
+        Founding {
+            member: context.rng.next_u64() | 1,
+            proposal: (0, context.time.now),
+            gateways: BTreeMap::new(),
+            waiting: None,
+            waiting_since: None,
+            warned_at: None,
+            is_released: false,
+        }
+    }
+
+    /// The id of its next member and the founders that it wants, for a beat.
+    pub(crate) fn offer(&self) -> (u64, u64) {
+        (self.member, self.proposal.0)
+    }
+
+    /// The absent servers, unless they may only be starting a moment later.
+    pub(crate) fn awaited(&self) -> Option<&str> {
+        let waiting = self.waiting.as_ref().filter(|_| self.warned_at.is_some());
+        waiting.map(|(_, absent)| absent.as_str())
+    }
+
+    pub(crate) fn quorum<'a>(
+        &'a self,
+        detector: &'a FailureDetector,
+        context: &'a Context,
+    ) -> FoundingQuorum<'a> {
+        FoundingQuorum {
+            linked_since: &self.gateways,
+            detector,
+            context,
+        }
+    }
+
+    /// Returns the id for a new member, and draws the next one.
+    pub(super) fn take_member_id(&mut self, rng: &mut Rng) -> u64 {
+        assert_ne!(self.member, 0);
+        std::mem::replace(&mut self.member, rng.next_u64() | 1)
+    }
+
+    /// Begins a run. The founders wait only if that run finds it again.
+    pub(super) fn begin_run(
+        &mut self,
+        is_established: bool,
+        context: &Context,
+        network: &mut dyn Network,
+    ) {
+        self.waiting = None;
+
+        let (before, now) = (std::mem::take(&mut self.gateways), context.time.now);
+        for (name, _) in context.setup.gateways.iter().filter(|_| !is_established) {
+            if network.has_gateway(name) {
+                let since = before.get(name).copied().unwrap_or(now);
+                self.gateways.insert(name.clone(), since);
+            }
+        }
+    }
+
+    /// Returns the id and the founders of a new cluster, once they agree. `is_overdue`: the server
+    /// has waited so long that the log should say why.
+    pub(super) fn negotiate(
+        &mut self,
+        is_overdue: bool,
+        found: &FoundStreams,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) -> Option<(u64, Members)> {
+        let (now, member) = (context.time.now, self.member);
+        let invited = detector
+            .up()
+            .find(|(_, beat)| beat.founders.is_voter(member));
+        if let Some((cluster, founders)) = invited.map(|(_, it)| (it.cluster, it.founders.clone()))
+        {
+            return Some((cluster, founders));
+        }
+        let free = || {
+            detector
+                .up()
+                .filter(|(_, beat)| beat.cluster == 0 && beat.offer.0 != 0)
+        };
+        let mut all: Vec<(Peer, u64)> = free().map(|(peer, beat)| (peer, beat.offer.0)).collect();
+        all.push((context.known_peers.me, member));
+        all.sort_unstable();
+        let mut bytes = Vec::new();
+        all.iter()
+            .for_each(|(peer, id)| bytes.numbers(&[peer.0, *id]));
+        let hash = fnv_1a_64(&bytes) | 1;
+        let is_agreed = free().all(|(_, beat)| beat.offer.1 == hash);
+        let peers: Vec<Peer> = all.iter().map(|(peer, _)| *peer).collect();
+        let is_accepted = self.accepts(&peers, found, detector, context);
+        let proposed = if is_accepted { hash } else { 0 };
+        if self.proposal.0 != proposed {
+            self.proposal = (proposed, now);
+            context.beat_timer.send_soon();
+        }
+        let quorum = self.quorum(detector, context);
+        let is_settled = all.len() >= quorum.servers_expected().max(3)
+            || self.proposal.1.after(SETTLE_FOR) <= now;
+        let is_distinct = all.iter().map(|(_, id)| id).collect::<BTreeSet<_>>().len() == all.len();
+        let are_enough = quorum.may_found(peers.into_iter());
+        if is_accepted && is_agreed && is_settled && is_distinct && are_enough {
+            let founders = all.into_iter().map(|(peer, id)| Member {
+                id,
+                peer,
+                is_voter: true,
+            });
+            let founders = Members(founders.collect());
+            debug_assert!(founders.is_voter(member));
+            return Some((hash, founders));
+        }
+        if !are_enough && is_overdue {
+            let text = quorum.why_not_founded();
+            context.outbox.log_once(&text);
+        }
+        None
+    }
+
+    /// Whether this server agrees to a cluster of these founders. If not, the log says why.
+    fn accepts(
+        &mut self,
+        founders: &[Peer],
+        found: &FoundStreams,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) -> bool {
+        let quorum = self.quorum(detector, context);
+        let (absent, now) = (quorum.absent(founders).join(", "), context.time.now);
+        if absent.is_empty() || self.is_released {
+            return true;
+        }
+        if !quorum.may_found(founders.iter().copied()) {
+            return false;
+        }
+        let waited = now.since(*self.waiting_since.get_or_insert(now));
+        if waited >= ABSENCE_MAX {
+            self.release(&absent, &mut context.outbox);
+            return true;
+        }
+        let warned_at = self.warned_at;
+        if waited >= STARTED_WITHIN && warned_at.is_none_or(|at| now.since(at) >= WARN_EVERY) {
+            let (left, count) = (ABSENCE_MAX.saturating_sub(waited).as_secs(), founders.len());
+            let text = format!(
+                "JetStream waits for {absent}, which may have streams. In {left} s, a new cluster \
+                 is founded without that. To found it now, request $JS.API.META.RESCUE with \
+                 {{\"quorum_needed\":{count}}} in the system account"
+            );
+            context.outbox.log(Level::Warn, text);
+            if warned_at.is_none() && found.offer_count(None) > 0 {
+                let text = "Streams are adopted when the cluster is founded";
+                context.outbox.log(Level::Info, text.to_owned());
+            }
+            self.warned_at = Some(now);
+        }
+        self.waiting = Some((founders.len(), absent));
+        false
+    }
+
+    /// An operator ends the wait, if `needed` founders are there.
+    ///
+    /// # Errors
+    /// Why no cluster can be founded.
+    pub(super) fn end_wait(&mut self, needed: usize, outbox: &mut Outbox) -> Result<(), String> {
+        match self.waiting.clone() {
+            None => Err("the server has not joined a cluster".to_owned()),
+            Some((count, _)) if count < needed => Err(format!("only {count} servers are running")),
+            Some((_, absent)) => {
+                self.release(&absent, outbox);
+                Ok(())
+            }
+        }
+    }
+
+    fn release(&mut self, absent: &str, outbox: &mut Outbox) {
+        self.is_released = true;
+        let text = format!("A new JetStream cluster is founded without {absent}");
+        outbox.log(Level::Warn, text);
+    }
+}

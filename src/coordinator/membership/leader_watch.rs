@@ -1,0 +1,78 @@
+//! Since when the catalog has no leader, and what the log has said about that. *Control path.*
+//!
+//! Invariant: the log names each new leader once, and each lasting loss of one once.
+
+use crate::context::Context;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::{Group, Peer};
+
+#[derive(Debug)]
+pub(super) struct LeaderWatch {
+    leaderless_since: Now,
+    /// The leader that the log has named last.
+    told_leader: Option<Peer>,
+    /// The log has said that there is none.
+    has_told_loss: bool,
+}
+
+/// The log tells of a missing leader or cluster after this time.
+const TELL_AFTER: Duration = Duration::from_secs(10);
+
+impl LeaderWatch {
+    pub(super) fn new(now: Now) -> LeaderWatch {
+        LeaderWatch {
+            leaderless_since: now,
+            told_leader: None,
+            has_told_loss: false,
+        }
+    }
+
+    /// A new replica begins to look for its leader.
+    pub(super) fn restart(&mut self, now: Now) {
+        self.leaderless_since = now;
+    }
+
+    pub(super) fn is_leaderless_for(&self, time: Duration, now: Now) -> bool {
+        self.leaderless_since.after(time) <= now
+    }
+
+    /// Whether the server has been without a leader for so long that the log should say why.
+    pub(super) fn is_overdue(&self, now: Now) -> bool {
+        self.is_leaderless_for(TELL_AFTER, now)
+    }
+
+    /// Returns whether the group has a new leader.
+    pub(super) fn observe(&mut self, group: &Group, context: &mut Context) -> bool {
+        let (leader, now) = (group.leader(), context.time.now);
+        if leader.is_some() {
+            (self.leaderless_since, self.has_told_loss) = (now, false);
+        } else if self.is_overdue(now)
+            && !self.has_told_loss
+            && (self.told_leader.is_some() || group.is_voter())
+        {
+            (self.told_leader, self.has_told_loss) = (None, true);
+            let text = "JetStream cluster has no metadata leader: a majority of its servers is \
+                        missing, or has lost its store. If that is for good, ask for a rescue";
+            context.outbox.log(Level::Warn, text.to_owned());
+        }
+        debug_assert!(!self.has_told_loss || self.told_leader.is_none());
+        let Some(leader) = leader.filter(|leader| self.told_leader != Some(*leader)) else {
+            return false;
+        };
+        self.told_leader = Some(leader);
+        context.outbox.log(
+            Level::Info,
+            match leader == context.known_peers.me {
+                true => "Self is new JetStream cluster metadata leader".to_owned(),
+                false => format!(
+                    "JetStream cluster new metadata leader: {}/{}",
+                    context.known_peers.name(leader),
+                    context.known_peers.cluster_of(&[leader])
+                ),
+            },
+        );
+        true
+    }
+}

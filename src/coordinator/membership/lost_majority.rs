@@ -1,0 +1,131 @@
+//! Whether a catalog that cannot elect a leader goes on without an operator. *Control path.*
+//!
+//! The rule is that of streams (`leader/restart.rs`). A majority of the catalog's servers must be
+//! running, so that no other part of the cluster can have a leader. Those with a damaged catalog
+//! always count, and those without one only with `on_lost_majority: continue`.
+
+use crate::beat::Beat;
+use crate::context::Context;
+use crate::detector::FailureDetector;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, majority};
+
+/// A server's own part in the catalog.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OwnCatalog<'a> {
+    pub(super) members: &'a Members,
+    /// As in a beat.
+    pub(super) position: (u64, u64, u64),
+    /// The id under which it votes, or 0.
+    pub(super) member: u64,
+    /// It does not vote, but has a Raft log.
+    pub(super) is_damaged: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LostMajority {
+    /// Since when the running servers could go on by the rule.
+    since: Option<Now>,
+    /// Why they do not yet, for the log and the monitor.
+    wait: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Voter {
+    Voting,
+    Damaged,
+    Empty,
+    Absent,
+}
+
+/// Servers that start together have told each other what they have within this time.
+const SETTLE_FOR: Duration = Duration::from_secs(2);
+
+impl LostMajority {
+    pub(super) fn wait(&self) -> Option<&str> {
+        self.wait.as_deref()
+    }
+
+    /// Returns whether the catalog goes on from this server now. `own` is `None` while it has a
+    /// leader, or nothing to go on from.
+    pub(super) fn review(
+        &mut self,
+        own: Option<OwnCatalog<'_>>,
+        detector: &FailureDetector,
+        context: &Context,
+    ) -> bool {
+        let since = self.since.take();
+        self.wait = None;
+        let Some(own) = own else {
+            return false;
+        };
+        let (known_peers, now) = (&context.known_peers, context.time.now);
+        let running = || {
+            let all = detector.up();
+            all.filter(|(_, beat)| {
+                known_peers.cluster == 0 || [0, known_peers.cluster].contains(&beat.cluster)
+            })
+        };
+        if running().any(|(_, beat)| beat.lead.is_some() || beat.log.0 > own.position.0) {
+            return false;
+        }
+        let state_of = |voter: Member| match running().find(|(peer, _)| *peer == voter.peer) {
+            _ if voter.peer == known_peers.me && voter.id == own.member => Voter::Voting,
+            _ if voter.peer == known_peers.me && own.is_damaged => Voter::Damaged,
+            _ if voter.peer == known_peers.me => Voter::Empty,
+            Some((_, beat)) => state_in(beat, voter),
+            None => Voter::Absent,
+        };
+        let voters: Vec<(Peer, Voter)> = own
+            .members
+            .voters()
+            .map(|it| (it.peer, state_of(it)))
+            .collect();
+        let servers = |state| {
+            let those = voters.iter().filter(|(_, it)| *it == state);
+            those.map(|(peer, _)| *peer).collect::<Vec<Peer>>()
+        };
+        let [voting, damaged, empty, absent] =
+            [Voter::Voting, Voter::Damaged, Voter::Empty, Voter::Absent].map(servers);
+        let needed = majority(voters.len());
+        if voting.len() >= needed || voters.len() - absent.len() < needed {
+            return false;
+        }
+        let goes_on =
+            voting.len() + damaged.len() >= needed || known_peers.continues_without_majority;
+        let since = since.unwrap_or(now);
+        self.since = Some(since);
+        if now.since(since) < SETTLE_FOR {
+            return false;
+        }
+        if !goes_on {
+            self.wait = Some(format!(
+                "A majority of the JetStream servers has lost its data, so the cluster waits for that \
+                 of {}. To go on with what is left, ask for a rescue, or set `on_lost_majority: \
+                 continue`",
+                known_peers.names(&[empty, absent].concat())
+            ));
+            return false;
+        }
+        if !absent.is_empty() && now.since(since) < ABSENT_WAIT {
+            self.wait = Some(format!(
+                "The JetStream cluster waits for {}, which may have a newer catalog than the others. \
+                 After a minute, it goes on without that",
+                known_peers.names(&absent)
+            ));
+            return false;
+        }
+        running().all(|(peer, beat)| (beat.log, peer) < (own.position, known_peers.me))
+    }
+}
+
+fn state_in(beat: &Beat, voter: Member) -> Voter {
+    match beat.member {
+        // Releases before 0.6 do not say it.
+        None => Voter::Voting,
+        Some(id) if id == voter.id => Voter::Voting,
+        Some(_) if beat.has_damaged_catalog => Voter::Damaged,
+        Some(_) => Voter::Empty,
+    }
+}

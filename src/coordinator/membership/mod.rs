@@ -1,0 +1,510 @@
+//! How a server gets and keeps its replica of the catalog. *Control path.*
+//!
+//! - Servers without a cluster found one together.
+//! - A cluster is *established* once a majority of the configured servers has an entry. Other
+//!   servers then join it. One that does not get so far is given up.
+//! - A damaged replica joins anew. Its files stay until a server with the catalog is up.
+//! - A rescue begins a new group on the server with the newest log.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `founding` | agrees with other servers on the founders, and waits for absent ones |
+//! | `quorum` | which servers are enough to found a cluster |
+//! | `rescue` | goes on without a majority, if an operator says so |
+//! | `lost_majority` | says when that needs no operator |
+//! | `leader_watch` | since when the catalog has no leader; logs its leaders |
+//! | `files` | opens the catalog at a start, and says when its log writes |
+//!
+//! Invariants
+//! - A server that has streams of a cluster founds no other one.
+//! - A new replica begins only when the files of the last one are gone.
+//! - Only a server with a replica has been current, or is between the two groups of a rescue. Only
+//!   one without has a former cluster.
+
+mod files;
+mod founding;
+mod leader_watch;
+mod lost_majority;
+mod quorum;
+mod rescue;
+
+pub(super) use founding::Founding;
+pub(super) use quorum::FoundingQuorum;
+
+use super::assignments::LocalAssignments;
+use super::catalog::Catalog;
+use super::catalog_replica::{CATALOG, CatalogReplica};
+use super::context::Context;
+use super::detector::FailureDetector;
+use super::operator_request::RescueRequest;
+use super::removals::Removals;
+use super::setup::Network;
+use files::{StaleCatalog, WriteTimers};
+use leader_watch::LeaderWatch;
+use lost_majority::{LostMajority, OwnCatalog};
+use rescue::Rescue;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_api::advisory::ClusterEvent;
+use trunkline_api::errors::{self, ApiError};
+use trunkline_api::json;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::{Identity, Members, Peer, Peers, majority};
+use trunkline_jetstream::catalog::read;
+use trunkline_jetstream::cluster::subjects;
+use trunkline_jetstream::interest::{InterestChange, InterestId};
+use trunkline_jetstream::restored::Restored;
+use trunkline_log::StreamDirectory;
+
+#[derive(Debug)]
+pub(super) struct Membership {
+    /// `None` until the server has founded or joined a cluster.
+    pub(super) replica: Option<CatalogReplica>,
+    stale: Option<StaleCatalog>,
+    /// The cluster of a server whose replica is being removed. Otherwise 0.
+    former_cluster: u64,
+    /// When it has begun or opened its replica.
+    joined_at: Now,
+    /// Its subscription for frames, and the cluster of that.
+    inbox: (InterestId, u64),
+    rescue: Rescue,
+    lost_majority: LostMajority,
+    leader_watch: LeaderWatch,
+    write_timers: WriteTimers,
+    /// Its catalog has found no leader since the start, and a server of another one is up.
+    is_shut_out: bool,
+    /// The catalog has been current since the start.
+    has_been_current: bool,
+    trouble: Option<String>,
+}
+
+/// The changes of one run that other parts must hear of.
+#[derive(Debug, Default)]
+pub(super) struct CatalogChanges {
+    pub(super) have_servers_changed: bool,
+    pub(super) has_new_leader: bool,
+}
+
+/// A cluster that is not established is given up after so long without a leader.
+const FOUNDING_MAX: Duration = Duration::from_secs(3);
+
+impl Membership {
+    /// `found` is the catalog's directory. Each cluster that the server is in gets a further
+    /// subscription, whose ids follow `inbox`.
+    pub(super) fn open(
+        found: Option<(Arc<StreamDirectory>, Restored)>,
+        member: Option<trunkline_wal::Member>,
+        inbox: InterestId,
+        removals: &mut Removals,
+        context: &mut Context,
+    ) -> Membership {
+        let (opened, now) = (
+            files::open(found, member, removals, context),
+            context.time.now,
+        );
+        let mut rescue = Rescue::default();
+        rescue.set_next_group(opened.rescued_group);
+        Membership {
+            replica: opened.replica,
+            stale: opened.stale,
+            former_cluster: opened.former_cluster,
+            joined_at: now,
+            inbox: (inbox, 0),
+            rescue,
+            lost_majority: LostMajority::default(),
+            leader_watch: LeaderWatch::new(now),
+            write_timers: WriteTimers::IDLE,
+            is_shut_out: false,
+            has_been_current: false,
+            trouble: None,
+        }
+    }
+
+    pub(super) fn replica(&self) -> Option<&CatalogReplica> {
+        self.replica.as_ref()
+    }
+
+    pub(super) fn replica_mut(&mut self) -> Option<&mut CatalogReplica> {
+        self.replica.as_mut()
+    }
+
+    pub(super) fn catalog(&self) -> Option<&Catalog> {
+        self.replica.as_ref().map(|own| &own.catalog)
+    }
+
+    /// The id of the server's JetStream cluster, or 0.
+    pub(super) fn cluster(&self) -> u64 {
+        self.replica()
+            .map_or(self.former_cluster, |own| own.group().identity().cluster)
+    }
+
+    /// The position of a catalog without its Raft log, from which a rescue could go on.
+    pub(super) fn stale_position(&self) -> Option<(u64, u64, u64)> {
+        self.stale.as_ref()?.position()
+    }
+
+    /// Whether it has a catalog and a Raft log, and cannot go on with them.
+    pub(super) fn has_damaged_catalog(&self) -> bool {
+        self.stale.as_ref().is_some_and(StaleCatalog::has_raft_log)
+    }
+
+    pub(super) fn has_been_current(&self) -> bool {
+        self.has_been_current
+    }
+
+    pub(super) fn is_shut_out(&self) -> bool {
+        self.is_shut_out
+    }
+
+    pub(super) fn trouble(&self) -> Option<&str> {
+        self.trouble.as_deref()
+    }
+
+    pub(super) fn is_rescuing(&self, now: Now) -> bool {
+        self.rescue.is_requested(now)
+    }
+
+    /// The server of the catalog's leader.
+    pub(super) fn catalog_leader(
+        &self,
+        detector: &FailureDetector,
+        known_peers: &Peers,
+    ) -> Option<Peer> {
+        let of_group = self.replica().and_then(|own| own.group().leader());
+        // A server that is no member knows it from the beats.
+        let is_member = self.replica().is_some_and(|own| {
+            let record = own.catalog.servers.get(&known_peers.me);
+            own.group().is_voter() && !record.is_some_and(|record| record.is_removed)
+        });
+        let leading = detector.up_in(known_peers.cluster);
+        let leading = leading
+            .filter_map(|(peer, beat)| Some((beat.lead?, peer)))
+            .max();
+        of_group.or_else(|| leading.filter(|_| !is_member).map(|(_, peer)| peer))
+    }
+
+    /// Whether the catalog has all that its leader had applied at its last beat.
+    pub(super) fn is_current(
+        &self,
+        is_leading: bool,
+        detector: &FailureDetector,
+        me: Peer,
+    ) -> bool {
+        let Some(CatalogReplica { catalog, replica }) = &self.replica else {
+            return false;
+        };
+        let (leader, applied) = (replica.group.leader(), catalog.log.applied().index);
+        let of_leader = leader.and_then(|leader| detector.last_beat(leader)?.lead);
+        let has_all = is_leading || of_leader.is_some_and(|(_, index)| applied >= index);
+        has_all && catalog.servers.contains_key(&me)
+    }
+
+    /// Records that the catalog is current. Returns whether it is so for the first time.
+    pub(super) fn mark_current(&mut self) -> bool {
+        assert!(self.replica.is_some(), "only a replica can be current");
+        !std::mem::replace(&mut self.has_been_current, true)
+    }
+
+    /// Founds, joins, leaves or rescues a cluster, as the beats of the other servers suggest.
+    pub(super) fn review(
+        &mut self,
+        founding: &mut Founding,
+        local: &LocalAssignments,
+        removals: &mut Removals,
+        detector: &FailureDetector,
+        context: &mut Context,
+        network: &mut dyn Network,
+    ) {
+        let is_established = self.replica().is_some_and(CatalogReplica::is_established);
+        founding.begin_run(is_established, context, network);
+        let (cluster, now) = (context.known_peers.cluster, context.time.now);
+        let established = detector.up().filter(|(_, beat)| beat.is_established);
+        let foreign = established
+            .clone()
+            .find(|(_, beat)| cluster != 0 && beat.cluster != cluster);
+        let foreign = foreign.map(|(_, beat)| beat.name.clone());
+        let known = established.filter(|(_, beat)| cluster == 0 || beat.cluster == cluster);
+        let known = known.map(|(_, beat)| (beat.log.0, beat.cluster)).max();
+        self.is_shut_out = foreign.is_some()
+            && !self.has_been_current
+            && self.leader_watch.is_leaderless_for(FOUNDING_MAX, now);
+        let has_nats_server = network.has_foreign_jetstream();
+        let goes_on = self.review_majority(detector, context);
+        let trouble = match &self.replica {
+            _ if has_nats_server => Some(
+                "A nats-server with JetStream is among the routes. The two cannot share a JetStream \
+                 cluster: turn JetStream off there, or remove the route".to_owned(),
+            ),
+            Some(own) if own.is_established() && foreign.is_some() => foreign.map(|name| {
+                format!(
+                    "Server {name:?} belongs to another JetStream cluster, and takes no part in this \
+                     one. If the route or gateway is a mistake, remove it. To let a server join the \
+                     other cluster with its streams, stop it, run \"trunkline store detach\" on its \
+                     store, and start it again"
+                )
+            }),
+            Some(own) if !own.catalog.unreadable.is_empty() => {
+                Some("The catalog has entries of a later version: upgrade this server".to_owned())
+            }
+            None if known.is_none() && self.stale_position().is_some() && !self.has_damaged_catalog() => Some(
+                "This server has the catalog of a JetStream cluster, but not its write-ahead log. \
+                 It waits for a server that has both. If none has, stop all servers and put their \
+                 directories %wal back. To do without these, ask for a rescue".to_owned(),
+            ).filter(|_| self.leader_watch.is_overdue(now)),
+            _ if self.lost_majority.wait().is_some() => self.lost_majority.wait().map(str::to_owned),
+            None if known.is_none() && (cluster != 0 || local.has_streams_of_cluster()) => Some(
+                "This server has streams of a JetStream cluster, but not its catalog. It waits for \
+                 a server that has it. To do without, run \"trunkline store detach\"".to_owned(),
+            ).filter(|_| self.leader_watch.is_overdue(now)),
+            _ => None,
+        };
+        if trouble != self.trouble {
+            if let Some(text) = &trouble {
+                context.outbox.log(Level::Error, text.clone());
+            }
+            self.trouble = trouble;
+        }
+        if self.replica.is_some() {
+            if goes_on {
+                self.rescue.begin();
+            }
+            self.review_replica(known.map(|(group, _)| group), removals, detector, context);
+        } else if !removals.is_removing(CATALOG) && !has_nats_server {
+            let mut next = known.map(|(group, cluster)| (cluster, group, Members::default()));
+            if next.is_none() && cluster == 0 && !local.has_streams_of_cluster() {
+                let is_overdue = self.leader_watch.is_overdue(now);
+                let agreed = founding.negotiate(is_overdue, &local.found, detector, context);
+                next = agreed.map(|(cluster, founders)| (cluster, 1, founders));
+            }
+            match (next, self.stale.take()) {
+                (Some((cluster, group, founders)), None) => {
+                    self.join(cluster, group, founders, founding, context);
+                }
+                (Some((cluster, ..)), Some(stale)) => {
+                    let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
+                    // Without a leader, the cluster may have to go on from these files.
+                    match has_leader || !stale.has_raft_log() {
+                        true => stale.give_up(has_leader && known.is_some(), removals),
+                        false => self.keep_or_rescue(stale, goes_on, detector, context),
+                    }
+                }
+                (None, Some(stale)) => self.keep_or_rescue(stale, goes_on, detector, context),
+                (None, None) => {}
+            }
+        }
+        match self.replica {
+            Some(_) => assert_eq!(self.former_cluster, 0),
+            None => assert!(!self.has_been_current && !self.rescue.is_between_groups()),
+        }
+    }
+
+    /// Returns whether the catalog goes on from this server without an operator.
+    fn review_majority(&mut self, detector: &FailureDetector, context: &Context) -> bool {
+        let of_replica = self.replica.as_ref().filter(|own| {
+            own.is_established()
+                && own.group().leader().is_none()
+                && !self.rescue.is_between_groups()
+        });
+        let of_replica = of_replica.map(|own| OwnCatalog {
+            members: own.group().members(),
+            position: own.position(),
+            member: own.group().identity().member,
+            is_damaged: false,
+        });
+        let of_stale = || {
+            let stale = self.stale.as_ref()?;
+            Some(OwnCatalog {
+                members: stale.members(),
+                position: stale.position()?,
+                member: 0,
+                is_damaged: stale.has_raft_log(),
+            })
+        };
+        self.lost_majority
+            .review(of_replica.or_else(of_stale), detector, context)
+    }
+
+    fn keep_or_rescue(
+        &mut self,
+        stale: StaleCatalog,
+        goes_on: bool,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) {
+        let is_due = |position| self.rescue.is_due(position, detector, context);
+        if goes_on || stale.position().is_some_and(is_due) {
+            let cluster = detector
+                .up()
+                .map(|(_, beat)| beat.cluster)
+                .find(|it| *it != 0);
+            (self.replica, self.former_cluster) = (Some(stale.revive(cluster, context)), 0);
+            self.rescue.begin();
+            context.has_work = true;
+        } else {
+            self.stale = Some(stale);
+        }
+    }
+
+    /// Gives up a replica that leads nowhere, or goes on with its rescue. `known_group` is the
+    /// newest established group of the cluster on another server.
+    fn review_replica(
+        &mut self,
+        known_group: Option<u64>,
+        removals: &mut Removals,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) {
+        let own = self.replica.as_mut().expect("the server has a replica");
+        let (group, now) = (own.group(), context.time.now);
+        // A founder that has lost its replica is a new server, which cannot join yet.
+        let has_others = self.joined_at.after(FOUNDING_MAX) <= now
+            && detector.up().any(|(_, beat)| beat.cluster == 0);
+        let is_stuck = self.leader_watch.is_leaderless_for(FOUNDING_MAX, now)
+            || has_others
+            || group.leader().is_some() && detector.up().any(|(_, beat)| beat.is_established);
+        let is_founder = group.identity().group == 1 && group.last().0 > 0;
+        if group.is_broken() || known_group.is_some_and(|number| number > group.identity().group) {
+            let text =
+                "The catalog of the JetStream cluster is out of date here, and is fetched again";
+            context.outbox.log(Level::Warn, text.to_owned());
+            self.former_cluster = group.identity().cluster;
+            self.remove_replica(removals);
+        } else if is_stuck && is_founder && !own.is_established() && known_group.is_none() {
+            self.remove_replica(removals);
+        } else {
+            self.rescue.run(own, detector, context);
+        }
+    }
+
+    /// Begins a replica without entries: as one of these founders, or without any as a joiner.
+    fn join(
+        &mut self,
+        cluster: u64,
+        group: u64,
+        founders: Members,
+        founding: &mut Founding,
+        context: &mut Context,
+    ) {
+        assert!(self.replica.is_none(), "a server has one replica");
+        let member = founding.take_member_id(&mut context.rng);
+        let identity = Identity {
+            cluster,
+            group,
+            member,
+        };
+        self.replica = Some(CatalogReplica::empty(identity, founders, context));
+        (self.former_cluster, self.joined_at) = (0, context.time.now);
+        self.leader_watch.restart(context.time.now);
+        context.beat_timer.send_soon();
+        context.has_work = true;
+    }
+
+    fn remove_replica(&mut self, removals: &mut Removals) {
+        let own = self.replica.take().expect("the server has a replica");
+        self.rescue.set_next_group(None);
+        self.has_been_current = false;
+        own.remove_files(removals);
+    }
+
+    /// Subscribes to the frames of the cluster that the server is in now. Returns whether that is
+    /// another one than before.
+    pub(super) fn update_inbox(&mut self, context: &mut Context) -> bool {
+        let ((id, before), cluster) = (self.inbox, self.cluster());
+        if before == cluster {
+            return false;
+        }
+        context
+            .outbox
+            .change_interest(InterestChange::Remove { id });
+        let id = InterestId(id.0 + 1);
+        let pattern = subjects::coordinator(cluster, context.known_peers.me).into();
+        context
+            .outbox
+            .change_interest(InterestChange::AddInSystem { id, pattern });
+        self.inbox = (id, cluster);
+        true
+    }
+
+    /// Takes an operator's request for a rescue. Without a catalog, it ends the wait for founders.
+    /// Returns the servers that the catalog has needed, and those that the rescue needs.
+    pub(super) fn handle_rescue(
+        &mut self,
+        body: &[u8],
+        founding: &mut Founding,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) -> Result<(usize, usize), ApiError> {
+        if json::is_empty(body) {
+            return Err(errors::BAD_REQUEST);
+        }
+        let RescueRequest { quorum_needed } = read(body, &context.setup.server)?;
+        let needed = usize::try_from(quorum_needed)
+            .ok()
+            .filter(|it| *it > 0)
+            .ok_or(errors::BAD_REQUEST)?;
+        let expected = founding.quorum(detector, context).servers_expected();
+        let before = match self.replica().map(CatalogReplica::group) {
+            Some(group) if group.leader().is_some() => {
+                return Err(errors::CLUSTER_RESCUE.with("meta leader is known"));
+            }
+            Some(group) => majority(group.members().voters().count()),
+            None if self.stale_position().is_some() || self.has_damaged_catalog() => {
+                majority(expected)
+            }
+            None => {
+                let ordered = founding.end_wait(needed, &mut context.outbox);
+                ordered.map_err(|why| errors::CLUSTER_RESCUE.with(why))?;
+                return Ok((expected, needed));
+            }
+        };
+        self.rescue.request(needed, context.time.now);
+        context.beat_timer.send_soon();
+        context.outbox.log(
+            Level::Warn,
+            format!("JetStream rescue requested: {needed} servers go on without the others"),
+        );
+        let server = context.setup.server.name.clone();
+        context.advise(&ClusterEvent::Rescue {
+            server: &server,
+            before,
+            needed,
+        });
+        Ok((before, needed))
+    }
+
+    /// Applies what is committed, and keeps the group's members in step with the servers.
+    pub(super) fn run_replica(&mut self, context: &mut Context) -> CatalogChanges {
+        let Some(own) = self
+            .replica
+            .as_mut()
+            .filter(|_| !self.rescue.is_between_groups())
+        else {
+            return CatalogChanges::default();
+        };
+        let have_servers_changed = own.apply(context);
+        own.change_membership(&context.known_peers, context.time.now);
+        let has_new_leader = self.leader_watch.observe(own.group(), context);
+        CatalogChanges {
+            have_servers_changed,
+            has_new_leader,
+        }
+    }
+
+    pub(super) fn finish_run(&mut self, context: &mut Context) {
+        if let Some(own) = self
+            .replica
+            .as_mut()
+            .filter(|_| !self.rescue.is_between_groups())
+        {
+            own.send_frames(context);
+        }
+    }
+
+    /// `now` is [`Now::NEVER`] when the server stops.
+    pub(super) fn submit_file_ops(&mut self, now: Now, context: &mut Context) {
+        if let Some(own) = &mut self.replica {
+            self.write_timers.submit_file_ops(own, now, context);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The subjects, bodies and answers of the requests that operators make in the system account.
+//! *Control path.*
+//!
+//! Invariant: a request that another account has made through an import is not one of these.
+
+use super::setup::Setup;
+use serde::{Deserialize, Serialize};
+use trunkline_api::errors::ApiError;
+use trunkline_api::json;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::api::{self, Success};
+use trunkline_jetstream::cluster::messages::{Base64Bytes, ClientRequest};
+use trunkline_jetstream::stream::Publication;
+use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
+use trunkline_protocols::protocol::headers;
+
+pub(super) const RESCUE_SUBJECT: &str = "$JS.API.META.RESCUE";
+
+/// The subject of a request, parsed.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum OperatorRequest<'a> {
+    StepDown,
+    Rescue,
+    RemoveServer,
+    EvacuateServer,
+    Purge(&'a str),
+    /// With the account and the stream.
+    Move(&'a str, &'a str),
+    CancelMove(&'a str, &'a str),
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiMetaServerRemoveRequest")]
+pub(super) struct ServerRequest {
+    pub(super) peer: String,
+    pub(super) peer_id: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiMetaServerStreamMoveRequest")]
+pub(super) struct MoveRequest {
+    pub(super) server: String,
+    pub(super) cluster: String,
+    pub(super) domain: String,
+    pub(super) tags: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename = "JSApiMetaRescueRequest")]
+pub(super) struct RescueRequest {
+    pub(super) quorum_needed: i64,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Rescued {
+    server: String,
+    server_id: String,
+    #[serde(skip_serializing_if = "json::is_default")]
+    prev_quorum: usize,
+    #[serde(skip_serializing_if = "json::is_default")]
+    new_quorum: usize,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Purged {
+    pub(super) initiated: bool,
+}
+
+/// Bytes of a request.
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+impl<'a> OperatorRequest<'a> {
+    /// With the type of its answer.
+    pub(super) fn of(subject: &'a str) -> Option<(OperatorRequest<'a>, &'static str)> {
+        macro_rules! answer {
+            ($name:literal) => {
+                concat!("io.nats.jetstream.api.v1.", $name, "_response")
+            };
+        }
+        let tokens: Vec<&str> = subject.strip_prefix("$JS.API.")?.split('.').collect();
+        Some(match tokens[..] {
+            ["META", "LEADER", "STEPDOWN"] => {
+                (OperatorRequest::StepDown, answer!("meta_leader_stepdown"))
+            }
+            ["META", "RESCUE"] => (OperatorRequest::Rescue, answer!("meta_rescue")),
+            ["SERVER", "REMOVE"] => (OperatorRequest::RemoveServer, answer!("meta_server_remove")),
+            ["SERVER", "EVACUATE"] => (
+                OperatorRequest::EvacuateServer,
+                answer!("meta_server_evacuate"),
+            ),
+            ["ACCOUNT", "PURGE", account] => {
+                (OperatorRequest::Purge(account), answer!("account_purge"))
+            }
+            ["ACCOUNT", "STREAM", "MOVE", account, stream] => (
+                OperatorRequest::Move(account, stream),
+                answer!("stream_update"),
+            ),
+            ["ACCOUNT", "STREAM", "CANCEL_MOVE", account, stream] => (
+                OperatorRequest::CancelMove(account, stream),
+                answer!("stream_update"),
+            ),
+            _ => return None,
+        })
+    }
+}
+
+/// Reads a message to the API in the system account. Returns `None` if it is to be ignored.
+pub(super) fn accept(message: &Publication<'_>, setup: &Setup, me: Peer) -> Option<ClientRequest> {
+    let is_foreign = |(name, value): (&[u8], &[u8])| {
+        let client = || serde_json::from_slice::<ClientInfo>(value).ok();
+        name == REQUEST_INFO.as_bytes()
+            && client().is_none_or(|it| it.account != setup.system_account)
+    };
+    let subject = std::str::from_utf8(message.subject.as_bytes()).ok()?;
+    if headers::iter(message.headers).any(is_foreign) || message.payload.len() > BODY_BYTES_MAX {
+        return None;
+    }
+    Some(ClientRequest {
+        account: setup.system_account.clone(),
+        origin: me,
+        subject: subject.to_owned(),
+        reply: Base64Bytes(message.reply.to_vec()),
+        headers: Base64Bytes(message.headers.to_vec()),
+        body: Base64Bytes(message.payload.to_vec()),
+        ..ClientRequest::default()
+    })
+}
+
+/// The answer to a request for a rescue. `quorums` are the old one and the new one.
+pub(super) fn rescue_answer(
+    answer: &'static str,
+    quorums: Result<(usize, usize), ApiError>,
+    setup: &Setup,
+) -> Vec<u8> {
+    let (prev_quorum, new_quorum) = quorums.clone().unwrap_or_default();
+    let rescued = Rescued {
+        server: setup.server.name.clone(),
+        server_id: setup.server_id.clone(),
+        prev_quorum,
+        new_quorum,
+    };
+    api::write(answer, quorums.err(), rescued)
+}
+
+pub(super) fn refusal(subject: &str, error: ApiError) -> Vec<u8> {
+    api::answer(
+        OperatorRequest::of(subject).map_or("", |(_, answer)| answer),
+        Err::<Success, _>(error),
+    )
+}

@@ -1,0 +1,111 @@
+//! Directories and members that the coordinator removes itself, because no host has them. *Control
+//! path.*
+//!
+//! Invariant: each counts as being removed until its removal is durable.
+
+use super::outbox::Outbox;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_consensus::RaftLog;
+use trunkline_jetstream::cluster::BEAT_EVERY;
+use trunkline_jetstream::cluster::messages::FoundFiles;
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
+use trunkline_wal::{Member, News};
+
+#[derive(Debug, Default)]
+pub(super) struct Removals {
+    /// By the number of the directory, each with its log and the number of its stream.
+    logs: BTreeMap<u64, (LogId, Log, u64)>,
+    /// By the number of their stream.
+    members: BTreeMap<u64, RaftLog>,
+    /// When those that have failed are tried again. A server without a catalog has such, too.
+    retry_at: Option<Now>,
+}
+
+/// Directories that one slice works on.
+const REMOVALS_A_SLICE: usize = 128;
+
+impl Removals {
+    /// Whether the directory or the member of a stream is being removed.
+    pub(super) fn is_removing(&self, number: u64) -> bool {
+        self.logs.contains_key(&number) || self.members.contains_key(&number)
+    }
+
+    /// Ends the member of a stream in the write-ahead log.
+    pub(super) fn remove_raft_log(&mut self, stream: u64, mut log: RaftLog) {
+        log.delete();
+        self.members.insert(stream, log);
+    }
+
+    /// Ends a member that the start has found.
+    pub(super) fn remove_member(&mut self, stream: u64, member: &Member) {
+        self.remove_raft_log(stream, RaftLog::found(stream, member).0);
+    }
+
+    /// Removes the directory of a log. `stream` is looked at when it is gone.
+    pub(super) fn remove_log(&mut self, mut log: Log, id: LogId, stream: u64) {
+        log.delete();
+        self.logs.insert(id.directory_number(), (id, log, stream));
+    }
+
+    /// Removes a directory that the start has found.
+    pub(super) fn remove_directory(&mut self, directory: Arc<StreamDirectory>, stream: u64) {
+        let id = LogId::of_directory(&directory);
+        self.remove_log(Log::in_files(directory, 1, 0), id, stream);
+    }
+
+    /// Removes a stream that the start has found, with its Raft log.
+    pub(super) fn remove_found(&mut self, found: FoundFiles) {
+        let number = found.directory.number;
+        if let Some(member) = &found.member {
+            self.remove_member(number, member);
+        }
+        self.remove_directory(found.directory, number);
+    }
+
+    /// `now` is [`Now::NEVER`] when the server stops.
+    pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
+        let is_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
+        for (id, log, _) in self.logs.values_mut().take(REMOVALS_A_SLICE) {
+            if log.fault().is_some() && is_due {
+                log.retry();
+                self.retry_at = Some(now.after(BEAT_EVERY));
+            }
+            let mut ops = Vec::new();
+            log.take_orders(&mut ops);
+            outbox.submit(*id, ops);
+        }
+        for log in self.members.values_mut().take(REMOVALS_A_SLICE) {
+            log.take_end()
+                .into_iter()
+                .for_each(|end| outbox.update_wal(end));
+        }
+    }
+
+    /// Returns whether the member of this stream is gone now.
+    pub(super) fn hear_wal(&mut self, stream: StreamId, news: News) -> bool {
+        let is_gone = self.members.get_mut(&stream.0).is_some_and(|log| {
+            log.hear(news);
+            log.is_idle()
+        });
+        is_gone && self.members.remove(&stream.0).is_some()
+    }
+
+    /// Returns the number of its stream if the directory is gone now.
+    pub(super) fn handle_file_result(
+        &mut self,
+        id: LogId,
+        ticket: Ticket,
+        result: FileResult,
+    ) -> Option<u64> {
+        let number = id.directory_number();
+        let (_, log, _) = self.logs.get_mut(&number)?;
+        log.completed(ticket, result);
+        if log.durable() != log.end() {
+            return None;
+        }
+        self.logs.remove(&number).map(|(.., stream)| stream)
+    }
+}

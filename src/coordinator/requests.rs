@@ -1,0 +1,243 @@
+//! Takes requests to the server that answers them, and holds them while there is none. *Control
+//! path.*
+//!
+//! A request about one stream goes to that stream's leader, if it has one. All others go to the
+//! catalog's leader, which also says whether a stream without a leader exists.
+//!
+//! Invariants
+//! - A request that has reached a leader is never sent again. Its outcome is unknown if that leader
+//!   fails.
+//! - `bytes` is the sum over the waiting requests, and at most [`QUEUED_BYTES_MAX`].
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::decision_queue::{DecisionQueue, QUEUED_BYTES_MAX};
+use super::setup::Network;
+use super::{definitions, offline_consumers};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_api::errors;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{Peer, majority};
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::cluster::DELETED_MARK;
+use trunkline_jetstream::cluster::messages::{self, ClientRequest, ControlMessage, ToReplica};
+use trunkline_jetstream::cluster::{is_for_stream, subjects};
+
+/// Requests that wait for a leader.
+#[derive(Debug, Default)]
+pub(super) struct WaitingRequests {
+    waiting: VecDeque<Waiting>,
+    bytes: usize,
+    /// `None`: at once.
+    retry_at: Option<Now>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    asked: ClientRequest,
+    until: Now,
+    /// The catalog has said that its stream exists.
+    is_confirmed: bool,
+}
+
+/// Finds the server that answers a request, from what this server knows during one run.
+pub(super) struct Forwarder<'a> {
+    pub(super) catalog: Option<&'a Catalog>,
+    pub(super) is_catalog_current: bool,
+    pub(super) catalog_leader: Option<Peer>,
+    /// It is there while this server leads the catalog.
+    pub(super) queue: Option<&'a mut DecisionQueue>,
+    pub(super) context: &'a mut Context,
+}
+
+/// How long a request waits for an election.
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
+const RETRY_EVERY: Duration = Duration::from_millis(20);
+/// Servers that disagree about a leader pass a request on so often at most.
+const HOPS_MAX: u8 = 16;
+
+impl WaitingRequests {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn retry_soon(&mut self) {
+        self.retry_at = None;
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        match self.waiting.is_empty() {
+            true => Now::NEVER,
+            false => self.retry_at.unwrap_or(Now::ZERO),
+        }
+    }
+
+    /// Takes a request of a front, of a host or of another server.
+    pub(super) fn hold(&mut self, asked: ClientRequest, context: &mut Context) {
+        self.hold_as(asked, false, context);
+    }
+
+    /// Takes a request whose stream exists, as the catalog's leader has found.
+    pub(super) fn hold_confirmed(&mut self, asked: ClientRequest, context: &mut Context) {
+        self.hold_as(asked, true, context);
+    }
+
+    fn hold_as(&mut self, asked: ClientRequest, is_confirmed: bool, context: &mut Context) {
+        if asked.hops > HOPS_MAX {
+            return context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
+        }
+        if self.bytes + asked.bytes() > QUEUED_BYTES_MAX {
+            return context.refuse(asked, errors::STREAM_TOO_MANY_REQUESTS);
+        }
+        self.bytes += asked.bytes();
+        let until = context.time.now.after(HOLD_MAX);
+        self.waiting.push_back(Waiting {
+            asked,
+            until,
+            is_confirmed,
+        });
+        self.retry_soon();
+    }
+
+    /// Passes on the requests that have a leader now, and refuses those that have waited too long.
+    pub(super) fn run(&mut self, mut forwarder: Forwarder<'_>, network: &mut dyn Network) {
+        let now = forwarder.context.time.now;
+        if self.next_time() > now {
+            return;
+        }
+        self.retry_at = Some(now.after(RETRY_EVERY));
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else {
+                break;
+            };
+            let bytes = waiting.asked.bytes();
+            match forwarder.forward(waiting, network) {
+                Some(waiting) => self.waiting.push_back(waiting),
+                None => self.bytes -= bytes,
+            }
+        }
+        debug_assert_eq!(
+            self.bytes,
+            self.waiting
+                .iter()
+                .map(|it| it.asked.bytes())
+                .sum::<usize>()
+        );
+    }
+}
+
+impl Forwarder<'_> {
+    /// Returns the request if it must wait on.
+    fn forward(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
+        let (asked, cluster) = (&waiting.asked, self.context.known_peers.cluster);
+        let call = Call::of(asked.subject.as_bytes());
+        let stream = call.filter(|call| is_for_stream(call) || asked.revision > 0);
+        let subject = stream.map(|call| subjects::leader(cluster, &asked.account, call.stream));
+        let leader = self
+            .catalog_leader
+            .filter(|_| !waiting.is_confirmed && asked.revision == 0);
+        if let Some(subject) = subject.filter(|subject| network.has_receiver(subject)) {
+            waiting.asked.hops += 1;
+            let message = messages::write(&ToReplica::Request(Box::new(waiting.asked)));
+            self.context.outbox.publish(subject, message);
+        } else if let Some(leader) = leader.filter(|leader| *leader != self.context.known_peers.me)
+        {
+            waiting.asked.hops += 1;
+            self.context
+                .send(leader, &ControlMessage::Request(Box::new(waiting.asked)));
+        } else if let Some(queue) = self.queue.as_mut().filter(|_| leader.is_some()) {
+            queue.push(waiting.asked, self.context);
+        } else if self.context.is_overdue(waiting.until)
+            || waiting.is_confirmed && self.is_offline(asked)
+        {
+            self.give_up(waiting.asked, network);
+        } else {
+            return Some(waiting);
+        }
+        None
+    }
+
+    /// Whether no server of the stream of a request is up.
+    fn is_offline(&self, asked: &ClientRequest) -> bool {
+        let call = Call::of(asked.subject.as_bytes());
+        let stream = self
+            .catalog
+            .zip(call)
+            .and_then(|(catalog, call)| catalog.named(&asked.account, call.stream));
+        stream.is_some_and(|stream| {
+            !stream
+                .active
+                .iter()
+                .any(|peer| self.context.known_peers.is_up(*peer))
+        })
+    }
+
+    /// No leader has come. Any replica can show a stream.
+    fn give_up(&mut self, mut asked: ClientRequest, network: &mut dyn Network) {
+        let call = Call::of(asked.subject.as_bytes());
+        let stream = self
+            .catalog
+            .zip(call)
+            .and_then(|(catalog, call)| catalog.named(&asked.account, call.stream));
+        let Some((stream, kind)) = stream.zip(call.filter(is_for_stream).map(|call| call.kind))
+        else {
+            return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
+        };
+        let up = stream
+            .active
+            .iter()
+            .find(|peer| self.context.known_peers.is_up(**peer));
+        let is_offline = up.is_none() || stream.group == 0;
+        let running = stream
+            .active
+            .iter()
+            .filter(|it| self.context.known_peers.is_up(**it));
+        let has_majority = running.count() >= majority(stream.active.len());
+        let call = call.filter(|_| (is_offline || !has_majority) && self.is_catalog_current);
+        let definition = self.catalog.zip(call).and_then(|(catalog, call)| {
+            definitions::get(&catalog.log, stream.number, call.consumer)
+        });
+        if kind != Kind::ConsumerCreate
+            && kind != Kind::DurableCreate
+            && definition.is_some_and(|it| it.starts_with(DELETED_MARK))
+        {
+            return self.context.refuse(asked, errors::CONSUMER_NOT_FOUND);
+        }
+        let listed = self.catalog.zip(call).and_then(|(catalog, call)| {
+            offline_consumers::list(
+                catalog,
+                stream,
+                &call,
+                &asked.body.0,
+                &self.context.setup.server,
+            )
+        });
+        if let Some(payload) = listed {
+            return self.context.answer(asked, payload, false);
+        }
+        match (up.filter(|_| !is_offline), kind) {
+            (Some(_), Kind::StreamInfo) => {
+                // A server starts its replicas only when its catalog is current.
+                let up = stream
+                    .active
+                    .iter()
+                    .filter(|peer| self.context.known_peers.is_up(**peer));
+                let mut all = up.map(|it| {
+                    subjects::replica(self.context.known_peers.cluster, *it, stream.number)
+                });
+                let Some(subject) = all.find(|subject| network.has_receiver(subject)) else {
+                    return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
+                };
+                (asked.is_for_any_replica, asked.hops) = (true, HOPS_MAX + 1);
+                self.context.outbox.publish(
+                    subject,
+                    messages::write(&ToReplica::Request(Box::new(asked))),
+                );
+            }
+            (None, Kind::ConsumerInfo) => self.context.refuse(asked, errors::CONSUMER_IS_OFFLINE),
+            (None, _) => self.context.refuse(asked, errors::STREAM_IS_OFFLINE),
+            _ => self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE),
+        }
+    }
+}

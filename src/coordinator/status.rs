@@ -1,0 +1,148 @@
+//! Collects from all parts of a coordinator what its server tells of itself: the beat for the other
+//! servers, and the report for the monitor. *Control path.*
+
+use super::Coordinator;
+use super::beat::Beat;
+use super::definitions;
+use super::leader::Leader;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects};
+use trunkline_jetstream::cluster::{Phase, messages, subjects};
+
+/// A fork is repaired within moments, and an operator must still learn of it.
+pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Each stream that waits also has the trouble of a missing leader, and its line in the log.
+const WAITS_SHOWN_MAX: usize = 1000;
+
+impl Coordinator {
+    pub(super) fn send_beat(&mut self) {
+        let (now, context) = (self.context.time.now, &mut self.context);
+        if !context.beat_timer.expire(now) {
+            return;
+        }
+        let capacity = &context.setup.server.capacity;
+        let (progress, patience) = (capacity.disk.progress(), context.known_peers.patience());
+        if let Some((level, text)) = context.disk.observe(progress, patience, now) {
+            context.outbox.log(level, text);
+        }
+        let room = context.rooms.report(capacity, &context.known_peers, now);
+        let found = &self.assignments.found;
+        let mut beat = Beat {
+            name: context.setup.server.name.clone(),
+            cluster_name: context.setup.cluster_name.clone(),
+            boot: context.boot,
+            tags: context.setup.tags.clone(),
+            is_leaving: context.is_leaving(),
+            capacity: context.free_capacity(),
+            is_stalled: context.disk.is_stalled(now),
+            hears: self.detector.heard_boots(),
+            cluster: context.known_peers.cluster,
+            log: self.membership.stale_position().unwrap_or_default(),
+            offer: self.founding.offer(),
+            is_rescuing: self.membership.is_rescuing(now),
+            leads: self.usage.replicated_leads(),
+            offers: found.offer_count(self.membership.catalog()),
+            declined: found.declined(),
+            plain_servers: context.setup.routed.plain_servers,
+            figures: self.usage.take_unreported(),
+            stepdowns: self.balancer.take_untold_stepdowns(),
+            takes_definitions: true,
+            spreads_sessions: true,
+            has_metadata_settings: true,
+            member: Some(
+                self.membership
+                    .replica()
+                    .map_or(0, |it| it.group().identity().member),
+            ),
+            has_damaged_catalog: self.membership.has_damaged_catalog(),
+            room: Some(room),
+            clock: Some(self.clocks.reading(now)),
+            ..Beat::default()
+        };
+        if let Some(own) = self.membership.replica() {
+            let (group, applied) = (own.group(), own.catalog.log.applied().index);
+            beat.log = own.position();
+            beat.is_established = own.is_established();
+            beat.lead = self.leader.as_ref().map(|_| (group.term(), applied));
+            if !beat.is_established {
+                beat.founders = group.members().clone();
+            }
+        }
+        context
+            .outbox
+            .publish(subjects::BEATS.to_owned(), messages::write(&beat));
+    }
+
+    /// The stream of dead letters may be on another server than their consumer. Its server learns
+    /// here which of its subjects to count. `from` is empty at first.
+    pub fn letter_subjects(&self, from: &[u8]) -> LetterSubjects {
+        let Some(catalog) = self.membership.catalog() else {
+            return LetterSubjects::default();
+        };
+        let (found, next) = definitions::letter_subjects(&catalog.log, from);
+        let subjects = found.into_iter().filter_map(|(stream, subject)| {
+            Some((catalog.streams.get(&stream)?.account.clone(), subject))
+        });
+        LetterSubjects {
+            subjects: subjects.collect(),
+            next,
+        }
+    }
+
+    /// The random number that the cluster has got at its founding, once that is certain.
+    pub fn cluster_number(&self) -> Option<u64> {
+        let is_established = self.membership.replica()?.is_established();
+        Some(self.context.known_peers.cluster).filter(|it| is_established && *it != 0)
+    }
+
+    /// The numbers of the cluster's streams, or of the deleted ones of which a server still has
+    /// files. `None` unless this server leads the catalog.
+    pub fn stream_numbers(&self, are_deleted: bool) -> Option<Vec<u64>> {
+        let all = self
+            .membership
+            .catalog()
+            .filter(|_| self.leader.is_some())?
+            .streams
+            .values();
+        let wanted = all.filter(|it| (it.phase == Phase::Deleted) == are_deleted);
+        Some(wanted.map(|it| it.number).collect())
+    }
+
+    pub fn report(&self, now: Now) -> CatalogReport {
+        let (known_peers, leader) = (&*self.context.known_peers, self.leader.as_deref());
+        let (catalog, found) = (self.membership.catalog(), &self.assignments.found);
+        let forks = self
+            .forks
+            .iter()
+            .filter(|(_, at)| now.since(**at) < FORK_SHOWN_FOR);
+        let waits = leader.into_iter().flat_map(|leader| leader.upkeep.waits());
+        let mut report = CatalogReport {
+            forked: forks.map(|(names, _)| names.clone()).collect(),
+            is_rescuing: self.membership.is_rescuing(now),
+            pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),
+            unplaced: self.assignments.unplaced(catalog, known_peers.me),
+            trouble: self.membership.trouble().map(str::to_owned),
+            awaited: self.founding.awaited().map(str::to_owned),
+            is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
+            left_out: found.report(catalog, self.membership.is_shut_out()),
+            waits: waits.take(WAITS_SHOWN_MAX).cloned().collect(),
+            disk_stuck_for: self.context.disk.stuck_for(),
+            clock_skew: self.clocks.skew(),
+            ..CatalogReport::default()
+        };
+        report
+            .cluster
+            .name
+            .clone_from(&self.context.setup.cluster_name);
+        if let Some(own) = self.membership.replica() {
+            own.report(&mut report, leader.map(Leader::since), known_peers, now);
+            report.is_current = self.is_catalog_current()
+                && own.group().is_voter()
+                && self.membership.has_been_current()
+                && own.catalog.changed.is_empty();
+        }
+        report
+    }
+}

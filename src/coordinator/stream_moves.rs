@@ -1,0 +1,139 @@
+//! Streams that move to another shard of this server. *Control path.*
+//!
+//! A host asks for a move, and gets [`HostCommand::Move`]. From when that command leaves until a
+//! host says where the stream is, the further commands about the account's streams wait here. So
+//! the coordinator does for its hosts what the front does on a single server.
+//!
+//! Invariants
+//! - One stream of an account moves at a time, and other accounts do not wait for it.
+//! - The commands about the streams of an account leave in the order in which they were made, each
+//!   for the shard that has its stream then.
+
+use super::assignments::LocalAssignments;
+use super::outbox::{HostId, Outbox, Output};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_jetstream::cluster::FromCoordinator;
+use trunkline_jetstream::cluster::messages::HostCommand;
+
+#[derive(Debug, Default)]
+pub(super) struct StreamMoves {
+    /// The accounts of which a stream is on its way.
+    moving: BTreeSet<AccountId>,
+    /// The commands that have not left, each with its shard. No queue is empty.
+    held: BTreeMap<AccountId, VecDeque<(ShardId, HostCommand)>>,
+    /// The streams whose [`HostCommand::Move`] has not left.
+    wanted: BTreeSet<u64>,
+}
+
+/// Moves that wait. Their hosts soon give up further ones.
+const WANTED_MAX: usize = 256;
+
+impl StreamMoves {
+    /// A host has a stream that is ready to move to the shard `to`.
+    pub(super) fn request(&mut self, host: HostId, number: u64, to: ShardId, outbox: &mut Outbox) {
+        if self.wanted.len() < WANTED_MAX && self.wanted.insert(number) {
+            outbox.send_to_host(host, HostCommand::Move(number, to));
+        }
+    }
+
+    /// The stream that was on its way has arrived, or has stayed.
+    pub(super) fn finish(&mut self, account: AccountId) {
+        let was_moving = self.moving.remove(&account);
+        assert!(was_moving, "a host answers only the move that it has got");
+    }
+
+    /// The next output that may leave.
+    pub(super) fn poll(&mut self, outbox: &mut Outbox, local: &LocalAssignments) -> Option<Output> {
+        let (account, shard, command) = loop {
+            if let Some(released) = self.release() {
+                break released;
+            }
+            let (account, shard, command) = match outbox.poll()? {
+                Output::Command((account, Some(shard)), command) => (account, shard, command.0),
+                other => return Some(other),
+            };
+            match command {
+                _ if !self.moving.contains(&account) => break (account, shard, command),
+                // The stream would count twice. All hosts get a new tally after the move.
+                HostCommand::Elsewhere(_) => {}
+                _ if stream_of(&command).is_none() => break (account, shard, command),
+                _ => (self.held.entry(account).or_default()).push_back((shard, command)),
+            }
+        };
+        if let HostCommand::Move(number, _) = command {
+            self.wanted.remove(&number);
+            self.moving.insert(account);
+        }
+        let host = stream_of(&command).and_then(|number| local.place_of(number));
+        let shard = host.map_or(shard, |((_, shard), _)| shard);
+        let command = FromCoordinator(command);
+        Some(Output::Command((account, Some(shard)), command))
+    }
+
+    /// The oldest command that has waited for a move which is over.
+    fn release(&mut self) -> Option<(AccountId, ShardId, HostCommand)> {
+        let mut all = self.held.iter_mut();
+        let (&account, held) = all.find(|(account, _)| !self.moving.contains(account))?;
+        let (shard, command) = held.pop_front().expect("no queue is empty");
+        if held.is_empty() {
+            self.held.remove(&account);
+        }
+        Some((account, shard, command))
+    }
+}
+
+/// The number of the stream that a command is about.
+fn stream_of(command: &HostCommand) -> Option<u64> {
+    match command {
+        HostCommand::Assign(stream, ..) => Some(stream.number),
+        HostCommand::Definitions(number, _)
+        | HostCommand::Definition(number, ..)
+        | HostCommand::Remove(number, _)
+        | HostCommand::Abandon(number)
+        | HostCommand::HandOver(number, _)
+        | HostCommand::Move(number, _) => Some(*number),
+        HostCommand::Peers(_)
+        | HostCommand::Elsewhere(_)
+        | HostCommand::Answer(..)
+        | HostCommand::Receipts(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: AccountId = AccountId(1);
+    const B: AccountId = AccountId(2);
+
+    /// The streams of the commands that leave now.
+    fn polled(moves: &mut StreamMoves, outbox: &mut Outbox) -> Vec<u64> {
+        let local = LocalAssignments::default();
+        let all = std::iter::from_fn(|| moves.poll(outbox, &local));
+        let number = |output| match output {
+            Output::Command(_, command) => stream_of(&command.0),
+            _ => None,
+        };
+        all.filter_map(number).collect()
+    }
+
+    #[test]
+    fn the_commands_of_an_account_wait_in_order_while_its_stream_moves() {
+        let (mut moves, mut outbox) = (StreamMoves::default(), Outbox::default());
+        let (here, there) = (ShardId(0), ShardId(1));
+        outbox.send_to_host((A, here), HostCommand::Abandon(1));
+        moves.request((A, here), 2, there, &mut outbox);
+        outbox.send_to_host((A, there), HostCommand::Remove(3, true));
+        moves.request((A, here), 4, there, &mut outbox);
+        moves.request((A, here), 4, there, &mut outbox);
+        outbox.send_to_host((B, here), HostCommand::Abandon(5));
+        outbox.send_to_host((A, here), HostCommand::Abandon(6));
+        assert_eq!(polled(&mut moves, &mut outbox), [1, 2, 5]);
+        moves.finish(A);
+        outbox.send_to_host((A, here), HostCommand::Abandon(7));
+        assert_eq!(polled(&mut moves, &mut outbox), [3, 4]);
+        moves.finish(A);
+        assert_eq!(polled(&mut moves, &mut outbox), [6, 7]);
+    }
+}

@@ -1,0 +1,239 @@
+//! The bytes and consumers of the cluster's streams, and which server leads each. *Control path.*
+//!
+//! Leaders tell their figures with the beats. So an account can exceed its limits by what other
+//! hosts store in half a second.
+//!
+//! Invariant: a beat has only the figures of streams that hosts here lead.
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::outbox::{HostId, Outbox};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::messages::{BytesByTier, HostCommand, StreamUsage};
+use trunkline_jetstream::cluster::{BEAT_EVERY, Phase, storage_index};
+
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    /// By the number of the stream, with the server that has told them.
+    streams: BTreeMap<u64, (StreamUsage, Peer)>,
+    /// The streams that hosts here lead, and whether they have further replicas.
+    led: BTreeMap<u64, (HostId, bool)>,
+    /// Those of them whose figures no beat has had.
+    unreported: BTreeSet<u64>,
+    /// A server has come up, so the next beats have the figures of all streams in `led`.
+    must_report_all: bool,
+    /// The hosts of each account, with what they were told. `None` if a host has changed that.
+    hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
+    /// Accounts whose hosts may have to be told again.
+    changed: BTreeSet<String>,
+    /// When the hosts are told.
+    tell_at: Option<Now>,
+}
+
+const FIGURES_A_BEAT: usize = 4096;
+const NEW_LEAD_TOLD_WITHIN: Duration = Duration::from_millis(1);
+
+impl Usage {
+    /// The last figures of a stream, with the server that has told them.
+    pub(super) fn of(&self, number: u64) -> Option<(StreamUsage, Peer)> {
+        self.streams.get(&number).copied()
+    }
+
+    /// The streams that hosts here lead.
+    pub(super) fn led(&self) -> impl Iterator<Item = (u64, HostId)> {
+        self.led.iter().map(|(number, (host, _))| (*number, *host))
+    }
+
+    pub(super) fn replicated_leads(&self) -> usize {
+        self.led
+            .values()
+            .filter(|(_, is_replicated)| *is_replicated)
+            .count()
+    }
+
+    /// From now on, a host is told what the streams of its account hold elsewhere.
+    pub(super) fn watch(&mut self, host: HostId, account: &str) {
+        self.hosts
+            .entry(account.to_owned())
+            .or_default()
+            .entry(host)
+            .or_insert_with(|| Some(BytesByTier::default()));
+        self.changed.insert(account.to_owned());
+    }
+
+    pub(super) fn handle_catalog_changes(&mut self, changed: &BTreeSet<u64>, catalog: &Catalog) {
+        for number in changed {
+            let stream = catalog.streams.get(number);
+            self.changed
+                .extend(stream.map(|stream| stream.account.clone()));
+            match stream.filter(|stream| stream.phase != Phase::Deleted) {
+                Some(stream) => self
+                    .led
+                    .entry(*number)
+                    .and_modify(|it| it.1 = stream.replicas() > 1)
+                    .key(),
+                None => {
+                    self.streams.remove(number);
+                    continue;
+                }
+            };
+        }
+    }
+
+    /// A server has come up, which knows no figures.
+    pub(super) fn report_all_again(&mut self) {
+        self.must_report_all = true;
+    }
+
+    /// The figures for the next beat.
+    pub(super) fn take_unreported(&mut self) -> Vec<StreamUsage> {
+        if std::mem::take(&mut self.must_report_all) {
+            self.unreported.extend(self.led.keys());
+        }
+        debug_assert!(self.unreported.iter().all(|it| self.led.contains_key(it)));
+        let numbers = std::iter::from_fn(|| self.unreported.pop_first()).take(FIGURES_A_BEAT);
+        numbers
+            .filter_map(|number| Some(self.streams.get(&number)?.0))
+            .collect()
+    }
+
+    /// Takes the figures of a stream that a host here leads. Returns whether that lead is new.
+    pub(super) fn handle_own_figures(
+        &mut self,
+        host: HostId,
+        figures: StreamUsage,
+        catalog: Option<&Catalog>,
+        has_been_current: bool,
+        context: &mut Context,
+    ) -> bool {
+        let stream = catalog.and_then(|it| it.streams.get(&figures.number));
+        let is_replicated = stream.is_some_and(|stream| stream.replicas() > 1);
+        let is_new = self
+            .led
+            .insert(figures.number, (host, is_replicated))
+            .is_none();
+        if is_new {
+            // The host has taken the stream off its tally of others, by its own figures.
+            let hosts = stream.and_then(|stream| self.hosts.get_mut(&stream.account));
+            if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
+                *told = None;
+            }
+            // A scaling keeps the leader, so the catalog's leader must know it.
+            context
+                .beat_timer
+                .send_within(context.time.now, NEW_LEAD_TOLD_WITHIN);
+        }
+        self.unreported.insert(figures.number);
+        self.handle_figures(
+            context.known_peers.me,
+            vec![figures],
+            catalog,
+            has_been_current,
+        );
+        is_new
+    }
+
+    /// The move of a stream is over. The hosts of its account have heard nothing meanwhile.
+    pub(super) fn handle_move(
+        &mut self,
+        number: u64,
+        account: AccountId,
+        place: Option<(HostId, &str)>,
+    ) {
+        if let Some((host, name)) = place {
+            self.led.entry(number).and_modify(|it| it.0 = host);
+            self.watch(host, name);
+        }
+        let is_it =
+            |hosts: &BTreeMap<HostId, _>| hosts.keys().next().is_some_and(|it| it.0 == account);
+        if let Some((name, hosts)) = self.hosts.iter_mut().find(|(_, hosts)| is_it(hosts)) {
+            hosts.values_mut().for_each(|told| *told = None);
+            self.changed.insert(name.clone());
+        }
+    }
+
+    pub(super) fn handle_resignation(&mut self, number: u64, catalog: Option<&Catalog>) {
+        self.led.remove(&number);
+        self.unreported.remove(&number);
+        let stream = catalog.and_then(|it| it.streams.get(&number));
+        self.changed
+            .extend(stream.map(|stream| stream.account.clone()));
+    }
+
+    pub(super) fn handle_figures(
+        &mut self,
+        from: Peer,
+        all: Vec<StreamUsage>,
+        catalog: Option<&Catalog>,
+        has_been_current: bool,
+    ) {
+        for figures in all {
+            // The last beat of a leader may come after the first one of the next.
+            let is_later = |(known, _): &(StreamUsage, Peer)| {
+                known.lead.0 == figures.lead.0 && known.lead.1 > figures.lead.1
+            };
+            if self.streams.get(&figures.number).is_some_and(is_later) {
+                continue;
+            }
+            // A server that has just started gets figures before it has the catalog.
+            let stream = catalog.and_then(|it| it.streams.get(&figures.number));
+            if stream.is_some_and(|it| it.phase != Phase::Deleted) || !has_been_current {
+                self.streams.insert(figures.number, (figures, from));
+            }
+            if let Some(stream) = stream.filter(|stream| !self.changed.contains(&stream.account)) {
+                self.changed.insert(stream.account.clone());
+            }
+        }
+    }
+
+    /// Takes the figures with which a stream has answered a survey.
+    pub(super) fn handle_surveyed(&mut self, figures: StreamUsage) {
+        self.streams.entry(figures.number).or_default().0 = figures;
+    }
+
+    /// Tells the hosts of the accounts that have changed, if that is due.
+    pub(super) fn run(&mut self, catalog: Option<&Catalog>, context: &mut Context) {
+        let now = context.time.now;
+        if self.tell_at.is_none_or(|at| at <= now) && !self.changed.is_empty() {
+            self.tell_at = Some(now.after(BEAT_EVERY / 2));
+            for account in std::mem::take(&mut self.changed) {
+                self.tell_hosts_of(&account, catalog, &mut context.outbox);
+            }
+        }
+    }
+
+    fn tell_hosts_of(&mut self, account: &str, catalog: Option<&Catalog>, outbox: &mut Outbox) {
+        let (Some(catalog), Some(hosts)) = (catalog, self.hosts.get_mut(account)) else {
+            return;
+        };
+        let (mut all, mut own) = (
+            BytesByTier::default(),
+            BTreeMap::<HostId, BytesByTier>::new(),
+        );
+        for stream in catalog.of_account(account) {
+            let bytes = self
+                .streams
+                .get(&stream.number)
+                .map_or(0, |(it, _)| it.bytes);
+            let (tier, kind) = (stream.replicas(), storage_index(stream.config.storage));
+            all[tier][kind] = all[tier][kind].saturating_add(bytes);
+            if let Some((host, _)) = self.led.get(&stream.number) {
+                let sum = &mut own.entry(*host).or_default()[tier][kind];
+                *sum = sum.saturating_add(bytes);
+            }
+        }
+
+        for (host, told) in hosts {
+            let own = own.get(host).copied().unwrap_or_default();
+            let others =
+                std::array::from_fn(|tier| [0, 1].map(|kind| all[tier][kind] - own[tier][kind]));
+            if told.replace(others) != Some(others) {
+                outbox.send_to_host(*host, HostCommand::Elsewhere(Box::new(others)));
+            }
+        }
+    }
+}
