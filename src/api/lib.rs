@@ -4,7 +4,7 @@
 //! | folder | what is in it |
 //! |---|---|
 //! | `requests` | what a subject asks for, and the bodies of requests and answers |
-//! | `config`, `consumer_config` | configurations of streams and consumers: defaults, checks, updates |
+//! | `config`, `consumer_config` | configurations, with their defaults, checks and updates |
 //! | `advisory` | what the server tells of streams and consumers |
 //! | `errors` | codes and texts |
 //! | `failures` | errors and statuses as the monitor counts them |

@@ -52,8 +52,8 @@ const ORDERS: &[(&str, &[&str])] = &[
         "jetstream",
         &[
             "account_directory answers ids interest",
-            "capacity file_work room",
-            "consumer",
+            "file_work room",
+            "capacity consumer",
             "owners",
             "api",
             "stream",

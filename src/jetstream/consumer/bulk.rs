@@ -70,7 +70,7 @@ impl Consumer {
                 }
                 // JetStream clients may still work on some of the messages.
                 if !self.has_other_clients {
-                    self.pending.deliver_first_again(AGAIN_MAX);
+                    self.progress.deliver_first_again(AGAIN_MAX);
                 }
             }
         }

@@ -4,8 +4,8 @@
 use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::Output;
 use super::pending::AckWaits;
-use super::progress_log::Origin;
-use super::{Action, Consumer, Moment, SequencePair, Side, filter_of, say};
+use super::progress::Worker;
+use super::{Action, Consumer, Moment, Side, filter_of, say};
 use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
 use crate::config::memory_of;
@@ -74,7 +74,8 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         self.cursor.dropped(segment, matching);
-        self.forget_given_up_through(segment.last, time.now);
+        self.progress
+            .forget_given_up_through(segment.last, time.now);
         for sequence in self.pending_up_to(segment.last).collect::<Vec<_>>() {
             self.forget(sequence, why, time, outputs);
         }
@@ -88,12 +89,10 @@ impl Consumer {
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
-        self.forget_given_up(sequence, time.now);
-        let Some(entry) = self.pending.remove(sequence) else {
+        self.progress.forget_given_up(sequence, time.now);
+        let Some(entry) = self.progress.settle(sequence, Worker::MayGoOn, time.now) else {
             return;
         };
-        self.hold_key_for_worker(&entry, time.now);
-        self.removed_from_pending(&entry, time.now);
         if !entry.is_due() && !self.config.is_push() {
             // A client has worked on it until now.
             self.activity.seen(time.now);
@@ -118,23 +117,9 @@ impl Consumer {
             // Their deliveries move the numbers.
             return;
         }
-        let before = (self.delivered, self.floor);
         self.cursor.skip_to(first);
-        let delivered = &mut self.delivered.stream_sequence;
-        let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
-        let next = if may_defer { first } else { self.cursor.next() };
-        *delivered = next.saturating_sub(1).max(*delivered);
-        match self.pending.first() {
-            _ if self.orders_keys() => self.move_floor(),
-            None => self.floor = self.delivered,
-            Some(pending) => {
-                let floor = &mut self.floor.stream_sequence;
-                *floor = first.min(pending.sequence).saturating_sub(1).max(*floor);
-            }
-        }
-        if (self.delivered, self.floor) != before {
-            self.progress_log.changed(time.now);
-        }
+        self.progress
+            .follow_purge(first, self.cursor.next(), time.now);
     }
 
     /// Replaces the configuration. The new one is complete, and [`config::update`] allows it.
@@ -149,14 +134,7 @@ impl Consumer {
             self.filtered_since = self.cursor.next();
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
-            if let Some(keys) = &mut self.keys {
-                keys.follow_filter();
-            }
-            // No record has the messages that the old filter has passed over.
-            self.progress_log.changed(time.now);
-        }
-        if old.backoff.len() != self.config.backoff.len() {
-            self.pending.sort(&self.waits);
+            self.progress.follow_filter(time.now);
         }
         if old.inactive_threshold != self.config.inactive_threshold {
             self.activity.seen(time.now);
@@ -175,7 +153,11 @@ impl Consumer {
         }
         if has_new_receiver {
             // The new receiver gets everything that the old one has not acknowledged.
-            let waiting = self.pending.iter().filter(|entry| !entry.is_due());
+            let waiting = self
+                .progress
+                .pending()
+                .iter()
+                .filter(|entry| !entry.is_due());
             self.inherited = waiting.map(|entry| entry.sequence).collect();
             self.inherited.reverse();
         }
@@ -189,10 +171,10 @@ impl Consumer {
     }
 
     pub(super) fn apply_config(&mut self, config: ConsumerConfig, time: Moment) {
-        self.waits = AckWaits {
+        self.progress.set_waits(AckWaits {
             usual: config.ack_wait.duration(),
             steps: config.backoff.iter().map(|wait| wait.duration()).collect(),
-        };
+        });
         self.redelivery = config::Redelivery::of(&config);
         self.sampling.0 = config::sampling(&config.sample_frequency).unwrap_or(0);
         let threshold = config.inactive_threshold.duration();
@@ -210,7 +192,7 @@ impl Consumer {
     /// The clock has stepped. A pause ends at its date, and all waits keep their lengths. Returns
     /// whether [`Consumer::next_time`] may have changed.
     pub fn follow_clock(&mut self, time: Moment) -> bool {
-        self.progress_log.origin = Origin::of(time);
+        self.progress.follow_clock(time);
         self.paused_until = self.paused_until.and_then(|_| self.end_of_pause(time));
         self.paused_until.is_some()
     }
@@ -228,7 +210,7 @@ impl Consumer {
         let refuse = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
         let start_time = self.config.opt_start_time.map_or(0, Time::nanos);
         let Some(from) = from else {
-            return Ok(Some(self.floor.stream_sequence + 1));
+            return Ok(Some(self.progress.floor().stream_sequence + 1));
         };
         match self.config.deliver_policy {
             DeliverPolicy::ByStartSequence if from < self.config.opt_start_seq => {
@@ -247,21 +229,12 @@ impl Consumer {
 
     /// Forgets all deliveries, and begins again at `next`.
     pub fn reset(&mut self, next: Sequence, time: Moment) {
-        self.pending = Default::default();
         self.first_pending_seen.set((0, time.now));
         self.inherited = Vec::new();
-        self.given_up.clear();
+
         self.dead_letters = None;
         self.displaced.clear();
         self.unnoted_before = 0;
-        self.reset_from = self.reset_from.max(self.cursor.next());
-        self.cursor.restart(next);
-        self.begin_keys();
-        self.delivered = SequencePair {
-            consumer_sequence: 0,
-            stream_sequence: next - 1,
-        };
-        self.floor = self.delivered;
-        self.progress_log.begin(time.now);
+        self.progress.reset(next, &mut self.cursor, time.now);
     }
 }

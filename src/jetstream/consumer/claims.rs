@@ -88,27 +88,30 @@ impl Consumer {
     pub fn claim(&self, claims: &mut Claims, is_done: bool) -> usize {
         let (first, last) = (claims.first, claims.last);
         let is_plain = self.cursor.is_prepared() && self.cursor.lasts_end() == 0;
-        if !is_plain || self.given_up.overlaps(first, last) {
+        if !is_plain || self.progress.given_up().overlaps(first, last) {
             claims.doubt_all();
             return 0;
         }
         let ahead = claims.mask_from(self.cursor.next());
-        let oldest = (self.pending.first()).map_or(Sequence::MAX, |entry| entry.sequence);
+        let oldest =
+            (self.progress.pending().first()).map_or(Sequence::MAX, |entry| entry.sequence);
         let (mut pending, mut looked_up) = (0, 0);
         for sequence in oldest.max(first)..self.cursor.next().min(last + 1) {
-            pending |= u64::from(self.pending.get(sequence).is_some()) << (sequence - first);
+            pending |=
+                u64::from(self.progress.pending().get(sequence).is_some()) << (sequence - first);
             looked_up += 1;
         }
         claims.unsure |= ahead | pending;
         if self.may_defer_up_to(last) {
-            claims.unsure |= claims.mask_from(self.floor.stream_sequence + 1);
+            claims.unsure |= claims.mask_from(self.progress.floor().stream_sequence + 1);
         }
         if !(is_done && self.config.is_worker()) {
             if self.filter().is_all() {
                 claims.needed |= ahead;
             }
             if self.filter().is_all() || oldest >= self.filtered_since {
-                claims.needed |= pending & claims.mask_from(self.floor.stream_sequence + 1);
+                claims.needed |=
+                    pending & claims.mask_from(self.progress.floor().stream_sequence + 1);
             }
         }
         looked_up

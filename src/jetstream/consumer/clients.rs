@@ -26,7 +26,10 @@ impl Consumer {
         self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
         let ahead = self.cursor.left() + self.deliverable_deferred();
-        let (ahead, is_prepared) = (ahead + self.pending.again_len() as u64, self.is_prepared());
+        let (ahead, is_prepared) = (
+            ahead + self.progress.pending().again_len() as u64,
+            self.is_prepared(),
+        );
         let Side::Pull(requests) = &mut self.side else {
             return say_status(outputs, reply, Status::PushBased);
         };
@@ -148,7 +151,7 @@ impl Consumer {
         let answered = number.zip(receiver.window.as_mut());
         let is_answer = answered.is_some_and(|(number, window)| window.answered(number));
         if is_answer && self.config.ack_policy == AckPolicy::FlowControl {
-            self.settle_through(handled.unwrap_or(0), time.now, outputs);
+            self.settle_through(handled.unwrap_or(0), 0, time.now, outputs);
         }
     }
 
@@ -159,7 +162,7 @@ impl Consumer {
             Side::Pull(requests) => requests.give_up(to),
             Side::Push(receiver) => receiver.is_listening = false,
         }
-        self.pending.undelivered(sequence);
+        self.progress.take_back_delivery(sequence);
     }
 }
 

@@ -10,10 +10,9 @@ use super::delivery::ReplySubject;
 use super::delivery::{Delivery, Recipients, Sequences};
 use super::displaced::MessageCopy;
 use super::output::Output;
-use super::progress_log::Origin;
 use super::{
-    Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, SequencePair, Side, Status,
-    ack_subject, say, say_ended,
+    Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Side, Status, ack_subject, say,
+    say_ended,
 };
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -150,7 +149,7 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Rest {
-        self.progress_log.origin = Origin::of(time);
+        self.progress.follow_clock(time);
         self.not_before = None;
         let prepared = match self.prepare(log) {
             Rest::Idle if !self.early_acks.is_empty() => {
@@ -219,10 +218,12 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Stop {
-        let search = self.tend_keys(time.now, log);
+        let search =
+            self.progress
+                .tend_keys(&self.cursor, self.terms.is_short_of_memory, log, time.now);
         let stop = self.deliver(time, log, interest, outputs);
-        self.raise_floor();
-        let is_seeking = self.keys.as_ref().is_some_and(|keys| keys.is_seeking());
+        self.progress.raise_floor();
+        let is_seeking = self.progress.keys().is_some_and(|keys| keys.is_seeking());
         match (search, stop) {
             (_, stop @ Stop::Rest(Rest::More)) => stop,
             (Rest::Reading, _) => Stop::Rest(Rest::Reading),
@@ -290,7 +291,7 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Result<u64, Stop> {
         let candidate = self.candidate(time, log, outputs)?;
-        let (format, ack_pending) = (self.format(), self.pending.len());
+        let (format, ack_pending) = (self.format(), self.progress.pending().len());
         // A client that helps out with a long queue cannot help with deferred messages.
         let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
@@ -315,7 +316,7 @@ impl Consumer {
             }
         }
         self.note_delivery(&candidate, time.now, log);
-        log.meter.count(self.pending.price_of_growth());
+        log.meter.count(self.progress.pending().price_of_growth());
         say_ended(&mut ended, outputs);
         self.ask_if_half_full(candidate.size, time.now, outputs);
         Ok(candidate.size)
@@ -329,7 +330,7 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Result<Candidate, Stop> {
         loop {
-            let (sequence, deliveries) = match self.pending.next_again() {
+            let (sequence, deliveries) = match self.progress.pending().next_again() {
                 Some(entry)
                     if entry.deliveries >= self.deliveries_max()
                         || self.is_dead(entry.sequence) =>
@@ -341,11 +342,11 @@ impl Consumer {
                 Some(entry) => (entry.sequence, entry.deliveries),
                 None => (self.next_new(time.now, log)?, 0),
             };
-            let is_again = self.pending.has_again();
+            let is_again = self.progress.pending().has_again();
             let numbers = |time| DeliveryNumbers {
                 deliveries: u64::from(deliveries) + 1,
                 stream_sequence: sequence,
-                consumer_sequence: self.delivered.consumer_sequence + 1,
+                consumer_sequence: self.progress.delivered().consumer_sequence + 1,
                 time,
                 pending: (self.left() + self.displaced.len()).saturating_sub(u64::from(!is_again)),
             };
@@ -367,7 +368,7 @@ impl Consumer {
                     continue;
                 }
                 Lookup::Gone | Lookup::Damaged => {
-                    self.pass_over(sequence);
+                    self.progress.pass_over(sequence, &mut self.cursor);
                     continue;
                 }
             };
@@ -397,7 +398,7 @@ impl Consumer {
         }
         Ok(Candidate {
             numbers,
-            is_again: self.pending.has_again(),
+            is_again: self.progress.pending().has_again(),
             size,
             copy,
         })
@@ -421,7 +422,7 @@ impl Consumer {
         if self.terms.is_short_of_memory {
             limit = limit.min(FEW as u64);
         }
-        limit.saturating_sub(self.pending.len() as u64)
+        limit.saturating_sub(self.progress.pending().len() as u64)
     }
 
     /// The next message that was not delivered yet.
@@ -458,29 +459,19 @@ impl Consumer {
         let DeliveryNumbers {
             deliveries,
             stream_sequence: sequence,
-            consumer_sequence,
             time,
             ..
         } = candidate.numbers;
-        self.delivered = SequencePair {
-            consumer_sequence,
-            stream_sequence: self.delivered.stream_sequence.max(sequence),
-        };
         if candidate.copy.is_some() {
             self.displaced.remove_first();
-        } else if !candidate.is_again && !self.hold_key(sequence, now, log) {
+        } else if !candidate.is_again && !self.progress.hold_key(sequence, log, now) {
             self.cursor.pass(sequence);
             self.replay.delivered(sequence, time, now);
         }
-        if self.awaits_acks() && candidate.copy.is_none() {
-            let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
-            self.pending
-                .delivered(sequence, consumer_sequence, deliveries, now, &self.waits);
-        } else if self.pending.is_empty() {
-            self.floor = self.delivered;
-        }
+        let is_pending = self.awaits_acks() && candidate.copy.is_none();
+        let deliveries = is_pending.then(|| u32::try_from(deliveries).unwrap_or(u32::MAX));
+        self.progress.note_delivery(sequence, deliveries, now);
         self.activity.delivered(now);
-        self.progress_log.changed(now);
     }
 
     /// Counts what is on its way to a receiver with flow control, and asks it for an answer.
@@ -496,7 +487,7 @@ impl Consumer {
     /// Asks a receiver whose answers are its acks.
     pub(super) fn ask_for_acks(&mut self, outputs: &mut Vec<Output>) {
         if self.config.ack_policy == AckPolicy::FlowControl
-            && !self.pending.is_empty()
+            && !self.progress.pending().is_empty()
             && let Side::Push(receiver) = &mut self.side
             && let Some(window) = &mut receiver.window
             && window.open_question().is_none()

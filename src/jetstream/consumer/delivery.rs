@@ -6,6 +6,7 @@ use super::displaced::MessageCopy;
 use std::ops::Range;
 use std::sync::Arc;
 use trunkline_log::Sequence;
+use trunkline_log::Stored;
 
 /// A subject that a client has chosen for answers. Many outputs go to the same one.
 pub type ReplySubject = Arc<[u8]>;
@@ -122,6 +123,25 @@ impl Sequences {
     pub fn ranges(&self) -> impl Iterator<Item = Range<Sequence>> {
         self.earlier.iter().chain([&self.last]).cloned()
     }
+}
+
+/// Where the messages of a batch come from. They ascend.
+pub(super) trait Source<'a> {
+    /// The next message, if it can be read at once. The batch ends unless it is taken.
+    fn offer(&mut self) -> Option<Stored<'a>>;
+
+    fn taken(&mut self, sequence: Sequence);
+}
+
+/// What a run has taken and passed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Outcome {
+    /// So many of its first messages were deferred before.
+    pub(super) late: u64,
+    /// The messages ahead of the cursor that are delivered or deferred now, and the last of them.
+    pub(super) passed: u64,
+    pub(super) last: Sequence,
+    pub(super) searched_to: Option<Sequence>,
 }
 
 #[cfg(test)]

@@ -11,11 +11,9 @@ use super::ack_subject::AckLength;
 use super::cursor::Ahead;
 use super::deliver::{Amount, DeliveryFormat};
 use super::delivery::{Delivery, Recipients, Sequences};
-use super::in_order::{InOrder, Outcome};
+use super::delivery::{Outcome, Source};
 use super::requests::Ended;
-use super::{
-    Action, Consumer, DeliveryNumbers, Interest, Output, SequencePair, Side, say, say_ended,
-};
+use super::{Action, Consumer, DeliveryNumbers, Interest, Output, Side, say, say_ended};
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
@@ -26,14 +24,6 @@ pub(super) enum Taken {
     Yes,
     /// Yes, and the batch ends with it.
     AsLast,
-}
-
-/// Where the messages of a batch come from. They ascend.
-pub(super) trait Source<'a> {
-    /// The next message, if it can be read at once. The batch ends unless it is taken.
-    fn offer(&mut self) -> Option<Stored<'a>>;
-
-    fn taken(&mut self, sequence: Sequence);
 }
 
 /// The messages ahead of the cursor, one after the other.
@@ -170,7 +160,7 @@ impl Consumer {
             numbers: DeliveryNumbers {
                 deliveries: 1,
                 stream_sequence: 0,
-                consumer_sequence: self.delivered.consumer_sequence + 1,
+                consumer_sequence: self.progress.delivered().consumer_sequence + 1,
                 time: 0,
                 pending: self.left() + self.displaced.len() - 1,
             },
@@ -182,34 +172,47 @@ impl Consumer {
             Side::Pull(requests) => requests.pins.as_ref().and_then(|pins| pins.id()),
             Side::Push(_) => None,
         };
-        let (ahead, side, mut ended) = (self.cursor.ahead(log), &mut self.side, Vec::new());
-        let (gathered, outcome) = if let Some(keys) = &mut self.keys {
-            let mut source = InOrder::new(keys, ahead, log, now);
-            let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
-            (gathered, source.outcome)
-        } else {
-            let searched_to = None;
-            let mut source = Plain { ahead, searched_to };
-            let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
-            let batch = gathered.as_ref().map(|(batch, _)| batch);
-            let outcome = Outcome {
-                late: 0,
-                passed: batch.map_or(0, |batch| batch.amount.messages),
-                last: batch.map_or(0, |batch| batch.sequences.last()),
-                searched_to: source.searched_to,
-            };
-            (gathered, outcome)
+        let side = &mut self.side;
+        let mut ended = Vec::new();
+        let (gathered, outcome) = match self.progress.in_order(self.cursor.ahead(log), log, now) {
+            Ok(mut source) => {
+                let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
+                (gathered, source.outcome)
+            }
+            Err(ahead) => {
+                let searched_to = None;
+                let mut source = Plain { ahead, searched_to };
+                let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
+                let batch = gathered.as_ref().map(|(batch, _)| batch);
+                let outcome = Outcome {
+                    late: 0,
+                    passed: batch.map_or(0, |batch| batch.amount.messages),
+                    last: batch.map_or(0, |batch| batch.sequences.last()),
+                    searched_to: source.searched_to,
+                };
+                (gathered, outcome)
+            }
         };
         if outcome.passed > 0 {
             self.cursor.pass_batch(outcome.passed, outcome.last);
-            self.progress_log.changed(now);
         }
         let mut amount = Amount::default();
         if let Some((batch, to)) = gathered {
             amount = batch.amount;
-            self.note_batch(&batch, outcome.late, now);
+            let sequences = &batch.sequences;
+            match self.awaits_acks() {
+                true => self
+                    .progress
+                    .note_batch(sequences, amount.messages, outcome.late, now),
+                false => {
+                    self.progress
+                        .note_batch_without_acks(amount.messages, sequences.last(), now)
+                }
+            }
+            self.activity.delivered(now);
             let count = usize::try_from(amount.messages).expect("a run is short");
-            log.meter.count(count * self.pending.price_of_growth());
+            log.meter
+                .count(count * self.progress.pending().price_of_growth());
             let delivery = Delivery {
                 to,
                 numbers: batch.numbers,
@@ -239,7 +242,7 @@ impl Consumer {
         let messages =
             (limit.messages.min(self.cursor.left() + ready)).min(self.room_for_pending());
         let next = self.cursor.next();
-        if messages == 0 || self.pending.has_again() || self.replay.paces(next) {
+        if messages == 0 || self.progress.pending().has_again() || self.replay.paces(next) {
             return None;
         }
         // A copy leaves in stream order among the stored messages.
@@ -252,35 +255,5 @@ impl Consumer {
             Side::Pull(_) => limit.bytes,
         };
         Some((Amount { messages, bytes }, end))
-    }
-
-    /// The first `late` of its messages were deferred.
-    fn note_batch(&mut self, batch: &DeliveryBatch, late: u64, now: Now) {
-        let (count, last) = (batch.amount.messages, batch.sequences.last());
-        self.delivered = SequencePair {
-            consumer_sequence: self.delivered.consumer_sequence + count,
-            stream_sequence: self.delivered.stream_sequence.max(last),
-        };
-        if self.awaits_acks() {
-            let mut consumer_sequence = batch.numbers.consumer_sequence;
-            let late_end = consumer_sequence + late;
-            for mut range in batch.sequences.ranges() {
-                while consumer_sequence < late_end
-                    && let Some(sequence) = range.next()
-                {
-                    (self.pending).delivered(sequence, consumer_sequence, 1, now, &self.waits);
-                    consumer_sequence += 1;
-                }
-                let length = range.end - range.start;
-                if length > 0 {
-                    (self.pending).delivered_range(range.start, consumer_sequence, length, now);
-                }
-                consumer_sequence += length;
-            }
-        } else if self.pending.is_empty() {
-            self.floor = self.delivered;
-        }
-        self.activity.delivered(now);
-        self.progress_log.changed(now);
     }
 }

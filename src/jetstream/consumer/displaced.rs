@@ -93,6 +93,18 @@ impl Displaced {
         self.bytes -= copy.memory();
     }
 
+    pub(super) fn check_invariants(&self) {
+        let Displaced {
+            copies,
+            bytes,
+            was_full: _,
+        } = self;
+        assert_eq!(
+            copies.values().map(|copy| copy.memory()).sum::<usize>(),
+            *bytes
+        );
+    }
+
     pub(super) fn clear(&mut self) {
         if self.bytes > 0 {
             (self.copies, self.bytes) = (BTreeMap::new(), 0);

@@ -28,14 +28,14 @@ impl Consumer {
         let paused_until = self.paused_until.unwrap_or(Now::NEVER);
         let note_due = self.note_due().unwrap_or(Now::NEVER);
         let times = [
-            self.pending.next_due(&self.waits),
+            self.progress.pending().next_due(self.progress.waits()),
             side,
             self.not_before.unwrap_or(Now::NEVER),
             paused_until,
             note_due,
             self.activity.next_look(),
             self.inactive_at(),
-            (self.keys.as_ref().and_then(|keys| keys.first_lingering()))
+            (self.progress.keys().and_then(|keys| keys.first_lingering()))
                 .map_or(Now::NEVER, |it| it.0),
             self.dead_letters
                 .as_ref()
@@ -46,16 +46,20 @@ impl Consumer {
 
     /// A delivery of this message has not left the server yet, so the wait for its ack begins anew.
     pub fn renew_wait(&mut self, sequence: Sequence, now: Now) {
-        if self.pending.progress(sequence, now, &self.waits) {
-            self.progress_log.changed(now);
-        }
+        self.progress.renew_wait(sequence, now);
     }
 
     /// When [`Consumer::renew_wait`] is due for the deliveries that are held now, if they still
     /// are.
     pub fn next_renewal(&self, now: Now) -> Now {
-        let shortest = self.waits.steps.iter().min().unwrap_or(&self.waits.usual);
-        match self.awaits_acks() && !self.waits.usual.is_zero() {
+        let shortest = self
+            .progress
+            .waits()
+            .steps
+            .iter()
+            .min()
+            .unwrap_or(&self.progress.waits().usual);
+        match self.awaits_acks() && !self.progress.waits().usual.is_zero() {
             true => now.after((*shortest / HELD_PART).max(RENEW_EVERY_MIN)),
             false => Now::NEVER,
         }
@@ -75,13 +79,14 @@ impl Consumer {
         let later = self.inherited.len().saturating_sub(EXPIRIES_A_SLICE);
         let mut due: Vec<_> = self.inherited.drain(later..).rev().collect();
         if due.is_empty() {
-            self.pending
-                .due(now, &self.waits, EXPIRIES_A_SLICE, &mut due);
+            self.progress
+                .pending()
+                .due(now, self.progress.waits(), EXPIRIES_A_SLICE, &mut due);
         } else if later == 0 {
             self.inherited = Vec::new();
         }
         if !due.is_empty() && !self.config.is_push() {
-            let last_due = self.pending.last_due(&self.waits);
+            let last_due = self.progress.pending().last_due(self.progress.waits());
             self.activity
                 .seen(last_due.map_or(now, |last| last.min(now)));
         }
@@ -110,7 +115,7 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         let (mut heartbeats, mut ended) = (Vec::new(), Vec::new());
-        let is_full = self.is_full() && !self.pending.has_again();
+        let is_full = self.is_full() && !self.progress.pending().has_again();
         match &mut self.side {
             Side::Pull(requests) => {
                 let pins = requests.pins.as_mut().filter(|pins| pins.ends_at() <= now);
@@ -148,7 +153,7 @@ impl Consumer {
         };
         let subject = |question| ack_subject::flow_control(&self.ack_tokens, &self.name, question);
         Status::IdleHeartbeat {
-            consumer_sequence: self.delivered.consumer_sequence,
+            consumer_sequence: self.progress.delivered().consumer_sequence,
             stream_sequence: self.cursor.next().saturating_sub(1),
             stalled: stalled.map(|question| subject(question).into()),
         }
@@ -159,7 +164,9 @@ impl Consumer {
         match &self.side {
             Side::Push(receiver) if receiver.is_listening => Now::NEVER,
             Side::Push(_) => self.activity.ends_at(|| None),
-            Side::Pull(_) => self.activity.ends_at(|| self.pending.last_due(&self.waits)),
+            Side::Pull(_) => self
+                .activity
+                .ends_at(|| self.progress.pending().last_due(self.progress.waits())),
         }
     }
 }

@@ -36,7 +36,8 @@
 //!
 //! | saved progress | |
 //! |---|---|
-//! | `progress_log` | when the progress is written to the log |
+//! | `progress` | the one owner of the floor, the pending and given-up messages, and the keys |
+//! | `noting` | writes the progress to the log |
 //! | `restart` | the progress that a consumer takes over after a restart |
 //!
 //! | other files | |
@@ -85,11 +86,12 @@ mod due;
 mod in_order;
 mod info;
 mod keys;
+mod noting;
 mod output;
 mod pending;
 mod pin;
 mod plain_ack;
-mod progress_log;
+mod progress;
 mod pull_request;
 mod push;
 mod replay;
@@ -126,11 +128,12 @@ pub use trunkline_api::progress::{
 pub use trunkline_api::requests::Stall;
 
 use activity::Activity;
+use config::KeyRule;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
 use cursor::Cursor;
 use displaced::Displaced;
-use pending::{AckWaits, Pending};
-use progress_log::{Origin, ProgressLog};
+use keys::Keys;
+use progress::Progress;
 use push::Receiver;
 use replay::Replay;
 use requests::Requests;
@@ -215,32 +218,24 @@ pub struct Consumer {
     /// The stream sets them before each call.
     pub terms: ConsumerContext,
     message_bytes_max: u64,
-    waits: AckWaits,
     redelivery: config::Redelivery,
     /// Sampled acks in percent, and how far the next one is.
     sampling: (u32, u32),
     cursor: Cursor,
-    delivered: SequencePair,
-    floor: SequencePair,
-    pending: Pending,
+    progress: Progress,
     /// Pending messages of an earlier receiver that the present one has yet to get, last first.
     inherited: Vec<Sequence>,
-    /// Messages that were delivered as often as allowed. Streams that keep messages for their
-    /// consumers keep these until they are removed by hand.
-    given_up: SequenceSet,
+
     /// Delivered messages before this one may be those of an earlier filter.
     filtered_since: Sequence,
     /// Messages before this one may have been delivered before a crash, without a note in the log.
     unnoted_before: Sequence,
-    /// Clients may still have messages before this one, from before a reset.
-    reset_from: Sequence,
+
     early_acks: EarlyAcks,
     displaced: Displaced,
     /// `None` while no dead letter waits.
     dead_letters: Option<Box<dead_letters::DeadLetters>>,
-    /// `None` unless it keeps each key in order.
-    keys: Option<Box<keys::Keys>>,
-    progress_log: ProgressLog,
+
     side: Side,
     replay: Replay,
     /// Whether another client than the adapter for NATS Streaming has pulled.
@@ -298,8 +293,8 @@ impl Consumer {
         let cursor = Cursor::new(filter_of(&config), policy, start, log);
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
         consumer.replay_from(log);
-        consumer.set_start();
-        consumer.progress_log.begin(time.now);
+        consumer.progress.record_whole(time.now);
+        consumer.progress.start_before(consumer.cursor.next());
         consumer
     }
 
@@ -315,15 +310,8 @@ impl Consumer {
         let marks = state.marks;
         let cursor = Cursor::among_lasts(filter_of(&config), marks.next, marks.lasts_end);
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
-        consumer.delivered = marks.delivered;
-        consumer.floor = marks.floor;
-        consumer.reset_from = marks.reset_from;
         consumer.replay_from(log);
-        consumer.restore_pending(state, log, time.now);
-        if marks.lasts_end > 0 {
-            // Some of the last messages may be left out from now on.
-            consumer.progress_log.changed(time.now);
-        }
+        consumer.restore(state, log, time.now);
         consumer
     }
 
@@ -342,6 +330,7 @@ impl Consumer {
             ))),
             false => Side::Pull(Box::new(Requests::new(&config))),
         };
+        let keys = KeyRule::of(&config).map(|rule| Keys::new(rule, cursor.lasts_end()));
         let mut consumer = Consumer {
             stream: stream.name.into(),
             ack_tokens: stream.ack_tokens.into(),
@@ -350,23 +339,20 @@ impl Consumer {
             config_bytes: 0,
             terms: ConsumerContext::default(),
             message_bytes_max: stream.message_bytes_max,
-            waits: AckWaits::default(),
+
             redelivery: config::Redelivery::default(),
             sampling: (0, 0),
             cursor,
-            delivered: SequencePair::default(),
-            floor: SequencePair::default(),
-            pending: Pending::default(),
+            progress: Progress::new(keys, time),
             inherited: Vec::new(),
-            given_up: SequenceSet::default(),
+
             filtered_since: 0,
             unnoted_before: 0,
-            reset_from: 0,
+
             early_acks: EarlyAcks::default(),
             displaced: Displaced::default(),
             dead_letters: None,
-            keys: None,
-            progress_log: ProgressLog::default(),
+
             side,
             replay: Replay::default(),
             has_other_clients: false,
@@ -376,9 +362,7 @@ impl Consumer {
             owner_verdict: None,
             not_before: None,
         };
-        consumer.progress_log.origin = Origin::of(time);
         consumer.apply_config(config, time);
-        consumer.begin_keys();
         consumer
     }
 
@@ -395,11 +379,11 @@ impl Consumer {
     pub fn prepare(&mut self, log: &Log) -> Rest {
         let before = self.cursor.next();
         let rest = self.cursor.prepare(log);
-        if self.cursor.next() != before && self.progress_log.is_new() {
-            self.set_start();
+        if self.cursor.next() != before {
+            self.progress.start_before(self.cursor.next());
         }
         match rest {
-            Rest::Idle if !self.is_prepared() => self.prepare_keys(log),
+            Rest::Idle if !self.is_prepared() => self.progress.prepare_keys(&self.cursor, log),
             rest => rest,
         }
     }
@@ -407,7 +391,7 @@ impl Consumer {
     /// Whether [`Consumer::prepare`] is done.
     #[inline]
     pub fn is_prepared(&self) -> bool {
-        self.cursor.is_prepared() && self.keys.as_ref().is_none_or(|keys| keys.is_prepared())
+        self.cursor.is_prepared() && self.progress.keys().is_none_or(|keys| keys.is_prepared())
     }
 
     /// The number of stored messages that it has yet to deliver for the first time.
@@ -430,11 +414,11 @@ impl Consumer {
             Side::Pull(requests) => requests.bytes(),
             Side::Push(_) => 0,
         };
-        let messages = self.pending.bytes() + self.given_up.bytes() + self.cursor.bytes();
+        let messages = self.progress.bytes() + self.cursor.bytes();
         let copies = self.displaced.bytes() + self.early_acks.bytes;
         let letters = self.dead_letters.as_ref().map_or(0, |own| own.bytes());
-        let keys = self.keys.as_ref().map_or(0, |keys| keys.bytes());
-        OWN_BYTES + self.config_bytes + requests + messages + copies + letters + keys
+
+        OWN_BYTES + self.config_bytes + requests + messages + copies + letters
     }
 
     /// The messages that the consumer wants to hear of.
@@ -446,28 +430,33 @@ impl Consumer {
     /// filter. It must also keep those that the consumer [defers](Consumer::defers).
     pub fn needs(&self, sequence: Sequence) -> bool {
         self.cursor.will_deliver(sequence)
-            || self.given_up.contains(sequence)
-            || (sequence > self.floor.stream_sequence && self.pending.get(sequence).is_some())
+            || self.progress.given_up().contains(sequence)
+            || (sequence > self.progress.floor().stream_sequence
+                && self.progress.pending().get(sequence).is_some())
     }
 
     /// Whether it needs no message up to `last`, of any subject.
     pub fn is_past(&self, last: Sequence) -> bool {
-        let pending = self.pending.first().map(|entry| entry.sequence);
-        let firsts = [pending, self.given_up.first(), Some(self.cursor.next())];
+        let pending = self.progress.pending().first().map(|entry| entry.sequence);
+        let firsts = [
+            pending,
+            self.progress.given_up().first(),
+            Some(self.cursor.next()),
+        ];
         firsts.into_iter().flatten().all(|first| first > last) && !self.may_defer_up_to(last)
     }
 
     /// The pending messages up to `last`, ascending.
     pub fn pending_up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
-        let all = self.pending.iter().map(|entry| entry.sequence);
+        let all = self.progress.pending().iter().map(|entry| entry.sequence);
         all.take_while(move |sequence| *sequence <= last)
     }
 
     /// Whether it may have delivered messages that its filter no longer lets through. It must hear
     /// of their removal too, with [`Consumer::forget`].
     pub fn has_earlier_filter(&self) -> bool {
-        let pending = self.pending.first().map(|entry| entry.sequence);
-        let firsts = [pending, self.given_up.first()];
+        let pending = self.progress.pending().first().map(|entry| entry.sequence);
+        let firsts = [pending, self.progress.given_up().first()];
         firsts
             .into_iter()
             .flatten()
@@ -476,7 +465,7 @@ impl Consumer {
 
     /// The numbers for `time`. Clients that have gone count until [`Consumer::look_for_clients`].
     pub fn counts(&self, time: Moment) -> ConsumerCounts {
-        let mut delivered = self.delivered;
+        let mut delivered = self.progress.delivered();
         if delivered.stream_sequence == 0 {
             // nats-server shows how far the search for a first message has come.
             delivered.stream_sequence = self.cursor.next().saturating_sub(1);
@@ -484,7 +473,7 @@ impl Consumer {
         // Without redeliveries, messages that were given up are not shown as redelivered.
         let redelivered = match self.config.max_deliver {
             1 => 0,
-            _ => self.pending.redelivered() as u64 + self.given_up.len(),
+            _ => self.progress.pending().redelivered() as u64 + self.progress.given_up().len(),
         };
         let (waiting, is_bound) = match &self.side {
             Side::Pull(requests) => (requests.len(), false),
@@ -493,8 +482,8 @@ impl Consumer {
         let until = self.paused_until.filter(|until| *until > time.now);
         ConsumerCounts {
             delivered,
-            ack_floor: self.floor,
-            ack_pending: self.pending.len(),
+            ack_floor: self.progress.floor(),
+            ack_pending: self.progress.pending().len(),
             redelivered,
             waiting,
             pending: self.left(),
@@ -541,13 +530,6 @@ impl Consumer {
         }
     }
 
-    /// The place before the first delivery.
-    fn set_start(&mut self) {
-        let before = self.cursor.next().saturating_sub(1);
-        self.delivered.stream_sequence = before;
-        self.floor.stream_sequence = before;
-    }
-
     pub fn awaits_acks(&self) -> bool {
         self.config.ack_policy != AckPolicy::None
     }
@@ -561,22 +543,65 @@ impl Consumer {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        self.pending.check_invariants();
-        if let Side::Pull(requests) = &self.side {
-            requests.check_invariants();
+        let Consumer {
+            config,
+            cursor,
+            progress,
+            inherited,
+            filtered_since,
+            early_acks,
+            displaced,
+            dead_letters,
+            side,
+            sampling,
+            paused_until,
+            // These follow from the stream and the configuration.
+            stream: _,
+            ack_tokens: _,
+            name: _,
+            config_bytes: _,
+            terms: _,
+            message_bytes_max: _,
+            redelivery: _,
+            owner_verdict: _,
+            // Any value of these is right.
+            unnoted_before: _,
+            replay: _,
+            has_other_clients: _,
+            activity: _,
+            first_pending_seen: _,
+            not_before: _,
+        } = self;
+        progress.check_invariants();
+        early_acks.check_invariants();
+        displaced.check_invariants();
+        if let Some(letters) = dead_letters {
+            letters.check_invariants();
         }
-        let (floor, delivered) = (self.floor, self.delivered);
-        assert!(
-            floor.consumer_sequence <= delivered.consumer_sequence,
-            "the ack floor passes no delivery"
+        match side {
+            Side::Pull(requests) => requests.check_invariants(),
+            Side::Push(receiver) => {
+                assert_eq!(*receiver.subject, *config.deliver_subject.as_bytes())
+            }
+        }
+        let has_keys = KeyRule::of(config).is_some();
+        assert_eq!(
+            progress.keys().is_some(),
+            has_keys,
+            "the order cannot be switched"
         );
-        for message in self.pending.iter() {
-            assert!(
-                floor.stream_sequence < message.sequence,
-                "the ack floor passes no pending message"
-            );
-            assert!(message.consumer_sequence <= delivered.consumer_sequence);
-        }
+        assert!(
+            !has_keys || displaced.len() == 0,
+            "a copy would pass its key"
+        );
+        assert!(inherited.is_sorted_by(|later, earlier| later > earlier));
+        let reached = cursor.next().max(progress.reset_from());
+        assert!(
+            *filtered_since <= reached,
+            "an earlier filter has let through only what it has seen"
+        );
+        assert!(sampling.1 < 100);
+        assert!(paused_until.is_none() || config.pause_until.is_some());
     }
 }
 

@@ -2,10 +2,9 @@
 //! that a crash has kept from being noted. *Control path.*
 
 use super::cursor::Next;
-use super::pending::{Wait, nanos};
 use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
 use std::collections::VecDeque;
-use trunkline_api::progress::state::{ConsumerState, NotedWait};
+use trunkline_api::progress::state::ConsumerState;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Filter, Log, Sequence};
@@ -51,6 +50,11 @@ impl EarlyAcks {
         self.acks.is_empty()
     }
 
+    pub(super) fn check_invariants(&self) {
+        let EarlyAcks { acks, bytes } = self;
+        assert_eq!(acks.iter().map(EarlyAck::bytes).sum::<usize>(), *bytes);
+    }
+
     fn push(&mut self, ack: &ClientAck<'_>) {
         if self.bytes < EARLY_BYTES_MAX {
             let ack = EarlyAck {
@@ -74,59 +78,22 @@ impl EarlyAcks {
 }
 
 impl Consumer {
-    /// Takes over the pending messages of a state, as far as they still exist.
-    pub(super) fn restore_pending(&mut self, state: &ConsumerState, log: &Log, now: Now) {
-        let origin = self.progress_log.origin;
+    /// Takes over a saved state, as far as its messages still exist.
+    pub(super) fn restore(&mut self, state: &ConsumerState, log: &Log, now: Now) {
+        let filter = self.cursor.filter();
         let mut name = Vec::new();
-        let mut are_gone = false;
-        for (sequence, delivered) in &state.pending {
-            if !self.check_stored(*sequence, log, now, &mut name) {
-                are_gone = true;
-                continue;
+        let is_stored = |sequence| {
+            let is_stored = log.contains(sequence);
+            if is_stored && !filter.is_all() && !matches(filter, sequence, log, &mut name) {
+                self.filtered_since = self.filtered_since.max(sequence + 1);
             }
-            let wait = match delivered.wait {
-                NotedWait::Unknown => Wait::Since(nanos(now)),
-                // The wall clock may have been set back.
-                NotedWait::Since(date) => Wait::Since(origin.nanos(date).min(nanos(now))),
-                NotedWait::Until(date) => Wait::Until(origin.nanos(date)),
-            };
-            let (first, deliveries) = (delivered.consumer_sequence, delivered.deliveries);
-            let may_be_late = self.orders_keys();
-            self.pending
-                .restore(*sequence, first, deliveries, wait, may_be_late);
+            is_stored
+        };
+        self.progress.restore(state, is_stored, now);
+        // With keys, no delivery has left without its record.
+        if !self.orders_keys() {
+            self.unnoted_before = log.state().last + 1;
         }
-        self.pending.sort(&self.waits);
-        let given_up = state.given_up.ranges();
-        for sequence in given_up.flat_map(|(first, last)| first..=last) {
-            if self.check_stored(sequence, log, now, &mut name) {
-                self.given_up.insert(sequence);
-            }
-        }
-        self.unnoted_before = log.state().last + 1;
-        self.restore_keys(state, now);
-        if are_gone {
-            self.move_floor();
-        }
-    }
-
-    /// Whether a message that was delivered is in the log. Notes that it is gone, or that it may
-    /// be one of an earlier filter.
-    fn check_stored(
-        &mut self,
-        sequence: Sequence,
-        log: &Log,
-        now: Now,
-        name: &mut Vec<u8>,
-    ) -> bool {
-        if !log.contains(sequence) {
-            self.progress_log.changes.settled.insert(sequence);
-            self.progress_log.changed(now);
-            return false;
-        }
-        if !self.filter().is_all() && !matches(self.filter(), sequence, log, name) {
-            self.filtered_since = self.filtered_since.max(sequence + 1);
-        }
-        true
     }
 
     /// [`Consumer::ack`] for an ack that may be from before a crash. It waits, in order, until the
@@ -183,7 +150,9 @@ impl Consumer {
     #[inline]
     fn recall_delivery(&mut self, numbers: &DeliveryNumbers, log: &Log, time: Moment) -> Rest {
         let acked = numbers.stream_sequence;
-        if acked < self.cursor.next().max(self.reset_from) || acked >= self.unnoted_before {
+        if acked < self.cursor.next().max(self.progress.reset_from())
+            || acked >= self.unnoted_before
+        {
             return Rest::Idle;
         }
         match self.prepare(log) {
@@ -200,11 +169,7 @@ impl Consumer {
             match self.cursor.peek(log) {
                 Next::Message(sequence) if sequence <= acked => {
                     self.cursor.pass(sequence);
-                    self.delivered.consumer_sequence += 1;
-                    self.delivered.stream_sequence = sequence;
-                    let first = self.delivered.consumer_sequence;
-                    self.pending.delivered_range(sequence, first, 1, time.now);
-                    self.progress_log.changed(time.now);
+                    self.progress.note_delivery(sequence, Some(1), time.now);
                 }
                 Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
                     return match self.cursor.next() > acked {

@@ -46,13 +46,15 @@ impl Consumer {
         };
         let [delivered, acked] = self.activity.quiet_since().map(|since| now.since(since));
         let floor_stall = self.floor_stall(now, acked);
-        let has_work =
-            self.cursor.left() + self.deliverable_deferred() > 0 || self.pending.has_again();
+        let has_work = self.cursor.left() + self.deliverable_deferred() > 0
+            || self.progress.pending().has_again();
         // Clients that work on their messages do not pull meanwhile.
-        let is_worked_on = self.pending.len() > self.pending.again_len();
+        let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= PATIENCE {
             Some(Stall::NoClient)
-        } else if self.pending.redelivered() * 2 > self.pending.len() && acked >= PATIENCE {
+        } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()
+            && acked >= PATIENCE
+        {
             Some(Stall::Redelivering)
         } else if has_work && self.is_full() && acked >= PATIENCE {
             Some(Stall::AckPending)
@@ -64,7 +66,7 @@ impl Consumer {
     /// Acks must not pay for a clock of the floor. So its time counts from the first look that has
     /// found the same message at the front.
     fn floor_stall(&self, now: Now, since_ack: Duration) -> Option<Stall> {
-        let first = self.pending.first()?;
+        let first = self.progress.pending().first()?;
         if self.first_pending_seen.get().0 != first.sequence {
             self.first_pending_seen.set((first.sequence, now));
         }
@@ -78,24 +80,27 @@ impl Consumer {
 
     /// The message that the ack floor waits for.
     pub fn first_pending(&self) -> Option<Sequence> {
-        self.pending.first().map(|first| first.sequence)
+        self.progress.pending().first().map(|first| first.sequence)
     }
 
     /// The messages without an ack, in stream order.
     pub fn pending_messages(&self, now: Now) -> impl Iterator<Item = PendingMessage> {
-        let awaits = |one: &Unacked| match one.ack_deadline(&self.waits) {
+        let awaits = |one: &Unacked| match one.ack_deadline(self.progress.waits()) {
             _ if self.is_dead(one.sequence) => "dead_letter",
             Some(_) => "ack",
             None if one.is_due() => "client",
             None => "delay",
         };
-        self.pending.iter().map(move |one| PendingMessage {
-            stream_seq: one.sequence,
-            consumer_seq: one.consumer_sequence,
-            deliveries: one.deliveries,
-            awaits: awaits(&one),
-            held_ms: one.held_for(now).as_millis(),
-        })
+        self.progress
+            .pending()
+            .iter()
+            .map(move |one| PendingMessage {
+                stream_seq: one.sequence,
+                consumer_seq: one.consumer_sequence,
+                deliveries: one.deliveries,
+                awaits: awaits(&one),
+                held_ms: one.held_for(now).as_millis(),
+            })
     }
 
     /// The age of the oldest message that it has yet to deliver, or to get an ack for.

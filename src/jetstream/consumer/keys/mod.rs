@@ -49,7 +49,7 @@ pub(super) struct Keys {
     name_bytes: usize,
     /// Before this sequence, the consumer delivers only the last message of each subject.
     lasts_end: Sequence,
-    pub(super) is_short_of_memory: bool,
+    is_short_of_memory: bool,
     search: Search,
     /// The keys whose next record differs from their last one, and the names of those that need
     /// none any more.
@@ -135,6 +135,15 @@ impl Keys {
             name: Vec::new(),
             subject: Vec::new(),
         })
+    }
+
+    /// Begins again without a busy key.
+    pub(super) fn renewed(self: Box<Keys>, lasts_end: Sequence) -> Box<Keys> {
+        Keys::new(self.rule, lasts_end)
+    }
+
+    pub(super) fn set_short_of_memory(&mut self, is_short: bool) {
+        self.is_short_of_memory = is_short;
     }
 
     /// About the memory that they take.
@@ -449,6 +458,57 @@ impl Keys {
         } else if backlog.begins_to_differ_from_record() {
             self.unsaved.push(slot);
         }
+    }
+
+    pub(super) fn check_invariants(&self, is_pending: impl Fn(Sequence) -> bool) {
+        let Keys {
+            entries,
+            by_name,
+            flights,
+            by_sequence,
+            ready,
+            unready,
+            blocked,
+            removed,
+            deferred,
+            known,
+            incomplete,
+            name_bytes,
+            // Records and searches skip the keys that have gone since.
+            unsaved: _,
+            ended: _,
+            search: _,
+            // Settings and buffers.
+            rule: _,
+            hasher: _,
+            lasts_end: _,
+            is_short_of_memory: _,
+            name: _,
+            subject: _,
+        } = self;
+        assert_eq!(
+            (by_name.len(), by_sequence.len()),
+            (entries.len(), flights.len())
+        );
+        let keys = || entries.iter().map(|(_, key)| key);
+        assert_eq!(keys().map(|key| key.name.len()).sum::<usize>(), *name_bytes);
+        for (_, flight) in flights.iter() {
+            let is_listed = |ends_at| removed.contains(&(ends_at, flight.sequence));
+            let is_open = flight
+                .ends_at
+                .map_or_else(|| is_pending(flight.sequence), is_listed);
+            assert!(is_open, "only a pending or lingering message holds a key");
+        }
+        let held: usize = keys().map(|key| key.pending as usize).sum();
+        assert_eq!(held + removed.len(), flights.len());
+        let backlogs = || keys().filter_map(|key| key.backlog.as_deref());
+        assert_eq!(backlogs().map(Backlog::len).sum::<u64>(), *deferred);
+        assert!(*known as u64 <= *deferred);
+        let count = |is_in: fn(&Listed) -> bool| backlogs().filter(|it| is_in(&it.listed)).count();
+        assert_eq!(count(|it| it.ready.is_some()), ready.len());
+        assert_eq!(count(|it| it.unready.is_some()), unready.len());
+        assert_eq!(count(|it| it.blocked.is_some()), blocked.len());
+        assert_eq!(count(|it| it.is_incomplete), *incomplete);
     }
 }
 

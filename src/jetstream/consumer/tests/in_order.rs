@@ -262,7 +262,7 @@ fn a_long_backlog_takes_no_more_memory_and_no_longer_record() {
         world.run();
         let got = world.deliveries.iter().map(|it| it.stream_sequence);
         assert_eq!(Vec::from_iter(got), [1, backlog as u64 + 1]);
-        let keys = world.consumer.keys.as_ref().expect("it orders keys");
+        let keys = world.consumer.progress.keys().expect("it orders keys");
         (keys.bytes(), world.consumer.whole_state().len())
     });
     assert!(

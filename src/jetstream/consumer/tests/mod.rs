@@ -9,7 +9,7 @@ mod texts;
 mod waits;
 
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use super::progress_log::Record;
+use super::progress::Record;
 use super::*;
 use crate::json::{Nanos, Time};
 use model::{Model, Request, Seen, Settings, place};
@@ -122,7 +122,7 @@ impl World {
     }
 
     fn note(&mut self) {
-        match self.consumer.take_record() {
+        match self.consumer.progress.take_record(&self.consumer.cursor) {
             Some(Record::Whole(state)) => {
                 self.state = ConsumerState::read(&state).expect("our own record");
             }
@@ -131,7 +131,7 @@ impl World {
             }
             None => return,
         }
-        let answers = self.consumer.progress_log.take_answers();
+        let answers = self.consumer.progress.take_answers();
         for reply in answers {
             self.answered.extend(self.asked.remove(&*reply));
         }

@@ -380,7 +380,12 @@ fn only_many_overdue_letters_hold_their_messages_for_long() {
     });
     // The next leader knows of no letter, and waits until then.
     let is_held_until = |client: &Client, seconds: i64| {
-        let entry = client.consumer.pending.get(1).expect("it is pending");
+        let entry = client
+            .consumer
+            .progress
+            .pending()
+            .get(1)
+            .expect("it is pending");
         entry.wait == pending::Wait::Until(seconds * 1_000_000_000)
     };
     client.pull("r", "1");

@@ -1,0 +1,264 @@
+//! The progress of a consumer that keeps each key in order. *Hot path* of such consumers.
+
+use super::Progress;
+use super::records::Recorder;
+use crate::consumer::cursor::{Ahead, Cursor};
+use crate::consumer::delivery::{Outcome, Source};
+use crate::consumer::keys::{Keys, Turn};
+use crate::consumer::pending::Unacked;
+use crate::consumer::{Rest, SequencePair};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_log::{Log, Sequence, Stored};
+
+/// Messages that one run defers at most.
+const DEFERRED_A_RUN: u64 = 1024;
+/// Lingering messages whose wait can end in one slice.
+const EXPIRIES_A_SLICE: usize = 256;
+
+/// The messages for a run: deferred ones whose turn has come, then new ones whose keys are free. It
+/// defers the others as it passes them.
+pub(in crate::consumer) struct InOrder<'a> {
+    keys: &'a mut Keys,
+    recorder: &'a mut Recorder,
+    log: &'a Log,
+    now: Now,
+    deferred: trunkline_log::Cursor<'a>,
+    ahead: Ahead<'a>,
+    /// What the message on offer has found. `None` for a deferred one.
+    turn: Option<Turn>,
+    pub(in crate::consumer) outcome: Outcome,
+}
+
+impl InOrder<'_> {
+    fn pass(&mut self, sequence: Sequence) {
+        self.outcome.passed += 1;
+        self.outcome.last = sequence;
+        self.recorder.changed(self.now);
+    }
+}
+
+impl<'a> Source<'a> for InOrder<'a> {
+    #[inline]
+    fn offer(&mut self) -> Option<Stored<'a>> {
+        if let Some(sequence) = self.keys.first_ready() {
+            self.turn = None;
+            self.deferred.seek(sequence);
+            return self.deferred.next().filter(|it| it.sequence == sequence);
+        }
+        while self.outcome.passed < DEFERRED_A_RUN {
+            let Some(message) = self.ahead.next() else {
+                self.outcome.searched_to = self.ahead.searched_to();
+                break;
+            };
+            let work = price::OPERATION + message.subject.len() / price::SUBJECT_BYTES;
+            self.log.meter.count(work);
+            match self.keys.look_up(message.subject) {
+                Turn::Busy(_) if self.log.position_of(message.sequence) > self.log.durable() => {
+                    break;
+                }
+                Turn::Busy(slot) => self.keys.defer(slot, message.sequence),
+                turn => {
+                    self.turn = Some(turn);
+                    return Some(message);
+                }
+            }
+            self.pass(message.sequence);
+        }
+        None
+    }
+
+    #[inline]
+    fn taken(&mut self, sequence: Sequence) {
+        match self.turn {
+            Some(turn) => {
+                self.keys.delivered(turn, sequence, self.now);
+                self.pass(sequence);
+            }
+            None => {
+                self.keys.deliver_ready(self.now);
+                self.outcome.late += 1;
+            }
+        }
+    }
+}
+
+impl Progress {
+    /// The source of a delivery batch, if the consumer has keys. Otherwise `ahead` comes back.
+    #[inline]
+    pub(in crate::consumer) fn in_order<'a>(
+        &'a mut self,
+        ahead: Ahead<'a>,
+        log: &'a Log,
+        now: Now,
+    ) -> Result<InOrder<'a>, Ahead<'a>> {
+        let Some(keys) = &mut self.keys else {
+            return Err(ahead);
+        };
+        Ok(InOrder {
+            keys,
+            recorder: &mut self.recorder,
+            log,
+            now,
+            deferred: log.read_from(0),
+            ahead,
+            turn: None,
+            outcome: Outcome::default(),
+        })
+    }
+
+    /// Does one slice of finding the keys and counting their messages.
+    #[cold]
+    pub(in crate::consumer) fn prepare_keys(&mut self, cursor: &Cursor, log: &Log) -> Rest {
+        let Some(keys) = self.keys.as_mut().filter(|keys| !keys.is_prepared()) else {
+            return Rest::Idle;
+        };
+        let is_pending = |sequence| self.pending.get(sequence).is_some();
+        let rest = keys.prepare(cursor.filter(), cursor.next(), log, is_pending);
+        if rest == Rest::Idle {
+            self.raise_floor();
+        }
+        rest
+    }
+
+    /// Frees the keys of lingering messages whose wait is over, and does one slice of the search
+    /// for deferred messages.
+    pub(in crate::consumer) fn tend_keys(
+        &mut self,
+        cursor: &Cursor,
+        is_short_of_memory: bool,
+        log: &Log,
+        now: Now,
+    ) -> Rest {
+        let Some(keys) = &mut self.keys else {
+            return Rest::Idle;
+        };
+        keys.set_short_of_memory(is_short_of_memory);
+        for _ in 0..EXPIRIES_A_SLICE {
+            let Some((_, sequence)) = keys.first_lingering().filter(|(end, _)| *end <= now) else {
+                break;
+            };
+            keys.answered(sequence, None);
+            self.recorder.changed(now);
+        }
+        keys.refill(cursor.filter(), cursor.next(), log)
+    }
+
+    /// Follows a search, which finds where deferred messages begin, and deliveries, which pass
+    /// removed ones. A restart finds the same floor, so it needs no record.
+    pub(in crate::consumer) fn raise_floor(&mut self) {
+        if self.floor.consumer_sequence > 0 || self.pending.is_empty() {
+            self.move_floor();
+        }
+    }
+
+    /// Defers the cursor's next message if its key is busy. Returns whether it has.
+    pub(in crate::consumer) fn defer(
+        &mut self,
+        sequence: Sequence,
+        cursor: &mut Cursor,
+        log: &Log,
+        now: Now,
+    ) -> bool {
+        let keys = self.keys.as_mut().expect("the consumer orders keys");
+        let Turn::Busy(slot) = keys.look_up_stored(sequence, log) else {
+            return false;
+        };
+        keys.defer(slot, sequence);
+        cursor.pass(sequence);
+        self.recorder.changed(now);
+        true
+    }
+
+    /// The key that defers a message behind the cursor. The message matches, and is indexed.
+    #[inline]
+    pub(in crate::consumer) fn deferring_key(
+        &mut self,
+        sequence: Sequence,
+        log: &Log,
+    ) -> Option<u32> {
+        self.keys.as_mut()?.deferring(sequence, log)
+    }
+
+    /// The stream removes a message that this key defers.
+    pub(in crate::consumer) fn remove_deferred(&mut self, key: u32, sequence: Sequence, now: Now) {
+        let keys = self.keys.as_mut().expect("a key defers the message");
+        keys.remove_deferred(key, sequence);
+        self.move_floor();
+        self.recorder.changed(now);
+    }
+
+    /// Lets a message hold its key at its first delivery. Returns whether it was deferred.
+    pub(in crate::consumer) fn hold_key(
+        &mut self,
+        sequence: Sequence,
+        log: &Log,
+        now: Now,
+    ) -> bool {
+        let Some(keys) = &mut self.keys else {
+            return false;
+        };
+        let was_deferred = keys.first_ready() == Some(sequence);
+        if was_deferred {
+            keys.deliver_ready(now);
+        } else {
+            let turn = keys.look_up_stored(sequence, log);
+            keys.delivered(turn, sequence, now);
+        }
+        self.recorder.changed(now);
+        was_deferred
+    }
+
+    /// Goes on behind a message that was to be delivered for the first time, and cannot be read.
+    pub(in crate::consumer) fn pass_over(&mut self, sequence: Sequence, cursor: &mut Cursor) {
+        match &mut self.keys {
+            Some(keys) if keys.first_ready() == Some(sequence) => {
+                keys.skip_ready();
+                self.move_floor();
+            }
+            _ => cursor.pass(sequence),
+        }
+    }
+
+    /// A worker has answered for a lingering message. That holds its key until `ends_at`, or no
+    /// longer.
+    pub(in crate::consumer) fn answer_for_lingering(
+        &mut self,
+        sequence: Sequence,
+        ends_at: Option<Now>,
+        now: Now,
+    ) {
+        if (self.keys.as_mut()).is_some_and(|keys| keys.answered(sequence, ends_at)) {
+            self.recorder.changed(now);
+        }
+    }
+
+    /// A message has left the pending ones, but the worker that has it may not know.
+    pub(super) fn hold_key_for_worker(&mut self, entry: &Unacked, now: Now) {
+        if let Some(keys) = &mut self.keys
+            && let Some(ends_at) = entry.ack_deadline(&self.waits)
+        {
+            keys.linger(entry.sequence, entry.deliveries, ends_at);
+            // Without the message, a restart cannot find out which key it holds.
+            self.recorder.changed_urgently(now);
+        }
+    }
+
+    /// The ack floor. Messages leave in another order than the stream's, so each of its two numbers
+    /// has its own first message.
+    pub(super) fn floor_in_order(&self, keys: &Keys) -> SequencePair {
+        let pending = self.pending.first().map(|entry| entry.sequence);
+        let first = [pending, keys.first_unpinned()].into_iter().flatten().min();
+        let below = |first: Option<u64>, last: u64| match first {
+            Some(first) => first.saturating_sub(1).min(last),
+            None => last,
+        };
+        SequencePair {
+            stream_sequence: below(first, self.delivered.stream_sequence),
+            consumer_sequence: below(
+                self.pending.first_consumer_sequence(),
+                self.delivered.consumer_sequence,
+            ),
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! All of a consumer that outlasts a restart: its ack floor, its pending and given-up messages, and
+//! its keys. *Hot path.*
+//!
+//! The fields are private, and each method that changes one also makes a record due. So no caller
+//! can change the progress and forget to store it.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `settling` | the ways in which a message stops being pending, and the floor that follows |
+//! | `in_order` | the same for a consumer that keeps each key in order |
+//! | `records` | when the progress is written to the log, and how it is read back |
+
+mod in_order;
+mod records;
+mod settling;
+
+pub(super) use records::Record;
+pub(super) use settling::{AckedRange, Worker};
+
+use super::cursor::Cursor;
+use super::delivery::Sequences;
+use super::keys::Keys;
+use super::pending::{AckWaits, Pending};
+use super::{Moment, SequencePair, SequenceSet};
+use records::Recorder;
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+
+#[derive(Debug)]
+pub(super) struct Progress {
+    delivered: SequencePair,
+    floor: SequencePair,
+    pending: Pending,
+    waits: AckWaits,
+    /// Messages that were delivered as often as allowed. Streams that keep messages for their
+    /// consumers keep these until they are removed by hand.
+    given_up: SequenceSet,
+    /// Clients may still have messages before this one, from before a reset.
+    reset_from: Sequence,
+    /// `None` unless the consumer keeps each key in order.
+    keys: Option<Box<Keys>>,
+    recorder: Recorder,
+}
+
+/// What others may read.
+impl Progress {
+    #[inline]
+    pub(super) fn delivered(&self) -> SequencePair {
+        self.delivered
+    }
+
+    #[inline]
+    pub(super) fn floor(&self) -> SequencePair {
+        self.floor
+    }
+
+    #[inline]
+    pub(super) fn pending(&self) -> &Pending {
+        &self.pending
+    }
+
+    #[inline]
+    pub(super) fn waits(&self) -> &AckWaits {
+        &self.waits
+    }
+
+    #[inline]
+    pub(super) fn given_up(&self) -> &SequenceSet {
+        &self.given_up
+    }
+
+    #[inline]
+    pub(super) fn reset_from(&self) -> Sequence {
+        self.reset_from
+    }
+
+    #[inline]
+    pub(super) fn keys(&self) -> Option<&Keys> {
+        self.keys.as_deref()
+    }
+
+    /// About the memory that the progress takes.
+    pub(super) fn bytes(&self) -> usize {
+        self.pending.bytes() + self.given_up.bytes() + self.keys().map_or(0, Keys::bytes)
+    }
+}
+
+/// Beginnings.
+impl Progress {
+    pub(super) fn new(keys: Option<Box<Keys>>, time: Moment) -> Progress {
+        Progress {
+            delivered: SequencePair::default(),
+            floor: SequencePair::default(),
+            pending: Pending::default(),
+            waits: AckWaits::default(),
+            given_up: SequenceSet::default(),
+            reset_from: 0,
+            keys,
+            recorder: Recorder::new(time),
+        }
+    }
+
+    /// Follows a cursor that has found where the deliver policy begins, unless the log already has
+    /// a record of that place.
+    pub(super) fn start_before(&mut self, next: Sequence) {
+        if self.recorder.is_new() {
+            self.delivered.stream_sequence = next.saturating_sub(1);
+            self.floor.stream_sequence = next.saturating_sub(1);
+        }
+    }
+
+    /// Forgets all deliveries, and lets the cursor begin again at `next`.
+    pub(super) fn reset(&mut self, next: Sequence, cursor: &mut Cursor, now: Now) {
+        self.pending = Pending::default();
+        self.given_up.clear();
+        self.reset_from = self.reset_from.max(cursor.next());
+        cursor.restart(next);
+        self.keys = self
+            .keys
+            .take()
+            .map(|keys| keys.renewed(cursor.lasts_end()));
+        self.delivered = SequencePair {
+            consumer_sequence: 0,
+            stream_sequence: next - 1,
+        };
+        self.floor = self.delivered;
+        self.record_whole(now);
+    }
+
+    pub(super) fn set_waits(&mut self, waits: AckWaits) {
+        let has_other_steps = waits.steps.len() != self.waits.steps.len();
+        self.waits = waits;
+        if has_other_steps {
+            self.pending.sort(&self.waits);
+        }
+    }
+
+    /// The cursor has another filter. No record has the messages that the old one has passed over.
+    pub(super) fn follow_filter(&mut self, now: Now) {
+        if let Some(keys) = &mut self.keys {
+            keys.follow_filter();
+        }
+        self.recorder.changed(now);
+    }
+}
+
+/// Deliveries, and the waits between them.
+impl Progress {
+    /// Notes one delivery. `deliveries` is its number, or `None` if no ack is awaited.
+    pub(super) fn note_delivery(&mut self, sequence: Sequence, deliveries: Option<u32>, now: Now) {
+        self.advance(1, sequence, now);
+        let consumer_sequence = self.delivered.consumer_sequence;
+        match deliveries {
+            Some(deliveries) => {
+                (self.pending).delivered(sequence, consumer_sequence, deliveries, now, &self.waits);
+            }
+            None if self.pending.is_empty() => self.floor = self.delivered,
+            None => {}
+        }
+    }
+
+    /// Notes first deliveries that await acks. The first `late` of them were deferred.
+    #[inline]
+    pub(super) fn note_batch(&mut self, sequences: &Sequences, count: u64, late: u64, now: Now) {
+        let mut consumer_sequence = self.delivered.consumer_sequence + 1;
+        let late_end = consumer_sequence + late;
+        self.advance(count, sequences.last(), now);
+        for mut range in sequences.ranges() {
+            while consumer_sequence < late_end
+                && let Some(sequence) = range.next()
+            {
+                (self.pending).delivered(sequence, consumer_sequence, 1, now, &self.waits);
+                consumer_sequence += 1;
+            }
+            let length = range.end - range.start;
+            if length > 0 {
+                (self.pending).delivered_range(range.start, consumer_sequence, length, now);
+            }
+            consumer_sequence += length;
+        }
+    }
+
+    /// Notes deliveries that await no acks, up to the message `last`.
+    #[inline]
+    pub(super) fn note_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
+        self.advance(count, last, now);
+        if self.pending.is_empty() {
+            self.floor = self.delivered;
+        }
+    }
+
+    #[inline]
+    fn advance(&mut self, count: u64, last: Sequence, now: Now) {
+        self.delivered.consumer_sequence += count;
+        self.delivered.stream_sequence = self.delivered.stream_sequence.max(last);
+        self.recorder.changed(now);
+    }
+
+    /// Lets a message be delivered again, but not before `until`.
+    pub(super) fn delay(&mut self, sequence: Sequence, until: Now, now: Now) {
+        self.pending.delay(sequence, until);
+        self.recorder.changed(now);
+    }
+
+    /// The wait for the ack of a message begins anew.
+    pub(super) fn renew_wait(&mut self, sequence: Sequence, now: Now) {
+        if self.pending.progress(sequence, now, &self.waits) {
+            self.recorder.changed(now);
+        }
+    }
+
+    /// Lets a message be delivered again. That needs no record: after a restart, the message comes
+    /// when the wait for its ack is over.
+    pub(super) fn deliver_again(&mut self, sequence: Sequence) {
+        self.pending.deliver_again(sequence);
+    }
+
+    /// The same for the first `max` pending messages.
+    pub(super) fn deliver_first_again(&mut self, max: usize) {
+        self.pending.deliver_first_again(max);
+    }
+
+    /// The same for a delivery that has reached no client, and so does not count.
+    pub(super) fn take_back_delivery(&mut self, sequence: Sequence) {
+        self.pending.undelivered(sequence);
+    }
+
+    /// Lets the next record say which messages are to be delivered again.
+    pub(super) fn record_due_messages(&mut self, now: Now) {
+        if self.pending.has_again() {
+            self.pending.date_again(now);
+            self.recorder.changed(now);
+        }
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let Progress {
+            delivered,
+            floor,
+            pending,
+            // Any waits are right.
+            waits: _,
+            given_up,
+            // The stream may have had any sequence before a reset.
+            reset_from: _,
+            keys,
+            recorder,
+        } = self;
+        pending.check_invariants();
+        recorder.check_invariants(pending);
+        assert!(
+            floor.consumer_sequence <= delivered.consumer_sequence,
+            "the ack floor passes no delivery"
+        );
+        for message in pending.iter() {
+            assert!(
+                floor.stream_sequence < message.sequence,
+                "the ack floor passes no pending message"
+            );
+            assert!(message.consumer_sequence <= delivered.consumer_sequence);
+        }
+        let last_given_up = given_up.ranges().last().map_or(0, |(_, last)| last);
+        assert!(
+            last_given_up <= delivered.stream_sequence,
+            "only a delivered message is given up"
+        );
+        if let Some(keys) = keys {
+            keys.check_invariants(|sequence| pending.get(sequence).is_some());
+        }
+    }
+}

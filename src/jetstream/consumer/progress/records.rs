@@ -1,0 +1,297 @@
+//! When the progress of a consumer is written to the log. *Both paths.*
+//!
+//! Most records ride in a write that happens anyway. A consumer asks for a write of its own only
+//! when a client waits for the answer to its ack, or when the last record is old. What is not yet
+//! written when the server stops is delivered again.
+
+use super::Progress;
+use crate::consumer::Moment;
+use crate::consumer::cursor::Cursor;
+use crate::consumer::pending::{Pending, Unacked, Wait, nanos};
+use std::time::Duration;
+use trunkline_api::progress::state::{self, Changes, ConsumerState, Delivered, Marks, NotedWait};
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+
+/// What the log does not know yet.
+#[derive(Debug, Default)]
+pub(super) struct Recorder {
+    changes: Changes,
+    /// Clients that want to know that their acks are durable.
+    answers: Vec<Box<[u8]>>,
+    /// Further settled ranges of a consumer with keys, whose workers acknowledge in no order.
+    unsorted: Vec<(Sequence, Sequence)>,
+    /// When the next record is due at the latest.
+    due: Option<Now>,
+    /// Whether the next record is a whole state.
+    is_whole: bool,
+    origin: Origin,
+}
+
+/// What the wall clock has shown at the origin of the shard's clock, in nanoseconds since the Unix
+/// epoch. Only dates outlast a restart.
+#[derive(Clone, Copy, Debug, Default)]
+struct Origin(i128);
+
+const NANOS_A_MILLI: i128 = 1_000_000;
+
+impl Origin {
+    fn of(time: Moment) -> Origin {
+        Origin(i128::from(time.wall) - i128::from(time.now.nanos()))
+    }
+
+    /// It is rounded up: no wait ends early.
+    fn date(self, nanos: i64) -> u64 {
+        let date = self.0 + i128::from(nanos) + (NANOS_A_MILLI - 1);
+        u64::try_from(date / NANOS_A_MILLI).unwrap_or(0)
+    }
+
+    /// The reverse.
+    fn nanos(self, date: u64) -> i64 {
+        let nanos = i128::from(date) * NANOS_A_MILLI - self.0;
+        i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
+    }
+
+    /// Tells how a record has each message. Those of one slice share their date.
+    fn noting(self) -> impl FnMut(&Unacked) -> Delivered {
+        let mut last = (None, NotedWait::Unknown);
+        move |entry| {
+            if last.0 != Some(entry.wait) {
+                let noted = match entry.wait {
+                    Wait::Since(since) => NotedWait::Since(self.date(since)),
+                    Wait::Until(until) => NotedWait::Until(self.date(until)),
+                };
+                last = (Some(entry.wait), noted);
+            }
+            Delivered {
+                consumer_sequence: entry.consumer_sequence,
+                deliveries: entry.deliveries,
+                wait: last.1,
+            }
+        }
+    }
+}
+
+pub(in crate::consumer) enum Record {
+    Whole(Vec<u8>),
+    Change(Vec<u8>),
+}
+
+const EVERY: Duration = Duration::from_millis(100);
+
+/// Deliveries that one record has at most: so many take a fraction of a millisecond.
+const DELIVERIES_MAX: usize = 4096;
+
+/// Acks that wait for their answer at most.
+const ANSWERS_MAX: usize = 4096;
+
+impl Recorder {
+    pub(super) fn new(time: Moment) -> Recorder {
+        Recorder {
+            origin: Origin::of(time),
+            ..Recorder::default()
+        }
+    }
+
+    /// Whether the log has no record of the present run through the messages.
+    pub(super) fn is_new(&self) -> bool {
+        self.is_whole
+    }
+
+    #[inline]
+    pub(super) fn changed(&mut self, now: Now) {
+        self.due.get_or_insert_with(|| now.after(EVERY));
+    }
+
+    /// The next record should not wait.
+    pub(super) fn changed_urgently(&mut self, now: Now) {
+        self.due = Some(now);
+    }
+
+    /// These messages, whose deliveries the log knows, are no longer pending.
+    #[inline]
+    pub(super) fn note_settled(&mut self, first: Sequence, last: Sequence) {
+        self.changes.settled.insert_range(first, last);
+    }
+
+    #[inline]
+    pub(super) fn note_settled_in_any_order(&mut self, first: Sequence, last: Sequence) {
+        self.unsorted.push((first, last));
+    }
+
+    pub(super) fn note_given_up(&mut self, sequence: Sequence, now: Now) {
+        self.changes.given_up.insert(sequence);
+        self.changed(now);
+    }
+
+    /// These messages are no longer given up.
+    pub(super) fn note_forgotten(&mut self, first: Sequence, last: Sequence, now: Now) {
+        self.changes.given_up.remove_range(first, last);
+        self.note_settled(first, last);
+        self.changed(now);
+    }
+
+    pub(super) fn check_invariants(&self, pending: &Pending) {
+        let Recorder {
+            changes,
+            answers,
+            unsorted,
+            due,
+            is_whole,
+            origin: _,
+        } = self;
+        let has_settled = changes.settled.len() > 0 || !unsorted.is_empty();
+        let has_news = has_settled || changes.given_up.len() > 0 || pending.news_len() > 0;
+        assert!(
+            due.is_some() || !has_news && !is_whole,
+            "each change makes a record due"
+        );
+        assert!(answers.iter().all(|to| !to.is_empty()));
+    }
+}
+
+impl Progress {
+    /// Records have dates, so they need the wall clock.
+    #[inline]
+    pub(in crate::consumer) fn follow_clock(&mut self, time: Moment) {
+        self.recorder.origin = Origin::of(time);
+    }
+
+    /// The next record is the whole state: a change cannot say what has happened.
+    pub(in crate::consumer) fn record_whole(&mut self, now: Now) {
+        self.recorder.is_whole = true;
+        self.recorder.changed_urgently(now);
+    }
+
+    /// A client wants to know when its ack is durable, unless `to` is empty.
+    #[inline]
+    pub(in crate::consumer) fn answer_when_durable(&mut self, to: &[u8], now: Now) {
+        if !to.is_empty() {
+            self.recorder.answers.push(to.into());
+            self.recorder.changed_urgently(now);
+        }
+    }
+
+    pub(in crate::consumer) fn take_answers(&mut self) -> Vec<Box<[u8]>> {
+        std::mem::take(&mut self.recorder.answers)
+    }
+
+    /// When the next record is due at the latest.
+    #[inline]
+    pub(in crate::consumer) fn record_due(&self, cursor: &Cursor) -> Option<Now> {
+        // After a crash, the rest of the settled messages would never be released.
+        if self.first_settled().is_some() || !cursor.is_placed() {
+            return None;
+        }
+        let has_much =
+            self.pending.news_len() >= DELIVERIES_MAX || self.recorder.answers.len() >= ANSWERS_MAX;
+        if has_much {
+            Some(Now::ZERO)
+        } else {
+            self.recorder.due
+        }
+    }
+
+    /// What has changed since the last record, if anything has.
+    pub(in crate::consumer) fn take_record(&mut self, cursor: &Cursor) -> Option<Record> {
+        // Without a record, a restart looks for the start of the deliver policy again.
+        self.recorder.due.take_if(|_| cursor.is_placed())?;
+        Some(match std::mem::take(&mut self.recorder.is_whole) {
+            true => Record::Whole(self.whole_state(cursor)),
+            false => Record::Change(self.change(cursor)),
+        })
+    }
+
+    /// The whole state as a record, for a log that wants to forget the earlier ones.
+    pub(in crate::consumer) fn whole_state(&mut self, cursor: &Cursor) -> Vec<u8> {
+        self.pending.take_news(|_| ());
+        self.recorder.changes = Changes::default();
+        self.recorder.unsorted = Vec::new();
+        let whole = Changes {
+            given_up: self.given_up.clone(),
+            keys: self.keys.as_mut().map(|keys| keys.take_record(true)),
+            ..Changes::default()
+        };
+        let mut noted = self.recorder.origin.noting();
+        state::write(&self.marks(cursor), &whole, self.pending.len(), |note| {
+            for entry in self.pending.iter() {
+                note(entry.sequence, noted(&entry));
+            }
+        })
+    }
+
+    fn change(&mut self, cursor: &Cursor) -> Vec<u8> {
+        let marks = self.marks(cursor);
+        let mut changes = std::mem::take(&mut self.recorder.changes);
+        changes.settled.insert_all(&mut self.recorder.unsorted);
+        changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
+        let (pending, mut noted) = (&mut self.pending, self.recorder.origin.noting());
+        state::write(&marks, &changes, pending.news_len(), |note| {
+            pending.take_news(|entry| note(entry.sequence, noted(entry)));
+        })
+    }
+
+    fn marks(&self, cursor: &Cursor) -> Marks {
+        Marks {
+            next: cursor.next(),
+            delivered: self.delivered,
+            floor: self.floor,
+            lasts_end: cursor.lasts_end(),
+            reset_from: self.reset_from,
+        }
+    }
+
+    /// Takes over a saved state. Waits for acks and delays go on. Messages for which `is_stored`
+    /// says no are forgotten.
+    pub(in crate::consumer) fn restore(
+        &mut self,
+        state: &ConsumerState,
+        mut is_stored: impl FnMut(Sequence) -> bool,
+        now: Now,
+    ) {
+        self.delivered = state.marks.delivered;
+        self.floor = state.marks.floor;
+        self.reset_from = state.marks.reset_from;
+        let origin = self.recorder.origin;
+        let mut are_pending_gone = false;
+        for (sequence, delivered) in &state.pending {
+            if !is_stored(*sequence) {
+                self.recorder.note_forgotten(*sequence, *sequence, now);
+                are_pending_gone = true;
+                continue;
+            }
+            let wait = match delivered.wait {
+                NotedWait::Unknown => Wait::Since(nanos(now)),
+                // The wall clock may have been set back.
+                NotedWait::Since(date) => Wait::Since(origin.nanos(date).min(nanos(now))),
+                NotedWait::Until(date) => Wait::Until(origin.nanos(date)),
+            };
+            let first = delivered.consumer_sequence;
+            let may_be_late = self.keys.is_some();
+            (self.pending).restore(*sequence, first, delivered.deliveries, wait, may_be_late);
+        }
+        self.pending.sort(&self.waits);
+        for sequence in state
+            .given_up
+            .ranges()
+            .flat_map(|(first, last)| first..=last)
+        {
+            match is_stored(sequence) {
+                true => self.given_up.insert(sequence),
+                false => self.recorder.note_forgotten(sequence, sequence, now),
+            }
+        }
+        if let Some(keys) = &mut self.keys {
+            let pending = self.pending.iter().map(|entry| entry.sequence).collect();
+            let saved = state.keys.clone().unwrap_or_default();
+            keys.restore(&saved, pending, [now, now.after(self.waits.usual)]);
+        }
+        if are_pending_gone {
+            self.move_floor();
+        }
+        if state.marks.lasts_end > 0 {
+            // Some of the last messages may be left out from now on.
+            self.recorder.changed(now);
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The ways in which a message stops being pending, and the ack floor that follows. *Hot path.*
+
+use super::Progress;
+use crate::consumer::SequencePair;
+use crate::consumer::pending::Unacked;
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+
+/// What the worker that has a message knows when the message stops being pending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::consumer) enum Worker {
+    IsDone,
+    /// The message holds its key until the worker answers, or until its ack wait is over.
+    MayGoOn,
+}
+
+/// Neighbouring messages that acks have taken out of the pending ones.
+#[derive(Debug)]
+#[must_use = "the floor and the log hear of the messages in `Progress::settle_range`"]
+pub(in crate::consumer) struct AckedRange {
+    first: Sequence,
+    last: Sequence,
+    /// Whether the log knows that they were delivered.
+    are_known: bool,
+}
+
+impl AckedRange {
+    /// Adds the next range if that follows this one. Otherwise the next one takes its place, and
+    /// this one is returned.
+    #[inline]
+    pub(in crate::consumer) fn join(&mut self, next: AckedRange) -> Option<AckedRange> {
+        if self.last + 1 == next.first && self.are_known == next.are_known {
+            self.last = next.last;
+            return None;
+        }
+        Some(std::mem::replace(self, next))
+    }
+}
+
+impl Progress {
+    /// Takes a message out of the pending ones, if it is there.
+    pub(in crate::consumer) fn settle(
+        &mut self,
+        sequence: Sequence,
+        worker: Worker,
+        now: Now,
+    ) -> Option<Unacked> {
+        let entry = self.pending.remove(sequence)?;
+        if worker == Worker::MayGoOn {
+            self.hold_key_for_worker(&entry, now);
+        }
+        self.note_settled(sequence, sequence, entry.is_known, now);
+        self.move_floor_of_keys();
+        Some(entry)
+    }
+
+    /// The first half of [`Progress::settle`], for acks that come as a run.
+    #[inline]
+    pub(in crate::consumer) fn take_acked(
+        &mut self,
+        sequence: Sequence,
+    ) -> Option<(Unacked, AckedRange)> {
+        let entry = self.pending.remove(sequence)?;
+        let range = AckedRange {
+            first: sequence,
+            last: sequence,
+            are_known: entry.is_known,
+        };
+        Some((entry, range))
+    }
+
+    /// The second half. Returns the first and the last message. The floor of a consumer with keys
+    /// takes several searches, so it moves only with the range that `is_last`.
+    #[inline]
+    pub(in crate::consumer) fn settle_range(
+        &mut self,
+        range: AckedRange,
+        is_last: bool,
+        now: Now,
+    ) -> (Sequence, Sequence) {
+        self.note_settled(range.first, range.last, range.are_known, now);
+        if self.given_up.overlaps(range.first, range.last) {
+            for sequence in range.first..=range.last {
+                self.forget_given_up(sequence, now);
+            }
+        }
+        if is_last {
+            self.move_floor_of_keys();
+        }
+        (range.first, range.last)
+    }
+
+    /// Raises the floor to a message that is acknowledged with all before it. Those are then taken
+    /// out by [`Progress::drop_first_settled`]. `delivery` is the one that was acknowledged, or 0.
+    pub(in crate::consumer) fn settle_through(
+        &mut self,
+        sequence: Sequence,
+        delivery: u64,
+        now: Now,
+    ) {
+        self.forget_given_up_through(sequence, now);
+        if sequence > self.floor.stream_sequence {
+            let first_delivery = self.pending.get(sequence).map(|it| it.consumer_sequence);
+            let delivery = delivery.min(self.delivered.consumer_sequence);
+            let acked = delivery.max(first_delivery.unwrap_or(0));
+            self.floor = SequencePair {
+                consumer_sequence: acked.max(self.floor.consumer_sequence),
+                stream_sequence: sequence,
+            };
+            self.recorder.changed(now);
+        }
+    }
+
+    /// The first pending message, if an ack for a later one has settled it.
+    #[inline]
+    pub(super) fn first_settled(&self) -> Option<Sequence> {
+        let first = self.pending.first().map(|entry| entry.sequence);
+        first.filter(|first| *first <= self.floor.stream_sequence)
+    }
+
+    /// Takes that message out. The record of the floor covers it.
+    #[inline]
+    pub(in crate::consumer) fn drop_first_settled(&mut self) -> Option<Sequence> {
+        let first = self.first_settled()?;
+        let entry = self.pending.remove(first).expect("it is pending");
+        self.floor.consumer_sequence = entry.consumer_sequence.max(self.floor.consumer_sequence);
+        Some(first)
+    }
+
+    /// Remembers a message that was delivered as often as allowed, so that streams which keep
+    /// messages for their consumers do not lose it unseen. Returns its deliveries, if it was
+    /// pending.
+    pub(in crate::consumer) fn give_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
+        let entry = self.settle(sequence, Worker::IsDone, now)?;
+        self.given_up.insert(sequence);
+        self.recorder.note_given_up(sequence, now);
+        Some(entry.deliveries.into())
+    }
+
+    /// Returns whether the message was given up.
+    pub(in crate::consumer) fn forget_given_up(&mut self, sequence: Sequence, now: Now) -> bool {
+        let was_given_up = self.given_up.len() > 0 && self.given_up.remove(sequence);
+        if was_given_up {
+            self.recorder.note_forgotten(sequence, sequence, now);
+        }
+        was_given_up
+    }
+
+    /// The same for all messages up to `last`.
+    pub(in crate::consumer) fn forget_given_up_through(&mut self, last: Sequence, now: Now) {
+        if let Some(first) = self.given_up.first().filter(|first| *first <= last) {
+            self.given_up.remove_range(first, last);
+            self.recorder.note_forgotten(first, last, now);
+        }
+    }
+
+    /// A purge has left no message before `first`, and the cursor is at `next`. What the purge has
+    /// removed counts as delivered and acknowledged.
+    pub(in crate::consumer) fn follow_purge(&mut self, first: Sequence, next: Sequence, now: Now) {
+        let before = (self.delivered, self.floor);
+        let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
+        let next = if may_defer { first } else { next };
+        self.delivered.stream_sequence = next.saturating_sub(1).max(self.delivered.stream_sequence);
+        match self.pending.first() {
+            _ if self.keys.is_some() => self.move_floor(),
+            None => self.floor = self.delivered,
+            Some(pending) => {
+                let floor = &mut self.floor.stream_sequence;
+                *floor = first.min(pending.sequence).saturating_sub(1).max(*floor);
+            }
+        }
+        if (self.delivered, self.floor) != before {
+            self.recorder.changed(now);
+        }
+    }
+
+    /// Keeps the floor and the log right after these messages have left the pending ones.
+    /// [`Progress::move_floor_of_keys`] must follow the last range.
+    #[inline]
+    fn note_settled(&mut self, first: Sequence, last: Sequence, are_known: bool, now: Now) {
+        if let Some(keys) = &mut self.keys {
+            (first..=last).for_each(|sequence| keys.settled(sequence));
+            if are_known {
+                self.recorder.note_settled_in_any_order(first, last);
+            }
+        } else {
+            if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
+                self.move_floor();
+            }
+            if are_known && last > self.floor.stream_sequence {
+                self.recorder.note_settled(first, last);
+            }
+        }
+        self.recorder.changed(now);
+    }
+
+    #[inline]
+    fn move_floor_of_keys(&mut self) {
+        if self.keys.is_some() {
+            self.move_floor();
+        }
+    }
+
+    /// Moves the floor to just below the first pending or deferred message.
+    pub(super) fn move_floor(&mut self) {
+        if let Some(keys) = &self.keys {
+            self.floor = self.floor_in_order(keys);
+            return;
+        }
+        self.floor = match self.pending.first() {
+            // An ack of a later one has settled it, and it is about to be taken out.
+            Some(first) if first.sequence <= self.floor.stream_sequence => return,
+            Some(first) => SequencePair {
+                consumer_sequence: first.consumer_sequence - 1,
+                stream_sequence: first.sequence - 1,
+            },
+            None => self.delivered,
+        };
+    }
+}
