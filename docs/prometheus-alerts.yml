@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
       - alert: TrunklineLeftOut
-        expr: trunkline_trouble{kind=~"stream_left_out|catalog"}
+        expr: trunkline_trouble{kind=~"stream_left_out|catalog|catalog_rescued"}
         for: 1m
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }} is left out of its cluster"

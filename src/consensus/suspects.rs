@@ -86,6 +86,11 @@ impl Ballot {
         }
     }
 
+    /// Whether a member has asked to join, and has said that it replaces no files.
+    pub(super) fn has_joined_empty(&self, member: u64) -> bool {
+        self.empty_servers.iter().any(|(_, id)| *id == member)
+    }
+
     /// Whether a voter has no log anywhere, so that nothing is gained by waiting for it.
     fn is_without_log(&self, voter: Member) -> bool {
         let is_successor = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
@@ -97,6 +102,10 @@ impl Ballot {
 }
 
 impl Group {
+    /// Whether a member may give up files when it accepts a snapshot.
+    pub(crate) fn may_replace_files(&self, member: u64) -> bool {
+        !self.members().is_voter(member) && !self.ballot.has_joined_empty(member)
+    }
     pub fn suspicion(&self) -> Suspicion {
         self.node.store().suspicion
     }

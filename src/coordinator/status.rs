@@ -119,6 +119,8 @@ impl Coordinator {
             .filter(|(_, at)| now.since(**at) < FORK_SHOWN_FOR);
         let waits = leader.into_iter().flat_map(|leader| leader.upkeep.waits());
         let mut report = CatalogReport {
+            was_rescued: (self.membership.rescued_at())
+                .is_some_and(|at| now.since(at) < FORK_SHOWN_FOR),
             forked: forks.map(|(names, _)| names.clone()).collect(),
             is_rescuing: self.membership.is_rescuing(now),
             pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),

@@ -70,6 +70,21 @@ impl LossCause {
         }
     }
 
+    /// The same for a stream that is known to have reached the sequence `floor`.
+    pub fn as_state_beyond(self, floor: Sequence) -> Vec<u8> {
+        let mut value = self.as_state().to_vec();
+        if self != LossCause::PowerCut && floor > 0 {
+            value.number(floor);
+        }
+        value
+    }
+
+    /// That sequence, or 0.
+    pub fn floor_in_state(value: &[u8]) -> Sequence {
+        let rest = value.strip_prefix(LossCause::LostMajority.as_state());
+        rest.and_then(|mut rest| rest.number()).unwrap_or(0)
+    }
+
     pub fn of_state(value: &[u8]) -> LossCause {
         match value {
             [] => LossCause::PowerCut,

@@ -61,6 +61,10 @@ const SUSPECT_STATE: u8 = 6;
 /// No member has this id. Entries with it say that the state behind them is [`Suspicion::Torn`].
 const TORN_MEMBER: u64 = 0;
 
+pub(crate) fn lower_half(number: u64) -> u32 {
+    u32::try_from(number & u64::from(u32::MAX)).expect("it is masked")
+}
+
 /// The id in the batches of a WAL's early log. It gives them a key of their own.
 pub(crate) fn early_id(wal: u64) -> u64 {
     !wal
@@ -111,6 +115,8 @@ pub(crate) struct Head {
     pub(crate) supersedes: bool,
     /// Releases before 0.6 write none, and the early log has none.
     pub(crate) has_end_block: bool,
+    /// The lower half of the page cache through which it was written.
+    pub(crate) page_cache: u32,
 }
 
 /// The block behind the last batch of a write.
@@ -325,6 +331,7 @@ fn seal(bytes: &mut [u8], wal: u64, head: Head, cipher: Option<&dyn Cipher>) {
     let body = &mut bytes[HEAD_BYTES..];
     let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
     let mut flags = if head.supersedes { SUPERSEDES } else { 0 };
+    flags |= u64::from(head.page_cache) << 32;
     if head.has_end_block {
         flags |= HAS_END_BLOCK;
     }
@@ -390,6 +397,7 @@ impl Found {
                 stamp,
                 supersedes: flags & SUPERSEDES != 0,
                 has_end_block: flags & HAS_END_BLOCK != 0,
+                page_cache: lower_half(flags >> 32),
             },
             body: body.to_vec(),
             is_encrypted: flags & ENCRYPTED != 0,

@@ -244,6 +244,90 @@ fn a_suspect_replica_does_not_wait_for_a_server_that_is_back_empty() {
     assert!(begun.elapsed() < trunkline::consensus::ABSENT_WAIT);
 }
 
+#[test]
+fn a_mirror_on_a_replaced_machine_copies_its_origin_again() {
+    let (mut cluster, mut client) = start("");
+    client.store("S.a", &[], "first");
+    client.add_stream(
+        "M",
+        json!({"num_replicas": 1, "subjects": [], "mirror": {"name": "S"}}),
+    );
+    let has_copy = |info: &Value| info["state"]["messages"] == 1 && info["state"]["last_seq"] == 1;
+    client.until("STREAM.INFO.M", EMPTY, has_copy);
+    let own = cluster.leader("M");
+    cluster[own].stop("TERM");
+    files::wipe(cluster[own].store());
+    cluster[own].start();
+    cluster[own]
+        .client()
+        .until("STREAM.INFO.M", EMPTY, has_copy);
+}
+
+#[test]
+fn a_stream_that_is_ahead_of_a_rescued_catalog_keeps_its_configuration() {
+    let _repeats = Repeats::allow();
+    let (mut cluster, mut client) = start("");
+    client.update("S", json!({"max_msgs": 1}));
+    cluster[2].stop("TERM");
+    client.update("S", json!({"max_msgs": 100}));
+    client.store("S.a", &[], "first");
+    client.store("S.a", &[], "second");
+    cluster[0].stop("TERM");
+    cluster[1].stop("TERM");
+    files::wipe(cluster[1].store());
+    (1..3).for_each(|place| cluster[place].start());
+    eventually("the catalog is rescued", || {
+        cluster[2]
+            .admin()
+            .api("META.RESCUE", json!({"quorum_needed": 2}));
+        require(cluster[2].log().contains("cluster rescued"), "")
+    });
+    let metrics = || http::get(cluster[2].server().monitor(), "/metrics").expect("a page");
+    eventually("the rescue is a trouble", || {
+        require(metrics().text().contains("catalog_rescued"), "")
+    });
+    cluster[0].start();
+    let mut client = cluster[0].client();
+    let info = led(&mut client);
+    assert_eq!(
+        [&info["config"]["max_msgs"], &info["state"]["messages"]],
+        [100, 2]
+    );
+    client.store("S.a", &[], "third");
+}
+
+#[test]
+fn a_wal_whose_last_writes_are_wiped_is_damaged() {
+    let _repeats = Repeats::allow();
+    let (mut cluster, mut client) = start("");
+    client.store("S.a", &[], "the first one");
+    cluster[2].await_replica("S", 1);
+    cluster[2].stop("KILL");
+    client.store("S.a", &[], ONLY_ON_TWO);
+    let last = (0..5)
+        .map(|_| client.store("S.a", &[], "a later one"))
+        .last();
+    (0..2).rev().for_each(|place| cluster[place].stop("KILL"));
+    files::wipe(cluster[0].store());
+    let find = |bytes: &[u8]| memchr::memmem::find(bytes, ONLY_ON_TWO.as_bytes());
+    for file in files::files(&wal(&cluster[1])) {
+        let mut bytes = fs::read(&file).expect("a file");
+        if let Some(at) = find(&bytes) {
+            bytes[at / 4096 * 4096..].fill(0);
+            fs::write(&file, bytes).expect("it can be written");
+        }
+    }
+    cluster.members.iter_mut().for_each(Member::start);
+    // Only direct writes prove that no kill has cut the last one.
+    let kind = rustix::fs::statfs(cluster[1].store())
+        .expect("a store")
+        .f_type;
+    let is_direct = [0xef53, 0x5846_5342].contains(&kind);
+    let mut client = cluster[1].client();
+    assert_eq!(led(&mut client)["state"]["lost"].is_object(), is_direct);
+    assert_eq!(Some(client.store("S.a", &[], "next")) > last, is_direct);
+}
+
 /// `tests/store/11-losses.tar.gz` has a list of losses, and WALs with end blocks.
 /// `WRITE_STORE=DIR` writes it.
 #[test]

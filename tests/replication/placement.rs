@@ -42,6 +42,7 @@ fn a_minority_of_the_servers_may_be_down(launch: Launch) {
 }
 
 fn a_single_replica_begins_again_on_a_wiped_server(launch: Launch) {
+    let is_trunkline = launch.is_trunkline();
     let mut cluster = Cluster::start(launch, 3);
     let mut client = cluster.client();
     client.add_stream("S", json!({"num_replicas": 1}));
@@ -53,7 +54,8 @@ fn a_single_replica_begins_again_on_a_wiped_server(launch: Launch) {
     cluster.start_all();
     let mut client = cluster[home].client();
     client.await_messages("S", 0);
-    assert_eq!(client.store("S.a", &[], "new"), 1);
+    // Only nats-server gives the lost message's sequence again.
+    assert_eq!(client.store("S.a", &[], "new") > 1, is_trunkline);
 }
 
 /// Why a stream with these fields has no place.

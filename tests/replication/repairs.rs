@@ -5,7 +5,9 @@ use super::files;
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::trunkline;
-use serde_json::json;
+use serde_json::{Value, json};
+use std::fs;
+use std::path::Path;
 
 const COPY: &str = "gets a new copy";
 const REPAIRED: &str = "has repaired its damaged messages";
@@ -16,13 +18,17 @@ fn body(number: u64, bytes: usize) -> String {
 
 /// Fills the stream `S` with messages, and waits until the segments of all replicas have them.
 fn filled(count: u64, bytes: usize, jetstream: &str) -> Cluster {
+    filled_with(count, bytes, jetstream, json!({}))
+}
+
+fn filled_with(count: u64, bytes: usize, jetstream: &str, config: Value) -> Cluster {
     let mut cluster = Cluster::plan(trunkline(), 3);
     for member in &mut cluster.members {
         member.jetstream = Some(jetstream.to_owned());
     }
     cluster.start_all();
     let mut client = cluster.client();
-    client.add_stream("S", json!({}));
+    client.add_stream("S", config);
     cluster.settled("S", 3);
     for number in 1..=count {
         client.store("S.a", &[], &body(number, bytes));
@@ -163,4 +169,63 @@ fn a_repair_waits_for_the_server_with_the_only_sound_copy() {
     });
     cluster[2].start();
     assert_whole(&mut cluster.client(), 20, 10);
+}
+
+#[test]
+fn three_replicas_that_each_lack_another_segment_become_whole() {
+    let _repeats = Repeats::allow();
+    let remove: fn(&Path) = |file| fs::remove_file(file).expect("a segment");
+    for harm in [remove, files::cut_in_half] {
+        let mut cluster = filled_with(120, 50_000, "", json!({"max_bytes": 16 << 20}));
+        cluster.stop_all("TERM");
+        for (place, member) in cluster.members.iter().enumerate() {
+            let text = body(30 + 35 * place as u64, 0);
+            let has_it = |file: &Path| {
+                let bytes = fs::read(file).expect("a file");
+                files::is_segment(file) && memchr::memmem::find(&bytes, text.as_bytes()).is_some()
+            };
+            let mut all = files::stream_files(member.store(), "S").into_iter();
+            harm(
+                &all.find(|it| has_it(it))
+                    .expect("a segment has the message"),
+            );
+        }
+        cluster.start_all();
+        assert_whole(&mut cluster.client(), 120, 50_000);
+    }
+}
+
+/// A start does not read the old segments of so large a stream.
+fn stopped_with_unnoticed_damage(damaged: &[usize]) -> Cluster {
+    let mut cluster = filled_with(120, 50_000, "", json!({"max_bytes": 16 << 20}));
+    cluster.stop_all("TERM");
+    damaged.iter().for_each(|place| flip(&cluster[*place], 5));
+    cluster
+}
+
+#[test]
+fn a_replica_keeps_its_files_until_its_leader_has_read_its_own() {
+    let _repeats = Repeats::allow();
+    let mut cluster = stopped_with_unnoticed_damage(&[0, 2]);
+    fs::remove_dir_all(cluster[1].store().join("jetstream/%wal")).expect("a WAL");
+    cluster.start_all();
+    cluster.settled("S", 3);
+    assert_whole(&mut cluster.client(), 120, 50_000);
+}
+
+#[test]
+fn a_stream_is_repaired_before_it_gives_up_replicas() {
+    let _repeats = Repeats::allow();
+    let mut cluster = stopped_with_unnoticed_damage(&[0]);
+    cluster.start_all();
+    cluster.settled("S", 3);
+    if cluster.leader("S") != 0 {
+        cluster.hand_over("S", 0);
+    }
+    let mut client = cluster[0].client();
+    client.update("S", json!({"num_replicas": 1}));
+    eventually("the other copies are gone", || {
+        require(!has(&cluster[1], 120) && !has(&cluster[2], 120), "")
+    });
+    assert_whole(&mut client, 120, 50_000);
 }

@@ -72,6 +72,9 @@ enum Need {
 
 #[derive(Debug)]
 enum Phase {
+    /// The member's files may have the only sound copy of a message. So the leader first reads its
+    /// own messages, and has come to this one.
+    Verifying(Sequence),
     Offered,
     Check,
     FirstHoles,
@@ -160,6 +163,13 @@ impl SnapshotSender {
         let (mut rest, mut index) = (Rest::More, 0);
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
             phase if knows_more => phase,
+            Phase::Verifying(mut next) => match log.verify_messages(&mut next) {
+                Rest::Idle => Phase::Offered,
+                unfinished => {
+                    rest = unfinished;
+                    Phase::Verifying(next)
+                }
+            },
             Phase::Check => match Check::before_snapshot(log, group, self.from, self.applied) {
                 Some(check) => {
                     self.add_check(check, log);
@@ -329,8 +339,12 @@ fn gaps_of(log: &Log) -> Vec<(Sequence, Sequence)> {
 impl Replica {
     /// Whether a snapshot waits for the commit of the log's changes.
     pub(super) fn holds_snapshots(&self) -> bool {
-        let is_reading =
-            |one: &SnapshotSender| !matches!(one.phase, Phase::Offered | Phase::Finished(_));
+        let is_reading = |one: &SnapshotSender| {
+            !matches!(
+                one.phase,
+                Phase::Verifying(_) | Phase::Offered | Phase::Finished(_)
+            )
+        };
         self.senders
             .iter()
             .any(|one| !one.slices.is_empty() || is_reading(one))
@@ -370,7 +384,10 @@ impl Replica {
                 self.senders.push(SnapshotSender {
                     to,
                     number: self.rng.next_u64(),
-                    phase: Phase::Offered,
+                    phase: match group.may_replace_files(to) {
+                        true => Phase::Verifying(1),
+                        false => Phase::Offered,
+                    },
                     from: 0,
                     told: 0,
                     applied: 0,
@@ -389,7 +406,8 @@ impl Replica {
             let server = group.members().get(one.to).map(|it| it.peer);
             let is_up = server.is_some_and(|it| known_peers.is_up(it));
             // Its answers are held up like its beats, and a new snapshot would be no faster.
-            if server.is_some_and(|it| known_peers.is_late(it, now)) {
+            let is_late = server.is_some_and(|it| known_peers.is_late(it, now));
+            if is_late || matches!(one.phase, Phase::Verifying(_)) {
                 one.heard_at = now;
             }
             let (goal, is_awaited) = match one.phase {

@@ -224,6 +224,10 @@ fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
                  what is left, remove one of its peers, or set `on_lost_majority: continue`"
             )
         }
-        Wait::Files => "waits until one of its servers can open its files".to_owned(),
+        Wait::Files => {
+            "waits until one of its servers can open its files. If they are damaged on all, \
+ put sound ones back, or delete the stream and restore a backup"
+                .to_owned()
+        }
     })
 }

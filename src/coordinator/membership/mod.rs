@@ -161,6 +161,10 @@ impl Membership {
         self.trouble.as_deref()
     }
 
+    pub(super) fn rescued_at(&self) -> Option<Now> {
+        self.rescue.done_at
+    }
+
     pub(super) fn is_rescuing(&self, now: Now) -> bool {
         self.rescue.is_requested(now)
     }

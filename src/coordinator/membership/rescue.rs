@@ -25,6 +25,8 @@ pub(super) struct Rescue {
     next_group: Option<u64>,
     /// The replica applies its entries, and then leaves its group.
     is_leaving: bool,
+    /// When the catalog has last gone on from this server.
+    pub(super) done_at: Option<Now>,
 }
 
 const RESCUE_FOR: Duration = Duration::from_secs(300);
@@ -128,6 +130,7 @@ impl Rescue {
         let raft_log = own.replica.group.raft_log.take();
         let group = Group::new(identity, me, members, raft_log, context.rng.next_u64());
         (own.replica, self.request) = (Replica::new(group, context.rng.next_u64()), None);
+        self.done_at = Some(context.time.now);
         context.beat_timer.send_soon();
         context.outbox.log(
             Level::Warn,

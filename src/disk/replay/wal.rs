@@ -5,7 +5,7 @@ use super::extents::Extent;
 use super::{Failure, Replay, has_stream, relative};
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
-use crate::wal::page_cache_of;
+use crate::wal::{has_direct_writes, page_cache_of};
 use crate::work::identity;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -17,6 +17,9 @@ impl Replay {
         let mut reader = Reader::new(self.directory.run(), store.wal_cipher());
         if self.directory.is_original() {
             reader.set_page_cache(page_cache_of(store.path()));
+        }
+        if has_direct_writes(&self.directory.path) {
+            reader.note_direct_writes();
         }
         for name in &self.directory.files {
             let failed = |error| (self.directory.path.join(name.to_string()), error);

@@ -142,6 +142,12 @@ impl WalFile {
     }
 }
 
+/// Whether the WALs in this directory are written past the page cache.
+pub(crate) fn has_direct_writes(directory: &Path) -> bool {
+    let kind = rustix::fs::statfs(directory).map(|it| u32::try_from(it.f_type));
+    matches!(kind, Ok(Ok(kind)) if DIRECT_FILE_SYSTEMS.contains(&kind))
+}
+
 /// Makes or replaces a file in one durable step.
 pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io::Result<File> {
     let unfinished = path.with_extension(UNFINISHED);

@@ -20,6 +20,7 @@ pub(crate) mod writer;
 
 pub use chores::ChoreDone;
 pub use file::WalFile;
+pub(crate) use file::has_direct_writes;
 pub use page_cache::page_cache_of;
 pub use writer::WalWriter;
 

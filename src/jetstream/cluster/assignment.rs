@@ -7,7 +7,7 @@
 use super::messages::{Base64Bytes, LeaderReport};
 use crate::catalog::Entry;
 use crate::config::{Storage, StreamConfig};
-use crate::json::Time;
+use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
 use trunkline_consensus::Peer;
 use trunkline_log::LossCause;
@@ -34,6 +34,9 @@ pub struct Assignment {
     pub voters: Vec<Peer>,
     /// An index of its group that was committed with these voters.
     pub committed: u64,
+    /// A sequence that it has reached, for the case that all its replicas lose everything.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reached: u64,
     /// The number of its Raft group. 0: it has always had one replica.
     pub group: u64,
     /// While it restarts without some voters: the group that has served last, and is closed.
@@ -198,6 +201,16 @@ impl Assignment {
             return None;
         }
         let mut new = self.clone();
+        if let Some((revision, config)) = &report.later_config {
+            // The servers are the catalog's to choose.
+            new.config = StreamConfig {
+                num_replicas: self.config.num_replicas,
+                placement: self.config.placement.clone(),
+                ..StreamConfig::clone(config)
+            };
+            (new.revision, new.previous) = (revision + 1, None);
+            return Some(new);
+        }
         if report.refusal.is_some() {
             match (self.phase, new.previous.take()) {
                 (Phase::Creating, _) => new.phase = Phase::Deleted,
@@ -226,10 +239,17 @@ impl Assignment {
             .retain(|it| new.holders.contains(it) && !report.voters.contains(it));
         new.voters.clone_from(&report.voters);
         if report.is_done {
+            let has_more = |it: &&Peer| report.has_damage_loss && !self.wanted.contains(it);
+            for peer in self.active.iter().filter(has_more) {
+                if !new.bypassed.contains(peer) {
+                    new.bypassed.push(*peer);
+                }
+            }
             (new.active, new.origin) = (new.wanted.clone(), None);
         }
         (new != *self).then_some(Assignment {
             committed: report.committed,
+            reached: report.last_sequence.max(self.reached),
             ..new
         })
     }

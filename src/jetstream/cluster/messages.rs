@@ -6,6 +6,7 @@
 use super::Assignment;
 use crate::api::ApiCounts;
 use crate::capacity::AccountCapacity;
+use crate::config::StreamConfig;
 use crate::errors::ApiError;
 use crate::restored::Restored;
 use crate::stream::Publication;
@@ -117,6 +118,11 @@ pub struct LeaderReport {
     pub is_established: bool,
     /// All of them vote, and there is no other member.
     pub is_done: bool,
+    pub last_sequence: u64,
+    /// It has lately listed messages as damaged, which a server that leaves may still have.
+    pub has_damage_loss: bool,
+    /// The revision and the configuration that it has, if a rescued catalog has forgotten them.
+    pub later_config: Option<(u64, Box<StreamConfig>)>,
     /// Why it cannot take the configuration.
     pub refusal: Option<ApiError>,
 }

@@ -32,6 +32,8 @@ pub struct CatalogReport {
     pub awaited: Option<String>,
     /// It only waits for those, and has no streams. A rollout may go on to the next server.
     pub is_standing_by: bool,
+    /// The catalog has lately gone on from this server, without a majority.
+    pub was_rescued: bool,
     pub left_out: Vec<LeftOutReport>,
     /// If this server leads the catalog: some of the streams that wait without a leader.
     pub waits: Vec<WaitReport>,

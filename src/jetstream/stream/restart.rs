@@ -109,10 +109,10 @@ impl Stream {
         self.core.add_losses(LossCause::Damage, ranges.collect());
     }
 
-    /// The files of its only replica are gone, with any number of messages.
-    pub fn list_lost_files(&mut self, time: Moment) {
+    /// The files of its only replica are gone, with any number of messages beyond `floor`.
+    pub fn list_lost_files(&mut self, floor: Sequence, time: Moment) {
         self.core.time = time;
-        self.core.skip_lost_end(LossCause::LostMajority);
+        self.core.skip_lost_end(LossCause::LostMajority, floor);
     }
 
     /// What an operator should know about its consumers after a start.

@@ -11,7 +11,7 @@
 //! - The batch of the removal says that the message is to be overwritten, and no checkpoint passes
 //!   that batch before it is. So the next start does what a crash has left undone.
 
-use super::holes::Patch;
+use super::holes::{Patch, ShortSegment};
 use super::orders::{Orders, Purpose};
 use crate::Sequence;
 use crate::format::file_op::{FileNumber, Work};
@@ -69,6 +69,38 @@ impl Eraser {
             due,
             patch,
         });
+    }
+
+    /// Orders a last byte for each of these segments. It counts as a patch.
+    pub(crate) fn pad(&self, segments: &[ShortSegment], orders: &mut Orders) {
+        for segment in segments {
+            let offset = segment.length - 1;
+            // An opening removes a file that has nothing but zeros.
+            let rest = vec![u8::MAX];
+            let pieces = vec![rest.clone().into()];
+            let make = segment.is_missing.then_some(Work::Make);
+            let write = [
+                Work::Write { offset, pieces },
+                Work::Sync,
+                Work::SyncDirectory,
+            ];
+            let works = make
+                .into_iter()
+                .chain(write)
+                .map(|work| (segment.file, work));
+            let patch = Patch {
+                offset,
+                records: Vec::new(),
+                rest,
+            };
+            let erasure = Erasure {
+                file: segment.file,
+                range: patch.place(),
+                due: 0,
+                patch: Some(Box::new(patch)),
+            };
+            orders.add(Purpose::Erase(vec![erasure]), works.collect());
+        }
     }
 
     /// Whether a patch is still to be written.

@@ -34,6 +34,23 @@ pub(crate) enum HoleContent {
     Unknown,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Refill {
+    /// A record without its checksum.
+    Message(Vec<u8>),
+    /// A damaged record for lost messages. An opening would take a gap without one for a removal.
+    Lost,
+}
+
+impl Refill {
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Refill::Message(record) => record.len(),
+            Refill::Lost => record::HEAD_BYTES,
+        }
+    }
+}
+
 /// What fills the rest of a hole, behind the messages that are back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filler {
@@ -52,13 +69,16 @@ pub(crate) struct Holes {
     pub(crate) open: VecDeque<Hole>,
     /// The sequences of that hole before this one have their answers.
     pub(crate) next: Sequence,
-    /// The records of its messages that are back, without checksums.
-    pub(crate) records: Vec<Vec<u8>>,
+    /// What it gets for these sequences, in their order.
+    pub(crate) refills: Vec<Refill>,
+    /// A message was given up since the last of them.
+    pub(crate) follows_loss: bool,
     /// Its patches are ordered. It leaves when they are durable.
     pub(crate) is_being_written: bool,
     /// Holes that no replica can fill. They wait for the removal of their messages, or for an entry
     /// in the list of losses.
     pub(crate) parked: Vec<Hole>,
+    pub(crate) short: Vec<ShortSegment>,
     /// The first sequence by the last commit record.
     pub(crate) committed_first: Sequence,
     /// The files have messages that the index lacks, or the reverse.
@@ -69,6 +89,14 @@ pub(crate) struct Holes {
     pub(crate) has_repairer: bool,
     /// The repair waits for a server that is away.
     pub(crate) is_stalled: bool,
+}
+
+/// A segment whose file is cut or missing, and whose former length another file says.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShortSegment {
+    pub(crate) file: FileNumber,
+    pub(crate) length: u32,
+    pub(crate) is_missing: bool,
 }
 
 /// Bytes that take the place of damaged ones.
@@ -91,23 +119,25 @@ impl Hole {
     }
 
     /// Lays the records into its places, in their order. `None` if they do not fit.
-    pub(crate) fn patches(&self, records: &[Vec<u8>], filler: Filler) -> Option<Vec<Patch>> {
+    pub(crate) fn patches(&self, records: &[Refill], filler: Filler) -> Option<Vec<Patch>> {
         let mut records = records.iter().peekable();
         let mut patches = Vec::new();
         for place in &self.places {
-            let mut patch = Patch {
-                offset: place.start,
-                records: Vec::new(),
-                rest: Vec::new(),
-            };
+            let mut patch = Patch::at(place.start);
             let mut left = place.len();
             // A rest that is too short for a record could never be filled.
-            let fits = |record: &[u8], left: usize| {
-                left == record.len() || left >= record.len() + record::HEAD_BYTES
-            };
-            while let Some(record) = records.next_if(|record| fits(record, left)) {
-                patch.records.extend_from_slice(record);
-                left -= record.len();
+            let fits =
+                |bytes: usize, left: usize| left == bytes || left >= bytes + record::HEAD_BYTES;
+            while let Some(refill) = records.next_if(|it| fits(it.bytes(), left)) {
+                left -= refill.bytes();
+                match refill {
+                    Refill::Message(record) => patch.records.extend_from_slice(record),
+                    Refill::Lost => {
+                        patch.rest = record::damaged_message(record::HEAD_BYTES);
+                        let next = Patch::at(patch.place().end);
+                        patches.push(std::mem::replace(&mut patch, next));
+                    }
+                }
             }
             match filler {
                 _ if left == 0 => {}
@@ -116,22 +146,43 @@ impl Hole {
                 Filler::DamagedMessage => patch.rest = record::damaged_message(left),
                 Filler::Gap => patch.rest = vec![0; record::HEAD_BYTES],
             }
-            patches.push(patch);
+            patches.extend(Some(patch).filter(|it| !it.place().is_empty()));
         }
         records.peek().is_none().then_some(patches)
     }
 }
 
 impl Patch {
+    fn at(offset: u32) -> Patch {
+        Patch {
+            offset,
+            records: Vec::new(),
+            rest: Vec::new(),
+        }
+    }
     pub(crate) fn place(&self) -> Range<u32> {
         self.offset..self.offset + length(self.records.len() + self.rest.len())
     }
 }
 
 impl Holes {
+    fn forget_answers(&mut self) {
+        self.next = 0;
+        self.refills = Vec::new();
+        self.follows_loss = false;
+        self.is_being_written = false;
+    }
+
+    /// Leaves all holes to the next opening.
+    pub(crate) fn forget_all(&mut self) {
+        self.forget_answers();
+        self.open.clear();
+        self.parked.clear();
+        self.needs_reopening = true;
+    }
     /// Goes on to the next hole, and returns the one that was being repaired.
     pub(crate) fn advance(&mut self) -> Hole {
-        (self.next, self.records, self.is_being_written) = (0, Vec::new(), false);
+        self.forget_answers();
         self.open.pop_front().expect("a hole is being repaired")
     }
 }
@@ -152,7 +203,8 @@ mod tests {
     #[test]
     fn records_keep_their_order_across_places() {
         let records = [vec![1; 40], vec![2; 50], vec![3; 40]];
-        let patches = hole(vec![100..180, 300..390]).patches(&records, Filler::Empty);
+        let refills = records.clone().map(Refill::Message);
+        let patches = hole(vec![100..180, 300..390]).patches(&refills, Filler::Empty);
         let [first, second] = &patches.unwrap()[..] else {
             panic!("a patch for each place");
         };
@@ -162,8 +214,28 @@ mod tests {
     }
 
     #[test]
+    fn a_lost_message_stays_damaged_in_its_own_place() {
+        let refills = [Refill::Lost, Refill::Message(vec![2; 40])];
+        let place = std::iter::once(100..172).collect();
+        let [lost, found] = &hole(place)
+            .patches(&refills, Filler::DamagedMessage)
+            .unwrap()[..]
+        else {
+            panic!("two patches");
+        };
+        assert_eq!(
+            (lost.place(), &lost.rest),
+            (100..132, &record::damaged_message(32))
+        );
+        assert_eq!((found.place(), &found.records), (132..172, &vec![2; 40]));
+    }
+
+    #[test]
     fn a_message_that_is_too_long_is_not_laid_over_other_records() {
         let place = std::iter::once(100..140).collect();
-        assert_eq!(hole(place).patches(&[vec![1; 41]], Filler::Empty), None);
+        assert_eq!(
+            hole(place).patches(&[Refill::Message(vec![1; 41])], Filler::Empty),
+            None
+        );
     }
 }

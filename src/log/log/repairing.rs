@@ -17,14 +17,51 @@
 
 use super::Log;
 use crate::files::Files;
-use crate::files::holes::{Filler, Hole, HoleContent};
+use crate::files::holes::{Filler, Hole, HoleContent, Refill};
 use crate::format::record;
 use crate::losses::Losses;
 use crate::report::Report;
-use crate::{NewMessage, Sequence};
+use crate::{Copied, NewMessage, Rest, Sequence};
 use std::ops::RangeInclusive;
 
+/// The bytes of messages that one slice verifies.
+const VERIFIED_AT_ONCE: usize = 256 << 10;
+
 impl Log {
+    /// Does one slice of reading all messages from `next` on, so that their damage is found.
+    /// [`Rest::Idle`]: each is sound, repaired or given up.
+    pub fn verify_messages(&mut self, next: &mut Sequence) -> Rest {
+        if self.files.is_none() {
+            return Rest::Idle;
+        }
+        match self.copy_messages(
+            next,
+            self.next_sequence(),
+            VERIFIED_AT_ONCE,
+            &mut Vec::new(),
+        ) {
+            Copied::All if self.is_repairing() => Rest::Reading,
+            Copied::All => Rest::Idle,
+            Copied::More => Rest::More,
+            Copied::Reading => Rest::Reading,
+            Copied::Damaged => {
+                *next += 1;
+                Rest::More
+            }
+        }
+    }
+
+    /// Gives segments that are cut or missing their former lengths. The next opening finds holes
+    /// there, which a repair can fill. Returns whether there are such segments.
+    pub fn pad_short_segments(&mut self) -> bool {
+        let Some(files) = self.files.as_mut().filter(|it| !it.holes.short.is_empty()) else {
+            return false;
+        };
+        let short = std::mem::take(&mut files.holes.short);
+        files.eraser.pad(&short, &mut files.orders);
+        files.holes.forget_all();
+        true
+    }
     /// The list of its losses.
     pub fn losses(&self) -> Losses {
         Losses::among(self.states())
@@ -85,6 +122,7 @@ impl Log {
         self.files.as_ref().is_some_and(|files| {
             files.holes.needs_reopening
                 && files.holes.open.is_empty()
+                && !files.eraser.has_patches(&files.orders)
                 && (!self.files().has_lasting_damage() || files.checkpoints.is_voided())
         })
     }
@@ -215,7 +253,8 @@ impl Log {
         let hole = holes.open.front().expect("it has wanted a message");
         let mut record = Vec::new();
         record::write_message(&mut record, message, sequence);
-        let used: usize = holes.records.iter().map(Vec::len).sum();
+        let lost_bytes = usize::from(holes.follows_loss) * record::HEAD_BYTES;
+        let used = holes.refills.iter().map(Refill::bytes).sum::<usize>() + lost_bytes;
         let fits = match hole.content {
             HoleContent::Indexed { time } => {
                 time == message.time && record.len() as u64 == hole.bytes()
@@ -223,7 +262,10 @@ impl Log {
             _ => (used + record.len()) as u64 <= hole.bytes(),
         };
         if fits {
-            holes.records.push(record);
+            if std::mem::take(&mut holes.follows_loss) {
+                holes.refills.push(Refill::Lost);
+            }
+            holes.refills.push(Refill::Message(record));
             holes.next = sequence + 1;
         }
         fits
@@ -241,6 +283,11 @@ impl Log {
     /// No replica has the wanted message, or the following ones before `end`.
     pub fn give_up(&mut self, end: Sequence) {
         self.pass_wanted(end);
+        self.files
+            .as_mut()
+            .expect("it has a hole")
+            .holes
+            .follows_loss = true;
     }
 
     fn pass_wanted(&mut self, end: Sequence) -> Sequence {
@@ -254,7 +301,8 @@ impl Log {
     fn order_patches(&mut self, losses: &Losses) -> bool {
         let files = self.files.as_ref().expect("it has a hole");
         let hole = files.holes.open.front().expect("it is being repaired");
-        let records = &files.holes.records;
+        let records = &files.holes.refills;
+        let messages = records.iter().filter(|it| **it != Refill::Lost).count() as u64;
         let filler = match hole.content {
             HoleContent::Unknown => Filler::Gap,
             HoleContent::Indexed { .. } if records.is_empty() => {
@@ -263,7 +311,7 @@ impl Log {
                     false => Filler::Empty,
                 }
             }
-            _ if self.wanted_count(hole, losses) > records.len() as u64 => Filler::DamagedMessage,
+            _ if self.wanted_count(hole, losses) > messages => Filler::DamagedMessage,
             _ => Filler::Empty,
         };
         let is_worth = filler == Filler::Empty || !records.is_empty();

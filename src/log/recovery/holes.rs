@@ -1,8 +1,9 @@
 //! Gathers the holes that an opening finds, for the repair of a replica. *Control path.*
 
 use crate::Sequence;
-use crate::files::holes::{Hole, HoleContent};
+use crate::files::holes::{Hole, HoleContent, ShortSegment};
 use crate::format::file_op::FileNumber;
+use crate::format::head::Previous;
 use crate::recovery::suspect_states::Casualty;
 use crate::report::Report;
 use std::collections::VecDeque;
@@ -14,9 +15,29 @@ pub(crate) struct FoundHoles {
     all: Vec<(Hole, Casualty)>,
     /// So many of them know their sequences. The others lie since the last sound message or commit.
     closed: usize,
+    /// Files that are shorter than another one says, or not there.
+    short: Vec<ShortSegment>,
 }
 
 impl FoundHoles {
+    /// Another file says how long a segment was. `bytes` is its present length.
+    pub(crate) fn note_length(&mut self, former: Previous, bytes: Option<u64>) {
+        let is_known = self.short.iter().any(|it| it.file == former.number);
+        if !is_known && bytes.is_none_or(|it| it < former.length.into()) {
+            self.short.push(ShortSegment {
+                file: former.number,
+                length: former.length,
+                is_missing: bytes.is_none(),
+            });
+        }
+    }
+
+    /// The segments that are cut, and the missing ones that the log needs.
+    pub(crate) fn take_short(&mut self, report: &Report) -> Vec<ShortSegment> {
+        let mut short = std::mem::take(&mut self.short);
+        short.retain(|it| !it.is_missing || report.missing.contains(&it.file));
+        short
+    }
     pub(crate) fn add(&mut self, file: FileNumber, place: Range<u32>, casualty: Casualty) {
         match self.all[self.closed..].last_mut() {
             _ if place.is_empty() => {}

@@ -196,6 +196,13 @@ fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
         };
         all.push(trouble.of(&left.account, &left.stream, ""));
     }
+    if catalog.was_rescued {
+        let text = format!(
+            "has gone on from the catalog of {own}, without a majority. Streams that were created, \
+             changed or deleted while that server was behind may be missing, or as they were before"
+        );
+        all.push(Trouble::critical("catalog_rescued", text).about("The cluster"));
+    }
     for wait in &catalog.waits {
         all.push(Trouble::critical("stream_waits", &wait.why).of(&wait.account, &wait.stream, ""));
     }

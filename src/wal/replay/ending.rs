@@ -9,10 +9,14 @@
 //! | the next batch | the same | damaged: a process that is killed leaves no gap in a write |
 //! | the next batch | another one | torn: the disk may have taken the sectors in any order |
 //! | a later batch | any | damaged: the batches before that one were durable |
-//! | an earlier batch, or there is none | any | torn |
+//! | an earlier batch, or there is none | the same | damaged, unless a write may have been cut |
+//! | an earlier batch, or there is none | another one | torn |
+//!
+//! A kill cuts no direct write behind its batch. And if it cuts the next one, that has left its
+//! head.
 
 use super::{File, Read};
-use crate::format::{EndBlock, Head};
+use crate::format::{EndBlock, Head, lower_half};
 
 /// The verdict on the end of a WAL. An end block names the streams of the one batch in question.
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +28,7 @@ pub(super) enum Ending<'a> {
 
 impl Read {
     /// `page_cache` is the one through which the files are read, or 0 if that is unknown.
-    pub(super) fn ending(&self, page_cache: u64) -> Ending<'_> {
+    pub(super) fn ending(&self, page_cache: u64, are_writes_direct: bool) -> Ending<'_> {
         let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
             return Ending::Whole;
         };
@@ -33,7 +37,10 @@ impl Read {
             return Ending::Damaged(None);
         }
         let Some(end) = (self.end_block.as_ref()).filter(|end| end.number >= newest.number) else {
+            let has_kept_power = page_cache != 0 && newest.page_cache == lower_half(page_cache);
+            let is_wiped = has_kept_power && are_writes_direct && self.begun <= newest.number;
             return match newest.has_end_block {
+                true if is_wiped => Ending::Damaged(None),
                 true => Ending::Torn(None),
                 false => Ending::Whole,
             };

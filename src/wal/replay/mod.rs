@@ -30,6 +30,7 @@ pub struct Reader {
     marker: u64,
     cipher: Option<Arc<dyn Cipher>>,
     page_cache: u64,
+    are_writes_direct: bool,
     /// By run and id.
     wals: BTreeMap<(u64, u64), Read>,
     old: Vec<(u64, Option<Member>)>,
@@ -137,6 +138,7 @@ impl Reader {
             marker,
             cipher,
             page_cache: 0,
+            are_writes_direct: false,
             wals: BTreeMap::new(),
             old: Vec::new(),
         }
@@ -147,6 +149,12 @@ impl Reader {
     /// any case, because their entries count as durable from now on.
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.page_cache = page_cache;
+    }
+
+    /// Says that batches are written past the page cache, so that a kill does not cut them at a
+    /// page.
+    pub fn note_direct_writes(&mut self) {
+        self.are_writes_direct = true;
     }
 
     /// Takes the content of a file. Give zeros for blocks that cannot be read.
@@ -223,7 +231,7 @@ impl Reader {
                 continue;
             }
             let mut segments = Segments::default();
-            let ending = read.ending(self.page_cache);
+            let ending = read.ending(self.page_cache, self.are_writes_direct);
             let damage = read.replay((run, wal), ending, &mut histories, &mut segments);
             // To vacate a file of such a WAL could hide the damage from the next start.
             if damage.is_empty() && matches!(ending, Ending::Whole) {

@@ -287,6 +287,7 @@ impl<O: Copy + Ord> Wal<O> {
             stamp: self.members.clock,
             supersedes,
             has_end_block: true,
+            page_cache: crate::format::lower_half(self.settings.page_cache),
         };
         let (buffer, start) = batch.finish(head, &self.settings);
         let (file, offset) = self.ring.place((buffer.len() - start) as u64, spares);

@@ -223,7 +223,7 @@ impl Replicas {
             new.begin_restore(to, context.responder.time);
         }
         if let Some(new) = streams[key].recovered_stream().filter(|_| has_lost_all) {
-            new.list_lost_files(context.responder.time);
+            new.list_lost_files(stream.reached, context.responder.time);
             let what = "begins again without messages: its only replica was on this server, and its files are not there";
             context.responder.report(stream.name(), what);
         }

@@ -28,6 +28,7 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{ENTRY_BYTES, Replica};
 use trunkline_consensus::{MembershipChange, Peer, Peers, majority, voters_needed};
 use trunkline_log::{Log, Rollback};
+use trunkline_log::{Loss, LossCause};
 
 /// How long a member that is elected and unfit tries to pass the lead on.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
@@ -494,9 +495,9 @@ impl StreamReplica {
             .filter(|(it, _)| *it == assigned.revision);
         let is_revised = self.lead.revised.0 == assigned.revision
             && stream.log().durable() >= self.lead.revised.1;
-        if is_quiet(&assigned) && voters().eq(assigned.voters.iter().copied())
-            || !is_revised && refusal.is_none()
-        {
+        let is_ahead = stream.revision() > assigned.revision;
+        let is_known = is_quiet(&assigned) && voters().eq(assigned.voters.iter().copied());
+        if !is_ahead && (is_known || !is_revised && refusal.is_none()) {
             return Now::NEVER;
         }
         let voters: Vec<Peer> = voters().collect();
@@ -511,7 +512,21 @@ impl StreamReplica {
             .iter()
             .any(|peer| known_peers.is_up(*peer) && !voters.contains(peer));
         let ends_replicas = assigned.active.len() > wanted;
+        // The other copies are about to be deleted, so this one must be sound.
+        let is_shrinking =
+            (assigned.origin.as_ref()).is_some_and(|it| it.0.len() > assigned.wanted.len());
+        let mut verification = Rest::Idle;
+        if is_shrinking && wanted == assigned.wanted.len() {
+            if self.lead.verified.0 != assigned.revision {
+                self.lead.verified = (assigned.revision, 1);
+            }
+            verification = stream.log_mut().verify_messages(&mut self.lead.verified.1);
+        }
+        let is_damage = |it: &Loss| it.cause == LossCause::Damage && it.is_recent(time.wall);
         let report = LeaderReport {
+            last_sequence: stream.log().state().last,
+            has_damage_loss: stream.log().losses().all().iter().any(is_damage),
+            later_config: is_ahead.then(|| (stream.revision(), Box::new(stream.config().clone()))),
             number: assigned.number,
             group: group.map_or(0, |group| group.identity().group),
             revision: assigned.revision,
@@ -519,6 +534,8 @@ impl StreamReplica {
                 && with_stand_ins >= voters_needed(assigned.wanted.len())
                 && (!is_awaited || since.after(ESTABLISH_WITHIN) <= time.now),
             is_done: wanted == assigned.wanted.len()
+                && verification == Rest::Idle
+                && (!is_shrinking || stream.log().unlisted_losses().is_empty())
                 && group.is_none_or(|it| it.members().0.len() == wanted)
                 && group.is_none_or(|it| !ends_replicas || it.are_members_known()),
             refusal: refusal.map(|(_, error)| error.clone()),
@@ -543,7 +560,10 @@ impl StreamReplica {
                 replica.group.invite(&assigned.wanted);
             }
         }
-        self.note_at
+        match verification {
+            Rest::More => time.now,
+            _ => self.note_at,
+        }
     }
 
     /// The catalog then deletes the stream.

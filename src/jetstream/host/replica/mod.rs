@@ -156,6 +156,8 @@ struct Lead {
     /// The step before that.
     announced: Option<handover::Announced>,
     stall: Option<uncommitted_answers::Stall>,
+    /// For a revision with fewer replicas: it has read its messages before this one.
+    verified: (u64, u64),
     /// Stands for its last report.
     reported: (u64, usize, bool, bool),
 }

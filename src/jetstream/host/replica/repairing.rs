@@ -134,8 +134,13 @@ impl StreamReplica {
         let may_apply = group.last().0 > log.applied().index;
         repairs.exchange.answer(log, group, may_apply);
         if is_needed {
+            // A server that is leaving has its files until the others are known to be sound.
+            let wanted = &self.assignment.wanted;
+            let is_leaving = |it: &&Peer| !wanted.contains(it) && known_peers.is_up(**it);
+            let leaving = self.assignment.active.iter().filter(is_leaving);
+            let servers: Vec<Peer> = wanted.iter().chain(leaving).copied().collect();
             let donors = Donors {
-                servers: &self.assignment.wanted,
+                servers: &servers,
                 known_peers: &known_peers,
                 patience: known_peers
                     .continues_without_majority

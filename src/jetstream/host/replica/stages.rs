@@ -27,16 +27,13 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Member, Members, Peers, Saved, Suspicion};
-use trunkline_log::{Applied, Copied, LOSS_STATE, Storage};
+use trunkline_log::{Applied, LOSS_STATE};
 
 /// How long a member waits for an election before it tells the catalog what it has, and how often
 /// it repeats that.
 const STANDING_AFTER: Duration = Duration::from_secs(1);
 /// After so long without a leader there is an advisory.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
-
-/// The bytes of messages that a founder reads in one slice.
-const VERIFIED_AT_ONCE: usize = 256 << 10;
 
 impl StreamReplica {
     /// Takes the next step towards being a member of the group that the catalog names.
@@ -284,7 +281,8 @@ impl StreamReplica {
                 None,
             );
             if let Some(cause) = cause {
-                log.put_state(LOSS_STATE, cause.cause().as_state());
+                let value = cause.cause().as_state_beyond(self.assignment.reached);
+                log.put_state(LOSS_STATE, &value);
             }
             self.accepts_damage = log.damage().is_some();
             stream.list_lost_entries(&lost, time);
@@ -484,16 +482,13 @@ fn joiner(view: &mut StreamView<'_>, group: u64) -> Replica {
 /// Does one slice of making a stale replica the best copy that can be had.
 fn prepare_founding(stale: &mut Stale, stream: &mut Stream, must_verify: bool) -> Rest {
     let log = stream.log_mut();
-    if must_verify && log.storage() == Storage::File {
-        let end = log.next_sequence();
-        match log.copy_messages(&mut stale.verified, end, VERIFIED_AT_ONCE, &mut Vec::new()) {
-            Copied::All => {}
-            Copied::More => return Rest::More,
-            Copied::Reading => return Rest::Reading,
-            Copied::Damaged => {
-                stale.verified += 1;
-                return Rest::More;
-            }
+    if must_verify {
+        if !std::mem::replace(&mut stale.has_padded, true) && log.pad_short_segments() {
+            return Rest::More;
+        }
+        match log.verify_messages(&mut stale.verified) {
+            Rest::Idle => {}
+            rest => return rest,
         }
     }
     if log.is_repairing() {

@@ -31,6 +31,8 @@ pub(super) struct Stale {
     fork_told_until: Option<Now>,
     /// As a founder, it has read its messages before this one.
     pub(super) verified: Sequence,
+    /// As a founder, it has given its segments their former lengths.
+    pub(super) has_padded: bool,
 }
 
 /// A leader of an earlier release does not answer.
@@ -80,6 +82,7 @@ impl Stale {
             lost_in_holes: Vec::new(),
             fork_told_until: None,
             verified: 1,
+            has_padded: false,
         })
     }
 

@@ -60,7 +60,7 @@ impl Core {
         }
         self.list_damage();
         if let Some(value) = lost_end {
-            self.skip_lost_end(LossCause::of_state(value));
+            self.skip_lost_end(LossCause::of_state(value), LossCause::floor_in_state(value));
         }
     }
 
@@ -96,8 +96,16 @@ impl Core {
         self.log.end() != before
     }
 
-    /// Skips the sequences that messages behind the end of the log may have had.
-    pub(in crate::stream) fn skip_lost_end(&mut self, cause: LossCause) {
+    /// Skips the sequences that messages behind the end of the log may have had. The stream is
+    /// known to have reached `floor` before.
+    pub(in crate::stream) fn skip_lost_end(&mut self, cause: LossCause, floor: Sequence) {
+        if self.log.states().contains_key(LOSS_STATE) {
+            self.log.remove_state(LOSS_STATE);
+        }
+        // A mirror has the sequences of its origin, and copies the messages again.
+        if self.config.mirror.is_some() {
+            return;
+        }
         let state = self.state();
         let (count, why) = match cause {
             LossCause::PowerCut => (
@@ -110,7 +118,7 @@ impl Core {
             ),
         };
         let first = state.last + 1;
-        let next = first + count;
+        let next = first.max(floor + 1) + count;
         self.warnings.push(format!(
             "may have lost messages from {first} on, {why}. The message before them is of {}. Its \
              next sequence is {next}",
@@ -118,9 +126,6 @@ impl Core {
         ));
         self.add_losses(cause, vec![first..=next - 1]);
         self.log.skip_to(next);
-        if self.log.states().contains_key(LOSS_STATE) {
-            self.log.remove_state(LOSS_STATE);
-        }
     }
 
     /// The most sequences that other replicas may have used since this log has ended. The bound
@@ -144,7 +149,8 @@ impl Core {
     /// Returns whether the list has all that this has cost.
     pub(in crate::stream) fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
         let losses = self.log.losses();
-        if last == 0 || losses.all().iter().any(|it| it.sequences.contains(&last)) {
+        let is_copy = self.config.mirror.is_some();
+        if last == 0 || is_copy || losses.all().iter().any(|it| it.sequences.contains(&last)) {
             return true;
         }
         if !self.log.is_indexed(last) {

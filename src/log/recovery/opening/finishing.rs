@@ -38,6 +38,7 @@ impl Opening {
         );
         let files = log.files.as_mut().expect("the log is in files");
         let erasures = std::mem::take(&mut self.torn_erasures).finish(&mut self.report);
+        files.holes.short = self.holes.take_short(&self.report);
         files.holes.open = std::mem::take(&mut self.holes).finish(&self.report, &erasures);
         files.holes.committed_first = first;
         for place in erasures {

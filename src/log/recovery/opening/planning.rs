@@ -33,11 +33,20 @@ impl Opening {
             }
             let head = own.filter(|head| head.number == *number);
             let previous = later.and_then(|later| later.previous);
+            if let Some(previous) = previous.filter(|it| it.number > *number) {
+                self.holes.note_length(previous, None);
+            }
             let known = previous.filter(|previous| previous.number == *number);
             let marked = newest.filter(|newest| {
                 let is_it = |head: Head| head.salt == newest.salt && !head.is_copy;
                 later.is_none() && newest.number == *number && head.is_none_or(is_it)
             });
+            if let Some(former) = known
+                .or(marked)
+                .filter(|_| head.is_none_or(|it| !it.is_copy))
+            {
+                self.holes.note_length(former, Some(*bytes));
+            }
             // A later segment began without it: its first batch has failed, or it was put there.
             let is_stray =
                 later.is_some() && previous.is_none_or(|previous| previous.number < *number);
@@ -67,6 +76,13 @@ impl Opening {
                 self.report.quarantined.push(*number);
             }
             later = head.or(later);
+        }
+        // These are needed only if the manifest or the end mark misses them.
+        for former in [later.and_then(|it| it.previous), newest]
+            .into_iter()
+            .flatten()
+        {
+            self.holes.note_length(former, None);
         }
     }
 }
