@@ -32,8 +32,8 @@ impl Group {
     /// The library has had a request for a vote, or has made one.
     pub(super) fn note_vote(&mut self, candidate: u64) {
         let raft = &self.node.raft;
-        if raft.vote == candidate && self.timers.election.term != raft.term {
-            self.timers.election = Election {
+        if raft.vote == candidate && self.election.term != raft.term {
+            self.election = Election {
                 term: raft.term,
                 waited: WaitTime::default(),
                 is_open: true,
@@ -43,7 +43,7 @@ impl Group {
 
     /// A leader is known, so its election is over.
     pub(super) fn close_election(&mut self) {
-        (self.timers.election, self.ballot) = Default::default();
+        (self.election, self.ballot) = Default::default();
     }
 
     /// Finds out whether the election in which the member has voted can still be won.
@@ -53,7 +53,7 @@ impl Group {
         if is_candidate {
             self.note_vote(own);
         }
-        let (raft, election) = (&self.node.raft, self.timers.election);
+        let (raft, election) = (&self.node.raft, self.election);
         let can_be_won = || match is_candidate {
             true => {
                 let voters = || self.members().voters();
@@ -68,7 +68,7 @@ impl Group {
             && election.term == raft.term
             && !election.waited.is_over(known_peers)
             && can_be_won();
-        self.timers.election.is_open = is_open;
+        self.election.is_open = is_open;
         is_open
     }
 
@@ -81,7 +81,7 @@ impl Group {
                 .members()
                 .voters()
                 .any(|it| known_peers.is_up(it.peer) && known_peers.is_slow(it.peer, now));
-        self.timers.election.waited.add(waited, is_slow);
+        self.election.waited.add(waited, is_slow);
         if self.node.raft.state != StateRole::Candidate || is_writing || waited.is_zero() {
             return;
         }
@@ -106,7 +106,7 @@ impl Group {
 
     /// Looks at a request for a pre-vote. Returns whether the library gets it.
     pub(super) fn admit_pre_vote(&mut self, request: &Message, now: Now) -> bool {
-        let (raft, election) = (&self.node.raft, self.timers.election);
+        let (raft, election) = (&self.node.raft, self.election);
         if request.term <= raft.term {
             return true;
         }

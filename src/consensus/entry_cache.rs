@@ -285,23 +285,34 @@ impl EntryCache {
     }
 
     pub(super) fn check_invariants(&self) {
-        assert_eq!(
-            (self.starts.len(), self.sums.len()),
-            (self.entries.len(), self.entries.len())
-        );
-        let (mut before, mut bytes) = (self.base, 0);
-        for (entry, start) in self.entries.iter().zip(&self.starts) {
+        let Self {
+            hard,
+            base,
+            entries,
+            bytes: own_bytes,
+            starts,
+            sums,
+            // These have no rule here.
+            suspicion: _,
+            members: _,
+            digest: _,
+            term_starts: _,
+            behind: _,
+        } = self;
+        assert_eq!((starts.len(), sums.len()), (entries.len(), entries.len()));
+        let (mut before, mut bytes) = (*base, 0);
+        for (entry, start) in entries.iter().zip(starts) {
             assert_eq!(entry.index, before.0 + 1, "entries leave no gap");
             assert!(entry.term >= before.1, "terms do not fall");
-            assert_eq!(start.wrapping_sub(self.starts[0]), bytes);
+            assert_eq!(start.wrapping_sub(starts[0]), bytes);
             (before, bytes) = (
                 (entry.index, entry.term),
                 bytes + ENTRY_BYTES + entry.data.len(),
             );
         }
-        assert_eq!(self.bytes, bytes);
+        assert_eq!(*own_bytes, bytes);
         assert!(
-            (self.base.0..=before.0).contains(&self.hard.commit),
+            (base.0..=before.0).contains(&hard.commit),
             "only committed entries are dropped"
         );
     }

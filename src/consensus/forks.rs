@@ -35,9 +35,43 @@ use raft::eraftpb::{Entry, Message};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
+/// Whether a member may go on under its id, and which leaders it does not follow.
+#[derive(Debug, Default)]
+pub(super) struct Integrity {
+    /// It has lost entries that it had acknowledged, or has got some that make no sense.
+    is_broken: bool,
+    /// It has committed entries that its leader does not have.
+    has_forked: bool,
+    rejected: Vec<Rejected>,
+}
+
+impl Integrity {
+    #[inline]
+    pub(super) fn is_broken(&self) -> bool {
+        self.is_broken || self.has_forked
+    }
+
+    pub(super) fn has_forked(&self) -> bool {
+        self.has_forked
+    }
+
+    pub(super) fn set_broken(&mut self) {
+        self.is_broken = true;
+    }
+
+    pub(super) fn set_forked(&mut self) {
+        self.has_forked = true;
+    }
+
+    /// Whether the leader of this term has another history.
+    pub(super) fn rejects_leader_of(&self, term: u64) -> bool {
+        self.rejected.iter().any(|it| it.leader.1 == term)
+    }
+}
+
 /// A leader with another history, and its term.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rejected {
+struct Rejected {
     leader: (u64, u64),
     since: Now,
 }
@@ -76,6 +110,7 @@ impl Group {
     /// Whether a frame comes from the other side of a fork. It must be dropped then.
     pub(super) fn is_across_fork(&mut self, frame: &Frame, now: Now) -> bool {
         let rejected = self
+            .integrity
             .rejected
             .iter()
             .find(|it| it.leader.0 == frame.from)
@@ -97,7 +132,7 @@ impl Group {
             return true;
         }
         if self.has_more_than_survivor(message) {
-            self.set_forked();
+            self.integrity.set_forked();
             return true;
         }
         match (message.msg_type, rejected) {
@@ -107,18 +142,13 @@ impl Group {
                     && message.index == 1
                     && now.since(it.since) >= GIVE_UP_AFTER
                 {
-                    self.set_forked();
+                    self.integrity.set_forked();
                 }
             }
             _ if self.shows_fork(message) => self.reject((message.from, message.term), now),
             _ => return false,
         }
         true
-    }
-
-    /// Whether the leader of its term has another history.
-    pub(super) fn rejects_leader(&self) -> bool {
-        self.rejected.iter().any(|it| it.leader.1 == self.term())
     }
 
     /// Whether the present term has had another leader. Only a new term tells the two apart.
@@ -137,9 +167,12 @@ impl Group {
     /// The leader with this id and term has another history.
     pub(super) fn reject(&mut self, leader: (u64, u64), now: Now) {
         let members = self.members().clone();
-        self.rejected
+        self.integrity
+            .rejected
             .retain(|it| it.leader.0 != leader.0 && members.get(it.leader.0).is_some());
-        self.rejected.push(Rejected { leader, since: now });
+        self.integrity
+            .rejected
+            .push(Rejected { leader, since: now });
         self.debug_log
             .add(leader.0, "rejects a leader with another history".to_owned());
         self.node

@@ -5,6 +5,8 @@
 //! |---|---|
 //! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
 //! | `raft_node` | one member of a group: frames in and out, proposals, writes |
+//! | `pending_writes` | the frames that wait for the Raft log |
+//! | `contacts` | the members that have sent frames, or ask to join |
 //! | `timers` | when a member ticks, campaigns and quiesces |
 //! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
 //! | `stall_detection` | whether a leader's entries still move on narrow links |
@@ -35,6 +37,7 @@
 #![forbid(unsafe_code)]
 
 mod commit_notice;
+mod contacts;
 mod debug_log;
 mod election_priority;
 mod entry_cache;
@@ -47,6 +50,7 @@ mod members;
 mod membership_change;
 mod memory_budget;
 mod peers;
+mod pending_writes;
 mod proposal_parts;
 mod raft_log;
 mod raft_node;

@@ -46,7 +46,7 @@ impl Group {
             return MembershipChange::UnderWay;
         }
         let is_whole = self.members().0.len() == wanted.len() && self.has_voters_on(wanted);
-        if is_whole && self.joining.is_empty() {
+        if is_whole && self.contacts.joining().is_empty() {
             return MembershipChange::Done;
         }
         if let Some(members) = self.next_members(wanted, known_peers, now) {
@@ -139,10 +139,10 @@ impl Group {
             member.id != own && (!member.is_voter || is_safe)
         };
         let me = self.me;
-        self.joining.retain(|(peer, id)| {
+        self.contacts.retain_joining(|(peer, id)| {
             *peer != me && wanted.contains(peer) && members.get(*id).is_none()
         });
-        if let Some((peer, id)) = self.joining.first().copied() {
+        if let Some((peer, id)) = self.contacts.joining().first().copied() {
             // A server has one replica, so its earlier member is gone for good.
             if let Some(old) = members.0.iter().find(|it| it.peer == peer && may_go(it)) {
                 return Some(without(old.id));

@@ -419,6 +419,7 @@ impl Group {
         };
         let lacked = (self.share.awaited_after).map_or(0, |it| cache.bytes_after(it) as u64);
         let awaited = lacked.saturating_sub(needed);
+        let is_quiescent = self.is_quiescent();
         let share = &mut self.share;
         share.has_fault = has_fault;
         share.set(Use::Shared, shared + beside.open);
@@ -426,7 +427,7 @@ impl Group {
         share.set(Use::Kept, all - needed - awaited);
         share.set(Use::Awaited, awaited);
         share.set(Use::Snapshots, beside.sent);
-        if self.timers.is_quiescent {
+        if is_quiescent {
             share.settle();
         }
         if self.share.has_refused && self.takes_entries(QUIET_BYTES + 1) {

@@ -383,12 +383,29 @@ impl RaftLog {
     }
 
     pub(super) fn check_invariants(&self, cache: &EntryCache) {
-        assert!(self.durable.max(self.written) <= self.given);
+        let Self {
+            given,
+            durable,
+            written,
+            base,
+            erased_at,
+            is_deleted,
+            // These have no rule here.
+            stream: _,
+            shard: _,
+            receipt: _,
+            unwritten: _,
+            head: _,
+            has_new_base: _,
+            has_new_erasure: _,
+            has_fault: _,
+        } = self;
+        assert!(durable.max(written) <= given);
         assert!(
-            self.is_deleted || cache.base.0 <= self.base.0,
+            *is_deleted || cache.base.0 <= base.0,
             "memory has all that the WAL may need"
         );
-        assert!(self.erased_at <= self.base.0);
+        assert!(*erased_at <= base.0);
     }
 }
 

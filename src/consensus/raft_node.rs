@@ -7,19 +7,23 @@
 //! to it. Only a leader sends entries while it writes them.
 
 use super::commit_notice::CommitNotice;
+use super::contacts::Contacts;
 use super::debug_log::DebugLog;
+use super::election_priority::Election;
 use super::entry_cache::{EntryCache, PART, members_in};
-use super::forks::Rejected;
+use super::forks::Integrity;
 use super::memory_budget::BudgetShare;
+use super::pending_writes::{PendingWrite, PendingWrites};
 use super::proposal_parts::entries_of;
 use super::read_index::Rounds;
 use super::suspects::Ballot;
+use super::suspects::Recovery;
+use super::timeouts::Patience;
 use super::timers::Timers;
 use super::written_index::WrittenIndex;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
-use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,30 +48,23 @@ pub struct Group {
     members: Members,
     /// `None` for a stream in memory.
     pub raft_log: Option<RaftLog>,
-    pub(super) unwritten: VecDeque<Unwritten>,
+    pub(super) writes: PendingWrites,
     pub(super) written: WrittenIndex,
     pub(super) ballot: Ballot,
-    /// A suspect member is whole when it has flushed this entry. 0 while that is not known.
-    pub(super) whole_at: u64,
-    /// The servers of those that have sent frames, and when the last one came.
-    pub(super) heard: Vec<(u64, Peer, Now)>,
+    pub(super) recovery: Recovery,
+    pub(super) contacts: Contacts,
     /// The members of the snapshot that the library has just got.
     restored: Members,
-    /// The write of that snapshot. The library takes nothing as applied before it is durable.
-    restoring: Option<u64>,
+
     /// The last read that was asked for, and the last one that a majority has confirmed.
     reads: (u64, u64),
     /// `None` until a member has asked for a read index.
     pub(super) rounds: Option<Box<Rounds>>,
-    /// Members that ask to join, for the leader.
-    pub(super) joining: Vec<(Peer, u64)>,
     pub(super) timers: Timers,
+    pub(super) election: Election,
+    pub(super) patience: Patience,
     pub(super) share: BudgetShare,
-    /// It has lost entries that it had acknowledged, or has got some that make no sense.
-    is_broken: bool,
-    /// It is broken because it has committed entries that its leader does not have.
-    has_forked: bool,
-    pub(super) rejected: Vec<Rejected>,
+    pub(super) integrity: Integrity,
     /// The highest commit index that a leader has named since the start.
     leaders_commit: Option<u64>,
     /// It asks to join in place of a member whose files are still here.
@@ -78,17 +75,6 @@ pub struct Group {
     pub outbox: Vec<(Peer, Frame)>,
     pub(super) commit_notice: CommitNotice,
     pub(super) debug_log: Arc<DebugLog>,
-}
-
-/// Messages that wait for the Raft log.
-pub(super) struct Unwritten {
-    pub(super) number: u64,
-    /// The update of the Raft log that they wait for.
-    pub(super) position: u64,
-    /// The index and the term of the last entry then.
-    pub(super) last: (u64, u64),
-    since: Now,
-    pub(super) messages: Vec<Message>,
 }
 
 /// What follows an index in the committed entries.
@@ -113,8 +99,7 @@ pub struct Progress {
 const PART_BYTES: usize = EntryParts::PART_BYTES;
 /// Frames with entries that a member has not acknowledged.
 pub(super) const IN_FLIGHT_MAX: usize = 32;
-/// Senders that are remembered beside the members.
-const STRANGERS_MAX: usize = 8;
+
 pub(super) const ELECTION_TICKS: usize = 15;
 
 impl Group {
@@ -162,21 +147,20 @@ impl Group {
             node,
             members,
             raft_log,
-            unwritten: VecDeque::new(),
+            writes: PendingWrites::default(),
             written: WrittenIndex::default(),
             ballot: Ballot::default(),
-            whole_at: 0,
-            heard: Vec::new(),
+            recovery: Recovery::default(),
+            contacts: Contacts::default(),
             restored: Members::default(),
-            restoring: None,
+
             reads: (0, 0),
             rounds: None,
-            joining: Vec::new(),
+            election: Election::default(),
+            patience: Patience::default(),
             timers: Timers::new(seed),
             share: BudgetShare::default(),
-            is_broken: false,
-            has_forked: false,
-            rejected: Vec::new(),
+            integrity: Integrity::default(),
             leaders_commit: None,
             has_earlier_files: false,
             handover_term: 0,
@@ -267,7 +251,10 @@ impl Group {
 
     /// Whether a new member on this server asks to join.
     pub fn is_joining(&self, peer: Peer) -> bool {
-        self.joining.iter().any(|(other, _)| *other == peer)
+        self.contacts
+            .joining()
+            .iter()
+            .any(|(other, _)| *other == peer)
     }
 
     pub fn confirmed_read(&self) -> u64 {
@@ -280,11 +267,11 @@ impl Group {
 
     /// Whether it must not go on under its id.
     pub fn is_broken(&self) -> bool {
-        self.is_broken
+        self.integrity.is_broken()
     }
 
     pub fn set_broken(&mut self) {
-        self.is_broken = true;
+        self.integrity.set_broken();
     }
 
     /// As [`Saved::reach`].
@@ -299,26 +286,22 @@ impl Group {
 
     /// Whether its log may be the only one with some acknowledged changes.
     pub fn has_forked(&self) -> bool {
-        self.has_forked
-    }
-
-    pub(super) fn set_forked(&mut self) {
-        (self.is_broken, self.has_forked) = (true, true);
+        self.integrity.has_forked()
     }
 
     pub fn progress(&self, id: u64, now: Now) -> Progress {
         let own = self.node.raft.prs().get(id).filter(|_| self.is_leader());
-        let heard = self.heard.iter().find(|(member, ..)| *member == id);
+
         Progress {
             matched: own.map_or(0, |own| own.matched),
             is_replicating: own.is_some_and(|own| own.state == ProgressState::Replicate),
-            silence: heard.map(|(.., at)| now.since(*at)),
+            silence: self.contacts.silence_of(id, now),
         }
     }
 
     /// Since when a write of the Raft log is not done.
     pub fn unwritten_since(&self) -> Option<Now> {
-        self.unwritten.front().map(|oldest| oldest.since)
+        self.writes.oldest_since()
     }
 
     /// The members that need a snapshot, as far as that is news.
@@ -327,9 +310,8 @@ impl Group {
     }
 
     pub(super) fn peer_of(&self, id: u64) -> Option<Peer> {
-        let heard = || self.heard.iter().find(|(member, ..)| *member == id);
         let member = self.members.get(id).map(|member| member.peer);
-        member.or_else(|| heard().map(|(_, peer, _)| *peer))
+        member.or_else(|| self.contacts.server_of(id))
     }
 
     /// Sends a frame to a member.
@@ -362,7 +344,7 @@ impl Group {
             self.add_suspicion(&mut message);
             message.reject |= message.msg_type == MessageType::MsgAppend && self.wants_written();
             let to = message.to;
-            match self.timers.is_quiescent && message.msg_type == MessageType::MsgHeartbeat {
+            match self.is_quiescent() && message.msg_type == MessageType::MsgHeartbeat {
                 true => self.send(to, Body::Quiesce(message)),
                 false => self.send(to, Body::Raft(message)),
             }
@@ -377,12 +359,13 @@ impl Group {
         let is_meant = frame.group == own.group && (frame.to == own.member || is_for_any);
         if !is_meant
             || frame.from == own.member
-            || self.is_broken
+            || self.is_broken()
             || self.is_across_fork(&frame, now)
         {
             return None;
         }
-        self.note_heard(frame.from, frame.peer, now);
+        self.contacts
+            .note_frame(frame.from, frame.peer, &self.members, now);
         match frame.body {
             Body::Raft(message) => {
                 if message.msg_type != MessageType::MsgHeartbeatResponse {
@@ -397,6 +380,9 @@ impl Group {
             }
             Body::Join { is_empty } => {
                 self.ballot.note_join(frame.peer, frame.from, is_empty);
+                if is_empty {
+                    self.contacts.note_empty(frame.from);
+                }
                 self.hear_join(frame.peer, frame.from, now);
             }
             Body::Invite if self.leader().is_none() => self.ask_to_join(frame.peer),
@@ -414,18 +400,6 @@ impl Group {
         self.send_to(server, 0, Body::Join { is_empty });
     }
 
-    fn note_heard(&mut self, id: u64, peer: Peer, now: Now) {
-        if let Some(known) = self.heard.iter_mut().find(|(member, ..)| *member == id) {
-            *known = (id, peer, now);
-            return;
-        }
-        if self.heard.len() >= self.members.0.len() + STRANGERS_MAX {
-            self.heard
-                .retain(|(member, ..)| self.members.get(*member).is_some());
-        }
-        self.heard.push((id, peer, now));
-    }
-
     /// Gives a message to the library, unless that would panic on it.
     fn step(&mut self, mut message: Message, now: Now) {
         self.admit(&mut message);
@@ -434,7 +408,7 @@ impl Group {
         let is_taken = match message.msg_type {
             // A leader names no index beyond what this member has acknowledged.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
-                self.is_broken = true;
+                self.integrity.set_broken();
                 false
             }
             MessageType::MsgAppendResponse => {
@@ -453,7 +427,7 @@ impl Group {
                 self.may_vote_on(&message)
             }
             MessageType::MsgTimeoutNow => {
-                self.members.voters().count() > 1 && self.restoring.is_none()
+                self.members.voters().count() > 1 && !self.writes.has_snapshot()
             }
             _ => true,
         };
@@ -580,16 +554,10 @@ impl Group {
     /// Writes and sends what the library has ready, and lets go what has waited for the disk.
     pub fn advance(&mut self, now: Now) {
         loop {
-            let durable = self.raft_log.as_ref().map(RaftLog::durable);
-            while let Some(oldest) = self.unwritten.front()
-                && durable.is_none_or(|durable| oldest.position <= durable)
-                && let Some(Unwritten {
-                    number, messages, ..
-                }) = self.unwritten.pop_front()
-            {
-                self.send_all(messages);
-                self.node.on_persist_ready(number);
-                if self.restoring.take_if(|own| *own == number).is_some() {
+            while let Some(write) = self.writes.pop_durable(self.raft_log.as_ref()) {
+                self.send_all(write.messages);
+                self.node.on_persist_ready(write.number);
+                if write.has_snapshot {
                     self.node.advance_apply();
                 }
             }
@@ -633,27 +601,22 @@ impl Group {
             self.reads.1 = self.reads.1.max(number);
         }
         self.send_all(ready.take_messages());
-        // What needs no write waits only for those before it.
-        let earlier = self.unwritten.back().map(|last| last.position);
-        let own = self
-            .raft_log
-            .as_ref()
-            .filter(|_| must_sync)
-            .map(RaftLog::end);
-        self.unwritten.push_back(Unwritten {
+        let own_write = self.raft_log.as_ref().filter(|_| must_sync);
+        self.writes.push(PendingWrite {
             number: ready.number(),
-            position: own.or(earlier).unwrap_or_default(),
+            position: own_write.map(RaftLog::end),
+            has_snapshot: is_restored,
             last: self.node.store().last(),
             since: now,
             messages: ready.take_persisted_messages(),
         });
-        let (committed, number) = (ready.take_committed_entries(), ready.number());
+        let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
         for members in committed.iter().filter_map(members_in) {
             let change = self.members.change_to(&members);
             match change.map(|change| self.node.apply_conf_change(&change)) {
                 Some(Ok(_)) => self.members = members,
-                _ => self.is_broken = true,
+                _ => self.integrity.set_broken(),
             }
         }
         // It was elected before it knew of its removal. The library would panic on its writes.
@@ -662,10 +625,7 @@ impl Group {
                 .raft
                 .become_follower(self.term(), raft::INVALID_ID);
         }
-        if is_restored {
-            self.restoring = Some(number);
-        }
-        if self.restoring.is_none() {
+        if !self.writes.has_snapshot() {
             self.node.advance_apply();
         }
     }
@@ -687,7 +647,7 @@ impl Group {
     /// The files of the stream have the entries up to `stored`, the last erasure among them in
     /// `erased_at`. `is_lacked`: a member that is up needs some of them.
     pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
-        let (applied, is_quiescent) = (self.node.raft.raft_log.applied, self.timers.is_quiescent);
+        let (applied, is_quiescent) = (self.node.raft.raft_log.applied, self.is_quiescent());
         let (cache, done) = (self.node.mut_store(), stored.min(applied));
         if let Some(log) = &mut self.raft_log {
             log.release(self.identity, cache, done, erased_at);
@@ -712,29 +672,63 @@ impl Group {
             raft.raft_log.unstable.entries.shrink_to_fit();
             raft.read_only.read_index_queue.shrink_to_fit();
             raft.read_only.pending_read_index.shrink_to_fit();
-            self.unwritten.shrink_to_fit();
+            self.writes.shrink();
         }
     }
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        let (cache, log) = (self.node.store(), &self.node.raft.raft_log);
+        let Group {
+            identity,
+            node,
+            members,
+            raft_log,
+            writes,
+            contacts,
+            reads,
+            rounds,
+            ballot,
+            outbox,
+            // Any value of these is safe: they only decide when the member tries something.
+            timers: _,
+            election: _,
+            patience: _,
+            commit_notice: _,
+            handover_term: _,
+            share: _,
+            // These repeat what others have said, which may be out of date.
+            written: _,
+            recovery: _,
+            restored: _,
+            leaders_commit: _,
+            integrity: _,
+            // Settings.
+            me: _,
+            has_earlier_files: _,
+            debug_log: _,
+        } = self;
+        let cache = node.store();
+        let log = &node.raft.raft_log;
         cache.check_invariants();
         assert!(log.applied <= log.committed && log.committed <= log.last_index());
-        assert!(!self.is_leader() || self.is_voter(), "a leader is a voter");
         assert!(
-            self.unwritten
-                .iter()
-                .is_sorted_by_key(|it| (it.number, it.position))
+            !self.is_leader() || members.is_voter(identity.member),
+            "a leader is a voter"
         );
-        if let Some(raft_log) = &self.raft_log {
-            raft_log.check_invariants(cache);
-            let awaited = self.unwritten.back().map_or(0, |last| last.position);
-            assert!(
-                awaited <= raft_log.end(),
-                "frames wait only for a write that will come"
-            );
-        }
+        raft_log.iter().for_each(|it| it.check_invariants(cache));
+        writes.check_invariants(raft_log.as_ref());
+        contacts.check_invariants();
+        ballot.check_invariants();
+        rounds.iter().for_each(|it| it.check_invariants());
+        assert!(
+            reads.1 <= reads.0,
+            "only a read that was asked for is confirmed"
+        );
+        assert!(
+            outbox
+                .iter()
+                .all(|(_, frame)| frame.from == identity.member)
+        );
     }
 }
 

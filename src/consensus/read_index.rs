@@ -53,6 +53,30 @@ struct ReadIndexRequest {
 /// A question or its answer may be lost. A late answer still counts.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
 
+impl Rounds {
+    pub(super) fn check_invariants(&self) {
+        let Rounds {
+            begun,
+            answered,
+            queued,
+            // A change of the term makes these void.
+            asked: _,
+            repeat_at: _,
+            confirming: _,
+            read: _,
+            awaited: _,
+        } = self;
+        assert!(answered.round <= *begun);
+        for (place, question) in queued.iter().enumerate() {
+            assert!(
+                queued[..place]
+                    .iter()
+                    .all(|it| it.member != question.member)
+            );
+        }
+    }
+}
+
 impl Group {
     /// Begins a round and returns its number, unless a round is under way or no leader is known.
     /// [`Group::answer_questions`] must follow.
@@ -186,7 +210,7 @@ impl Group {
 
     fn rounds(&mut self) -> &mut Rounds {
         self.rounds.get_or_insert_with(|| {
-            let round = self.timers.rng.next_u64() >> 2;
+            let round = self.timers.random() >> 2;
             Box::new(Rounds {
                 begun: round,
                 answered: ReadIndex { round, index: 0 },

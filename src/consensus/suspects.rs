@@ -23,7 +23,7 @@
 //! an entry of that term without it, so the news outlives this leader.
 
 use super::entry_cache::LAST_PART;
-use super::{Group, Member, Peer, majority};
+use super::{Group, Member, Members, Peer, majority};
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::Message;
@@ -52,6 +52,13 @@ pub(super) struct Ballot {
     since: Option<Now>,
     /// The servers that ask to join without any data, each with its new member.
     empty_servers: Vec<(Peer, u64)>,
+}
+
+/// The way of a suspect member back to a full vote.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// It is whole when it has flushed this entry. 0 while that is not known.
+    whole_at: u64,
 }
 
 /// Release 0.5 knows only the value 1, and counts any other vote in full.
@@ -86,9 +93,37 @@ impl Ballot {
         }
     }
 
-    /// Whether a member has asked to join, and has said that it replaces no files.
-    pub(super) fn has_joined_empty(&self, member: u64) -> bool {
-        self.empty_servers.iter().any(|(_, id)| *id == member)
+    /// The voters that may have a log, and have not voted for `candidate`.
+    fn absent_voters<'a>(
+        &'a self,
+        members: &'a Members,
+        candidate: u64,
+    ) -> impl Iterator<Item = Member> {
+        let has_voted = move |id| id == candidate || self.votes.iter().any(|it| it.from == id);
+        members
+            .voters()
+            .filter(move |it| !has_voted(it.id) && !self.is_without_log(*it))
+    }
+
+    /// The suspicions of all that have voted for the candidate, and its `own`.
+    fn suspicions(&self, own: Suspicion) -> impl Iterator<Item = Suspicion> {
+        self.votes.iter().map(suspicion_of).chain([own])
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let Ballot {
+            votes,
+            empty_servers,
+            since: _,
+        } = self;
+        assert!(empty_servers.len() <= EMPTY_SERVERS_MAX);
+        for (place, vote) in votes.iter().enumerate() {
+            let is_other = |it: &Message| it.from != vote.from && it.term == vote.term;
+            assert!(
+                votes[..place].iter().all(is_other),
+                "a voter counts once, in one term"
+            );
+        }
     }
 
     /// Whether a voter has no log anywhere, so that nothing is gained by waiting for it.
@@ -104,7 +139,7 @@ impl Ballot {
 impl Group {
     /// Whether a member may give up files when it accepts a snapshot.
     pub(crate) fn may_replace_files(&self, member: u64) -> bool {
-        !self.members().is_voter(member) && !self.ballot.has_joined_empty(member)
+        !self.members().is_voter(member) && !self.contacts.has_joined_empty(member)
     }
     pub fn suspicion(&self) -> Suspicion {
         self.node.store().suspicion
@@ -141,13 +176,9 @@ impl Group {
 
     /// Whether its election rests on a suspect member. One refusal then ends it.
     pub(super) fn has_suspect_votes(&self) -> bool {
-        self.suspicions().any(|it| it != Suspicion::None)
-    }
-
-    /// The suspicions of all that have voted for this member, and its own.
-    fn suspicions(&self) -> impl Iterator<Item = Suspicion> {
-        let others = self.ballot.votes.iter().map(suspicion_of);
-        others.chain([self.suspicion()])
+        self.ballot
+            .suspicions(self.suspicion())
+            .any(|it| it != Suspicion::None)
     }
 
     /// Takes a vote or a pre-vote for this member, and gives the library those that count.
@@ -168,9 +199,18 @@ impl Group {
             return;
         }
         let is_whole = is_whole
-            || self.absent_voters().next().is_none() && self.has_all_acknowledged(Suspicion::Torn);
+            || self
+                .ballot
+                .absent_voters(self.members(), self.identity().member)
+                .next()
+                .is_none()
+                && self.has_all_acknowledged(Suspicion::Torn);
         // Only what a power cut takes from early logs has a known bound.
-        let cause = match self.suspicions().any(|it| it == Suspicion::Torn) {
+        let cause = match self
+            .ballot
+            .suspicions(self.suspicion())
+            .any(|it| it == Suspicion::Torn)
+        {
             true => LossCause::LostMajority,
             false => LossCause::PowerCut,
         };
@@ -184,7 +224,11 @@ impl Group {
 
     /// Whether each majority has a member that has voted for this one, and has no graver suspicion.
     fn has_all_acknowledged(&self, tolerated: Suspicion) -> bool {
-        let whole = self.suspicions().filter(|it| *it <= tolerated).count();
+        let whole = self
+            .ballot
+            .suspicions(self.suspicion())
+            .filter(|it| *it <= tolerated)
+            .count();
         let voters = self.members().voters().count();
         // A change of the voters may be committed without its knowledge.
         let are_settled = self
@@ -202,15 +246,9 @@ impl Group {
                 .is_none_or(|it| it > SILENCE_MAX);
             waited >= ABSENT_WAIT * if is_silent { 1 } else { 2 }
         };
-        self.absent_voters().all(|it| is_given_up(it.id))
-    }
-
-    /// The voters that may have a log, and have not voted for this member.
-    fn absent_voters(&self) -> impl Iterator<Item = Member> {
-        let has_voted =
-            |id| id == self.identity().member || self.ballot.votes.iter().any(|it| it.from == id);
-        let voters = self.members().voters();
-        voters.filter(move |it| !has_voted(it.id) && !self.ballot.is_without_log(*it))
+        self.ballot
+            .absent_voters(self.members(), self.identity().member)
+            .all(|it| is_given_up(it.id))
     }
 
     /// Whether a leader has gone on after a loss, from a shorter log than this member's. Raft would
@@ -256,13 +294,13 @@ impl Group {
     #[cold]
     pub(super) fn catch_up_as_suspect(&mut self, now: Now) {
         self.wake(now);
-        if self.whole_at == 0 {
-            self.whole_at = self.read_index().index;
+        if self.recovery.whole_at == 0 {
+            self.recovery.whole_at = self.read_index().index;
         }
         let log = &self.node.raft.raft_log;
-        if self.whole_at == 0 {
+        if self.recovery.whole_at == 0 {
             self.ask_for_read_index(now);
-        } else if log.committed.min(log.persisted) >= self.whole_at {
+        } else if log.committed.min(log.persisted) >= self.recovery.whole_at {
             let cache = self.node.mut_store();
             cache.suspicion = Suspicion::None;
             if let Some(log) = &mut self.raft_log {

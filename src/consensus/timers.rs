@@ -14,8 +14,6 @@
 //!
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
 
-use super::election_priority::Election;
-use super::timeouts::{DiskLag, WaitTime};
 use super::{Group, Peer, Peers};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -23,19 +21,15 @@ use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Timers {
-    pub(super) rng: Rng,
-    pub(super) is_quiescent: bool,
+    rng: Rng,
+    is_quiescent: bool,
     woken_at: Now,
     tick_at: Now,
     /// Ticks of a leader since something has happened.
     quiet_ticks: u32,
     /// While it knows no leader: its next attempt, and how many it has made.
     attempt: Option<(Now, u32)>,
-    pub(super) ever_had_leader: bool,
-    /// A follower waits for its leader, and a leader for a majority.
-    pub(super) waited: WaitTime,
-    pub(super) disk_lag: DiskLag,
-    pub(super) election: Election,
+    ever_had_leader: bool,
     /// The last term in which it has stood back for another member, or 0.
     stood_back_in: u64,
 }
@@ -60,11 +54,13 @@ impl Timers {
             quiet_ticks: 0,
             attempt: None,
             ever_had_leader: false,
-            waited: WaitTime::default(),
-            disk_lag: DiskLag::default(),
-            election: Election::default(),
+
             stood_back_in: 0,
         }
+    }
+
+    pub(super) fn random(&mut self) -> u64 {
+        self.rng.next_u64()
     }
 
     pub(super) fn put_off_campaign(&mut self, now: Now) {
@@ -149,10 +145,8 @@ impl Group {
         if self.members().get(id).is_some() {
             self.node.ping();
         } else {
-            self.joining.retain(|(other, _)| *other != peer);
-            if self.joining.len() < self.members().0.len() + 64 {
-                self.joining.push((peer, id));
-            }
+            let members = self.members().clone();
+            self.contacts.add_joining(peer, id, &members);
         }
     }
 
@@ -177,7 +171,7 @@ impl Group {
         }
         if self.leader().is_none() {
             self.wake(now);
-            self.timers.waited = WaitTime::default();
+            self.patience.forget_silence();
             return self.seek_leader(known_peers, others, is_fit, now);
         }
         (self.timers.attempt, self.timers.ever_had_leader) = (None, true);
@@ -190,7 +184,7 @@ impl Group {
         }
         self.timers.tick_at = now.after(TICK);
         if !self.is_leader() {
-            self.timers.disk_lag = DiskLag::default();
+            self.patience.forget_disk_lag();
             if self.tick_follower(known_peers, now) {
                 self.forget_leader(self.node.raft.leader_id, "it has been silent for too long");
                 self.seek_leader(known_peers, others, is_fit, now);
@@ -205,7 +199,7 @@ impl Group {
     }
 
     fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
-        self.timers.disk_lag = DiskLag::default();
+        self.patience.forget_disk_lag();
         let awaits_election = self.review_election(known_peers);
         let own = self.place_of(self.identity().member);
         let up = self
@@ -224,7 +218,7 @@ impl Group {
             return;
         }
         // A leader that it rejects must not quiesce, or the member would not learn that it goes on.
-        let wait = attempt_wait(if self.rejects_leader() {
+        let wait = attempt_wait(if self.integrity.rejects_leader_of(self.term()) {
             count.min(2)
         } else {
             count

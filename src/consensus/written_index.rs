@@ -11,7 +11,6 @@
 
 use super::raft_node::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};
-use raft::eraftpb::MessageType;
 use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
@@ -22,8 +21,7 @@ pub(super) struct WrittenIndex {
     asked_up_to: u64,
     /// For each member, the term and the index of its last report.
     reports: Vec<(u64, (u64, u64))>,
-    /// The last `Ready` of the library that this member has reported.
-    reported: u64,
+
     /// The index and the term of the last entry whose flush it has hurried.
     hurried: (u64, u64),
 }
@@ -88,21 +86,12 @@ impl Group {
     #[inline]
     pub(super) fn report_written(&mut self) {
         let written = self.raft_log.as_ref().map_or(0, RaftLog::written);
-        let end = self.unwritten.partition_point(|it| it.position <= written);
-        let new = self.unwritten.range(..end).rev();
-        let new = new.take_while(|it| it.number > self.written.reported);
-        let Some(newest) = new.clone().next() else {
+        let Some(entries) = self.writes.take_written(written) else {
             return;
         };
-        // A report says what the library's response will say after the flush.
-        let mut responses = new.flat_map(|it| it.messages.iter().rev());
-        let response =
-            responses.find(|it| it.msg_type == MessageType::MsgAppendResponse && !it.reject);
-        let report = response.map(|it| (it.to, it.term, it.index));
-        let (number, (index, term)) = (newest.number, newest.last);
-        self.written.reported = number;
+        let (index, term) = entries.last;
         self.take_report(self.identity().member, term, index);
-        if let Some((leader, term, index)) = report {
+        if let Some((leader, term, index)) = entries.response {
             self.send(leader, Body::Written { term, index });
         }
     }

@@ -248,8 +248,19 @@ impl Channel {
 
     /// Panics if its queues contradict themselves. Tests call it after each step.
     pub fn check_invariants(&self) {
-        self.entries.check_invariants();
-        self.snapshots.check_invariants();
+        let Self {
+            entries,
+            snapshots,
+            // These have no rule here.
+            reader: _,
+            pacing: _,
+            overtaken: _,
+            received: _,
+            reported: _,
+            trickle_at: _,
+        } = self;
+        entries.check_invariants();
+        snapshots.check_invariants();
     }
 }
 

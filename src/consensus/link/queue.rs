@@ -132,19 +132,27 @@ impl Queue {
     }
 
     pub(super) fn check_invariants(&self) {
-        let cut = self.cut.iter().map(|cut| &cut.to);
-        let turns: Vec<&Address> = self.small.iter().chain(&self.large).chain(cut).collect();
-        for to in self.lines.keys() {
+        let Self {
+            lines,
+            small,
+            large,
+            cut: own_cut,
+            bytes,
+            // These have no rule here.
+            number: _,
+            credit: _,
+            bytes_max: _,
+        } = self;
+        let cut = own_cut.iter().map(|cut| &cut.to);
+        let turns: Vec<&Address> = small.iter().chain(large).chain(cut).collect();
+        for to in lines.keys() {
             assert_eq!(
                 turns.iter().filter(|it| **it == to).count(),
                 1,
                 "a stream with frames has one turn"
             );
         }
-        assert_eq!(
-            self.bytes,
-            self.lines.values().flatten().map(weight).sum::<usize>()
-        );
+        assert_eq!(*bytes, lines.values().flatten().map(weight).sum::<usize>());
     }
 }
 

@@ -109,7 +109,7 @@ impl Replica {
             (SnapshotStep::Offer { term, .. }, _) if term < self.group.term() => {}
             (SnapshotStep::Offer { gaps, .. }, None) => return Some(gaps),
             (SnapshotStep::Offer { gaps, .. }, Some(log)) if self.may_fill_gap(&gaps, log) => {
-                self.group.set_forked();
+                self.group.integrity.set_forked();
             }
             (SnapshotStep::Offer { term, .. }, Some(log)) => {
                 self.accept_snapshot((from, term), number, log, now)
@@ -373,16 +373,27 @@ impl Replica {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        self.group.check_invariants();
-        for (place, one) in self.senders.iter().enumerate() {
+        let Self {
+            group,
+            applying,
+            senders,
+            // These have no rule here.
+            receiver: _,
+            close_at: _,
+            stalled_since: _,
+            slowest: _,
+            rng: _,
+        } = self;
+        group.check_invariants();
+        for (place, one) in senders.iter().enumerate() {
             assert!(
-                self.senders[..place].iter().all(|it| it.to != one.to),
+                senders[..place].iter().all(|it| it.to != one.to),
                 "a member gets one copy at a time"
             );
         }
-        if let Some((applied, _)) = &self.applying {
+        if let Some((applied, _)) = applying {
             assert!(
-                applied.index <= self.group.last().0,
+                applied.index <= group.last().0,
                 "the group has the entry that is applied"
             );
         }

@@ -14,6 +14,24 @@ use super::{Group, Member, Peers, majority};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
+/// How much of its patience a member has used up.
+#[derive(Debug, Default)]
+pub(super) struct Patience {
+    /// A follower waits for its leader, and a leader for a majority.
+    waited: WaitTime,
+    disk_lag: DiskLag,
+}
+
+impl Patience {
+    pub(super) fn forget_silence(&mut self) {
+        self.waited = WaitTime::default();
+    }
+
+    pub(super) fn forget_disk_lag(&mut self) {
+        self.disk_lag = DiskLag::default();
+    }
+}
+
 /// The time that a member has waited in vain.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WaitTime {
@@ -22,7 +40,7 @@ pub(super) struct WaitTime {
 
 /// How far a leader's disk is behind that of another voter.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DiskLag {
+struct DiskLag {
     /// The other voter has written the entries up to here.
     index: u64,
     /// The time for which the leader has not written them.
@@ -52,19 +70,19 @@ impl Group {
         // The library sets this to 0 with each frame of the leader. While it is low, the member
         // votes for no other one.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
-            self.timers.waited = WaitTime::default();
+            self.patience.waited = WaitTime::default();
         }
         let Some(leader) = self.leader() else {
             return true;
         };
-        let before = self.timers.waited.millis / ASK_EVERY_MILLIS;
+        let before = self.patience.waited.millis / ASK_EVERY_MILLIS;
         let is_late = known_peers.is_late(leader, now);
-        self.timers.waited.add(TICK, is_late);
+        self.patience.waited.add(TICK, is_late);
         // The leader may quiesce, while something has woken only this member.
-        if self.timers.waited.millis / ASK_EVERY_MILLIS > before {
+        if self.patience.waited.millis / ASK_EVERY_MILLIS > before {
             self.ask_to_join(leader);
         }
-        self.timers.waited.is_over(known_peers)
+        self.patience.waited.is_over(known_peers)
     }
 
     /// One tick of a leader. At each [`ELECTION_TICKS`], the library lets it step down unless a
@@ -103,7 +121,7 @@ impl Group {
             voter.id == raft.id || raft.prs().get(voter.id).is_some_and(|it| it.recent_active)
         };
         if self.is_majority(has_answered) {
-            self.timers.waited = WaitTime::default();
+            self.patience.waited = WaitTime::default();
             return false;
         }
         let is_held_up = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
@@ -112,9 +130,9 @@ impl Group {
         // Heartbeats cannot pass the bytes that are in flight, and a link may narrow under those.
         let is_slow = self.is_majority(|voter| has_answered(voter) || is_held_up(voter.peer))
             || self.has_moved_since(began_at, known_peers, now);
-        self.timers.waited.add(period, is_slow);
+        self.patience.waited.add(period, is_slow);
         self.is_majority(|voter| known_peers.is_up(voter.peer))
-            && !self.timers.waited.is_over(known_peers)
+            && !self.patience.waited.is_over(known_peers)
     }
 
     pub(super) fn is_majority(&self, counts: impl Fn(&Member) -> bool) -> bool {
@@ -123,10 +141,10 @@ impl Group {
     }
 
     fn track_disk_lag(&mut self, known_peers: &Peers, now: Now) {
-        if self.node.raft.raft_log.persisted < self.timers.disk_lag.index {
-            return self.timers.disk_lag.behind.add(TICK, false);
+        if self.node.raft.raft_log.persisted < self.patience.disk_lag.index {
+            return self.patience.disk_lag.behind.add(TICK, false);
         }
-        self.timers.disk_lag = DiskLag {
+        self.patience.disk_lag = DiskLag {
             index: self.written_elsewhere(known_peers, now),
             behind: WaitTime::default(),
         };
@@ -147,7 +165,7 @@ impl Group {
     /// [`Group::successor`] then finds such a voter.
     #[inline]
     pub fn has_slower_disk(&self, known_peers: &Peers, now: Now) -> bool {
-        let DiskLag { index, behind } = self.timers.disk_lag;
+        let DiskLag { index, behind } = self.patience.disk_lag;
         self.node.raft.raft_log.persisted < index
             && self.is_leader()
             && behind.is_over(known_peers)
