@@ -68,6 +68,16 @@ jobs:
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/platforms ${{ matrix.checks }}
 
 # The README names the oldest Rust that builds the broker.
+  code-size:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - name: The machine code of each crate, beside the last release
+        run: scripts/code-size
+
   oldest-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
