@@ -90,6 +90,11 @@ fn imports_have_one_style() {
 }
 
 #[test]
+fn invariants_name_each_field() {
+    hold(rust_faults(style::unnamed_fields));
+}
+
+#[test]
 fn nothing_unfinished_is_left() {
     let mut faults = rust_faults(unfinished_code);
     faults.extend(rust_faults(|source| {

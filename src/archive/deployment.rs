@@ -10,6 +10,7 @@ use crate::format::names::{self, DISCARDED, KEYS, ManifestName, STREAMS, Segment
 use crate::format::points::Point;
 use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
+use trunkline_base::cold::SortCold;
 
 #[derive(Debug)]
 pub struct Deployment {
@@ -109,7 +110,7 @@ impl Deployment {
         let mut all: Vec<_> = all
             .filter(|it| !self.discarded.contains(&it.writer))
             .collect();
-        all.sort_unstable();
+        all.sort_cold();
         Ok(all)
     }
 
@@ -141,7 +142,7 @@ impl Deployment {
             .iter()
             .filter_map(|it| Some((parse(&it.name)?, it.modified)))
             .collect();
-        all.sort_unstable();
+        all.sort_cold();
         Ok(all)
     }
 

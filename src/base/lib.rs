@@ -6,6 +6,7 @@
 //! | [`subject`] | subjects, patterns, and their transformations |
 //! | [`ids`], [`peer_address`] | identifiers as types, and the origin of a connection |
 //! | [`clock`], [`sequence`] | time as a value, and numbers for events |
+//! | [`cold`] | sorting and collecting that share their machine code |
 //! | [`limits`], [`budget`] | limits that are no options, and a client's share of a turn |
 //! | [`rng`], [`secrets`] | random numbers, and names that clients must not guess |
 //! | [`keyed`], [`fnv`] | hashes with a secret seed, and hashes that all servers share |
@@ -24,6 +25,7 @@ pub mod budget;
 pub mod bytes;
 pub mod clock;
 pub mod codec;
+pub mod cold;
 pub mod encoding;
 pub mod failures;
 pub mod fnv;

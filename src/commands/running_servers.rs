@@ -8,6 +8,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::language::Surroundings;
 use trunkline_configuration::config::{Action, Identity, parse_command_line};
 use trunkline_server::supervisor::config_file::ProcessSurroundings;
@@ -68,7 +69,7 @@ fn servers(is_candidate: impl Fn(i32) -> bool) -> io::Result<Vec<RunningServer>>
                 .and_then(|it| it.parse::<i32>().ok()),
         );
     }
-    pids.sort_unstable();
+    pids.sort_cold();
     Ok(pids
         .into_iter()
         .filter(|pid| is_candidate(*pid))

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::cold::SortCold;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::consumer::Moment;
@@ -80,7 +81,7 @@ impl Clocks {
         let others = self.others.iter().filter(|(peer, _)| counts(**peer));
         let others = others.map(|(_, (reading, clock))| (*clock, reading.is_confirmed));
         let mut all: Vec<_> = others.chain([(self.own, self.is_confirmed)]).collect();
-        all.sort_unstable();
+        all.sort_cold();
         let is_near = |clock: WallClock| clock.distance(self.own) <= TOLERANCE;
         let near = all.iter().filter(|(clock, _)| is_near(*clock)).count();
         // In a tie without evidence, the earlier clock wins, because it expires less.

@@ -691,7 +691,25 @@ impl Coordinator {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        if let Some(own) = &self.membership.replica {
+        let Self {
+            membership,
+            // These have no rule here.
+            context: _,
+            detector: _,
+            clocks: _,
+            founding: _,
+            removals: _,
+            hosts: _,
+            assignments: _,
+            moves: _,
+            usage: _,
+            balancer: _,
+            requests: _,
+            forks: _,
+            leader: _,
+            is_stopping: _,
+        } = self;
+        if let Some(own) = &membership.replica {
             own.catalog.log.check_invariants();
             own.replica.check_invariants();
         }

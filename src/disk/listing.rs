@@ -10,6 +10,7 @@ use super::{archive_files, names, server_name};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use trunkline_base::cold::SortCold;
 use trunkline_log::{FileNumber, StreamDirectory};
 use trunkline_os::progress;
 
@@ -145,7 +146,7 @@ pub fn find_files(
         }
         progress::advance();
     }
-    found.files.sort_unstable();
+    found.files.sort_cold();
     for (name, path) in indexes {
         // An index file goes before its segment, unless another program has removed the segment.
         let segment = FileNumber::parse_index(&name);

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use trunkline_base::cold::SortCold;
 
 /// A step is given up when it has failed for so long. An election of nats-server takes up to 10 s.
 const PATIENCE: Duration = Duration::from_secs(45);
@@ -54,7 +55,7 @@ pub(crate) async fn side_by_side<T>(
     let mut results: Vec<_> = (stream::iter(numbered).buffer_unordered(width))
         .collect()
         .await;
-    results.sort_by_key(|(number, _)| *number);
+    results.sort_cold_by_key(|(number, _)| *number);
     results.into_iter().map(|(_, result)| result).collect()
 }
 

@@ -199,7 +199,8 @@ impl Losses {
         while first <= *range.end() {
             let starts = self.gaps().map(|gap| *gap.start());
             let next_listed = starts.filter(|start| *start > first).min();
-            let last = next_listed.map_or(*range.end(), |next| (next - 1).min(*range.end()));
+            let last =
+                next_listed.map_or_else(|| *range.end(), |next| (next - 1).min(*range.end()));
             parts.push(first..=last);
             first = self.first_unlisted(last + 1);
         }

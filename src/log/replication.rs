@@ -304,13 +304,25 @@ impl Replication {
     }
 
     pub(crate) fn check_invariants(&self, next: Sequence) {
+        let Self {
+            applied: own_applied,
+            stored: own_stored,
+            position: own_position,
+            lead: own_lead,
+            // These have no rule here.
+            submitted: _,
+            held: _,
+            scrubbed_at: _,
+            is_amid_entry: _,
+            states: _,
+        } = self;
         let is_behind =
-            |it: &Applied| it.group != self.applied.group || it.index <= self.applied.index;
+            |it: &Applied| it.group != own_applied.group || it.index <= own_applied.index;
         assert!(
-            is_behind(&self.stored),
+            is_behind(own_stored),
             "the files have only entries that the log has had"
         );
-        let Some(lead) = &self.lead else {
+        let Some(lead) = own_lead else {
             return;
         };
         let boundaries = || std::iter::once(&lead.committed).chain(&lead.closed);
@@ -318,7 +330,7 @@ impl Replication {
             boundaries().is_sorted_by_key(|it| it.position),
             "entries are committed in order"
         );
-        assert!(boundaries().all(|it| it.position <= self.position && it.next <= next));
+        assert!(boundaries().all(|it| it.position <= *own_position && it.next <= next));
         assert_eq!(
             lead.closed_bytes,
             lead.closed.iter().map(|it| it.bytes).sum::<usize>()
@@ -330,7 +342,7 @@ impl Replication {
         assert!(lead.undo.iter().is_sorted_by_key(|(position, _)| position));
         let committed = lead.committed.applied;
         assert!(
-            self.stored.group != committed.group || self.stored.index <= committed.index,
+            own_stored.group != committed.group || own_stored.index <= committed.index,
             "the files of a leader have only committed entries"
         );
     }

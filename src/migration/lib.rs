@@ -36,6 +36,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use streaming_server::reader::ChannelReader;
 use streaming_server::store::StreamingStore;
+use trunkline_base::cold::SortCold;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::config::{Options, StoreKeys};
@@ -341,7 +342,9 @@ impl Transfer {
             Store::Streaming(store) => store.list()?,
             Store::Own(store) => store.list()?,
         };
-        entries.sort_by(|one, other| (&one.account, &one.name).cmp(&(&other.account, &other.name)));
+        entries.sort_cold_by(|one, other| {
+            (&one.account, &one.name).cmp(&(&other.account, &other.name))
+        });
         let is_unknown = |name: &&String| !entries.iter().any(|entry| entry.is_named(name));
         if let Some(name) = self.skipped.iter().find(is_unknown) {
             return Err(format!("--skip: the store has no stream {name:?}"));

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_jetstream::host::Purging;
 use trunkline_routing::links::{Family, LinkKind};
@@ -244,7 +245,7 @@ impl MonitorContext {
                 newest.extend(clients.into_iter().map(|(number, id)| (number, id, shard)));
             }
         }
-        newest.sort_unstable_by_key(|(number, ..)| std::cmp::Reverse(*number));
+        newest.sort_cold_by_key(|(number, ..)| std::cmp::Reverse(*number));
         newest.truncate(count);
         for (_, id, shard) in &newest {
             let outcome = self.surveyor.run(*shard, close(*id));

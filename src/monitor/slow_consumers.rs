@@ -3,6 +3,7 @@
 use super::context::MonitorContext;
 use super::reply::Refusal;
 use std::cmp::Reverse;
+use trunkline_base::cold::SortCold;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 
 /// At most `count` slow consumers of all shards, the latest first.
@@ -11,7 +12,7 @@ pub async fn newest_slow_consumers(
     count: usize,
 ) -> Result<Vec<SlowConsumer>, Refusal> {
     let mut all = context.surveyor.scan().await?.slow_consumers().await?;
-    all.sort_by_key(|one| Reverse(one.closed_at));
+    all.sort_cold_by_key(|one| Reverse(one.closed_at));
     all.truncate(count);
     Ok(all)
 }

@@ -161,12 +161,24 @@ impl Core {
     }
 
     pub(crate) fn check_invariants(&self) {
-        self.sessions.check_invariants();
-        self.agents.check_invariants(&self.sessions);
-        self.messages.check_invariants(&self.sessions);
-        assert!(self.partition.state.count <= self.partition.state.target);
-        assert!(self.retained.late.is_none(), "it is set for one request");
-        let has_connections = self.sessions.iter().any(|(_, it)| it.address.is_some());
-        assert!(self.partition.is_serving() || !has_connections);
+        let Self {
+            partition,
+            sessions,
+            agents,
+            messages,
+            retained,
+            // These have no rule here.
+            leases: _,
+            patterns: _,
+            matched_groups: _,
+            output: _,
+        } = self;
+        sessions.check_invariants();
+        agents.check_invariants(sessions);
+        messages.check_invariants(sessions);
+        assert!(partition.state.count <= partition.state.target);
+        assert!(retained.late.is_none(), "it is set for one request");
+        let has_connections = sessions.iter().any(|(_, it)| it.address.is_some());
+        assert!(partition.is_serving() || !has_connections);
     }
 }

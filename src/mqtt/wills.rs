@@ -271,10 +271,15 @@ impl Wills {
     }
 
     pub(crate) fn check_invariants(&self) {
-        assert_eq!(self.settled.tokens.len(), self.settled.order.len());
-        assert!(self.overdraft_bytes <= WILL_OVERDRAFT_BYTES_MAX);
-        for token in self.undecided.by_token.keys() {
-            let has_deadline = self.undecided.deadlines.iter().any(|(_, it)| it == token);
+        let Self {
+            settled,
+            undecided,
+            overdraft_bytes,
+        } = self;
+        assert_eq!(settled.tokens.len(), settled.order.len());
+        assert!(*overdraft_bytes <= WILL_OVERDRAFT_BYTES_MAX);
+        for token in undecided.by_token.keys() {
+            let has_deadline = undecided.deadlines.iter().any(|(_, it)| it == token);
             assert!(has_deadline, "an undecided will is published in the end");
         }
     }

@@ -156,6 +156,27 @@ impl Channels {
     fn place_of(&self, number: u64) -> (String, u64) {
         (self.get(number).name.to_lowercase(), number)
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Channels {
+            all,
+            by_name,
+            by_stream,
+            admitted,
+            // These may name channels that have gone.
+            due: _,
+            lookups: _,
+            is_listed: _,
+            listing: _,
+        } = self;
+        assert!(
+            by_name
+                .iter()
+                .all(|(name, number)| all[number].name == *name)
+        );
+        assert!(by_stream.values().all(|number| all.contains_key(number)));
+        assert!(admitted.iter().all(|(_, number)| all.contains_key(number)));
+    }
 }
 
 impl Adapter {

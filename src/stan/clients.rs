@@ -63,6 +63,21 @@ impl Clients {
             false => self.by_connection.contains_key(connection),
         }
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Clients {
+            all,
+            by_id,
+            by_connection,
+        } = self;
+        assert_eq!(by_id.len(), all.len(), "an id has one client");
+        assert!(by_id.iter().all(|(id, number)| all[number].id == *id));
+        assert!(
+            by_connection
+                .iter()
+                .all(|(id, number)| all[number].connection == *id)
+        );
+    }
 }
 
 impl Adapter {

@@ -210,6 +210,31 @@ impl Groups {
         self.get_mut(number).is_in_doubt = true;
         self.touch(number);
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Groups {
+            all,
+            by_key,
+            by_member,
+            by_inbox,
+            // It may name groups that have gone.
+            due: _,
+            last_inbox: _,
+            unacked: _,
+        } = self;
+        for ((channel, key), number) in by_key {
+            assert_eq!(
+                (all[number].channel, all[number].key.as_ref()),
+                (*channel, Some(key))
+            );
+        }
+        assert!(
+            by_member
+                .values()
+                .chain(by_inbox.values())
+                .all(|it| all.contains_key(it))
+        );
+    }
 }
 
 impl Adapter {

@@ -389,6 +389,41 @@ impl Adapter {
     fn warn(&mut self, what: String) {
         self.effects.push_back(StreamEffect::Warn(what));
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        let Adapter {
+            clients,
+            channels,
+            groups,
+            calls,
+            last_number,
+            // Their entries are found by numbers, and a number that has gone finds nothing.
+            records: _,
+            publishes: _,
+            departures: _,
+            timers: _,
+            // Settings, figures and outputs.
+            options: _,
+            subjects: _,
+            stage: _,
+            random: _,
+            payload_max: _,
+            unacked_bytes_max: _,
+            time: _,
+            counts: _,
+            bytes: _,
+            effects: _,
+            lease: _,
+        } = self;
+        clients.check_invariants();
+        channels.check_invariants();
+        groups.check_invariants();
+        assert!(
+            calls.keys().all(|number| number <= last_number),
+            "no number is used twice"
+        );
+    }
 }
 
 #[cfg(test)]

@@ -75,6 +75,13 @@ impl StanService {
 }
 
 impl Service for StanService {
+    fn check_invariants(&self) {
+        let StanService {
+            adapter,
+            effects: _,
+        } = self;
+        adapter.iter().for_each(|it| it.check_invariants());
+    }
     fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest {
         let server = context.server;
         let options = server.streaming.as_ref();

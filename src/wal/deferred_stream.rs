@@ -574,14 +574,38 @@ impl<O: Copy + Ord> DeferredStream<O> {
     }
 
     pub(crate) fn check_invariants(&self, view: &WalView) {
-        assert!(self.tail.logged <= self.tail.waiting());
+        let Self {
+            tail,
+            settling,
+            settle_at,
+            is_being_removed,
+            // These have no rule here.
+            directory: _,
+            floor: _,
+            next_floor: _,
+            open: _,
+            held_write: _,
+            first_early_only: _,
+            flushed_by: _,
+            error: _,
+            recorded: _,
+            has_void_records: _,
+            forget: _,
+            clean_after: _,
+            copy: _,
+            held: _,
+            leaving: _,
+            is_removed: _,
+            is_queued: _,
+        } = self;
+        assert!(tail.logged <= tail.waiting());
         assert!(
             !self.needs_before(view.oldest),
             "no acknowledged byte is only in a retired batch"
         );
-        let has_late_write = self.settling.is_some() || self.settle_at != Now::NEVER;
+        let has_late_write = settling.is_some() || *settle_at != Now::NEVER;
         assert!(
-            self.is_settled() || has_late_write || self.is_being_removed,
+            self.is_settled() || has_late_write || *is_being_removed,
             "waiting bytes reach their segment"
         );
     }

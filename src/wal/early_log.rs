@@ -339,14 +339,33 @@ impl EarlyLog {
     }
 
     pub(crate) fn check_invariants(&self) {
-        assert!(self.written <= self.last());
-        assert!(!self.has_unflushed() || self.files == Files::LogAndMarks);
-        for mark in self
-            .marks
-            .values()
-            .filter(|it| it.last_batch > self.flushed)
-        {
-            assert!(mark.version <= self.durable_version, "the mark comes first");
+        let Self {
+            marks,
+            durable_version,
+            files,
+            written,
+            flushed,
+            // These have no rule here.
+            file: _,
+            page_cache: _,
+            version: _,
+            has_chore_out: _,
+            retry_at: _,
+            sweep_at: _,
+            is_closing: _,
+            paused_until: _,
+            open: _,
+            in_flight: _,
+            buffer: _,
+            offset: _,
+            half_end: _,
+            other_half_last: _,
+            unflushed: _,
+        } = self;
+        assert!(*written <= self.last());
+        assert!(!self.has_unflushed() || *files == Files::LogAndMarks);
+        for mark in marks.values().filter(|it| it.last_batch > *flushed) {
+            assert!(mark.version <= *durable_version, "the mark comes first");
         }
     }
 }

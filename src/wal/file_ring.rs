@@ -564,25 +564,50 @@ impl FileRing {
 
     /// `oldest` is the first batch that a replay needs, and `next` the one that is filled next.
     pub(crate) fn check_invariants(&self, oldest: u64, next: u64) {
+        let Self {
+            used: own_used,
+            leaving: own_leaving,
+            making: own_making,
+            announced: own_announced,
+            // These have no rule here.
+            name: _,
+            bytes_max: _,
+            file_bytes_min: _,
+            pace: _,
+            batch_bytes: _,
+            spares: _,
+            was_needed: _,
+            unmade: _,
+            announcing: _,
+            head_since: _,
+            shrink_at: _,
+            retry_at: _,
+            unfit: _,
+            hurried: _,
+            own_rotations: _,
+            erasures_begun: _,
+            erasures_done: _,
+            erasure_pause_end: _,
+        } = self;
         let slots = self.all().fold(0_u64, |mask, file| mask | file.bit());
         assert_eq!(
             slots.count_ones() as usize,
             self.all().count(),
             "each file has a slot of its own"
         );
-        assert!(self.making.is_none_or(|name| slots & 1 << name.slot == 0));
-        assert!(self.used.iter().is_sorted_by_key(|file| file.first));
+        assert!(own_making.is_none_or(|name| slots & 1 << name.slot == 0));
+        assert!(own_used.iter().is_sorted_by_key(|file| file.first));
         assert!(
             oldest == 0 || self.first() <= oldest || self.first() + 1 >= next,
             "the needed batches are in files"
         );
-        for file in &self.used {
+        for file in own_used {
             assert!(file.first <= next && file.end <= file.written.min(file.name.bytes()));
             assert!(!file.is_busy, "a file in use is neither zeroed nor removed");
         }
-        for file in self.leaving.iter().filter(|file| file.is_busy) {
+        for file in own_leaving.iter().filter(|file| file.is_busy) {
             assert_eq!(
-                self.announced & file.bit(),
+                *own_announced & file.bit(),
                 0,
                 "the newest batch names no file that is removed"
             );

@@ -201,9 +201,20 @@ impl MemberLog {
     }
 
     pub(crate) fn check_invariants(&self, oldest: u64) {
-        let sizes = self.entries.iter().map(|held| held.entry.data.len() as u64);
-        assert_eq!(self.bytes, sizes.sum::<u64>());
-        assert!(!self.is_ended || self.entries.is_empty());
+        let Self {
+            entries,
+            bytes,
+            is_ended,
+            // These have no rule here.
+            state: _,
+            written: _,
+            stamp: _,
+            floor: _,
+            again_before: _,
+        } = self;
+        let sizes = entries.iter().map(|held| held.entry.data.len() as u64);
+        assert_eq!(*bytes, sizes.sum::<u64>());
+        assert!(!*is_ended || entries.is_empty());
         assert!(
             !self.has_entries_before(oldest),
             "no entry is only in a retired batch"

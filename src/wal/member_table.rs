@@ -445,17 +445,31 @@ impl<O: Copy> MemberTable<O> {
     }
 
     pub(crate) fn check_invariants(&self, oldest: u64, is_writing: bool) {
-        assert!(is_writing || self.sent.is_empty());
-        for (stream, slot) in &self.all {
+        let Self {
+            all,
+            urgent: own_urgent,
+            queue: own_queue,
+            sent,
+            clock,
+            live_bytes,
+            // These have no rule here.
+            shard: _,
+            keeps_ends: _,
+            erase_at: _,
+            erase_deleted_at: _,
+            rewritten_bytes: _,
+        } = self;
+        assert!(is_writing || sent.is_empty());
+        for (stream, slot) in all {
             slot.log.check_invariants(oldest);
-            assert!(slot.log.stamp <= self.clock);
+            assert!(slot.log.stamp <= *clock);
             assert!(
                 slot.is_queued || slot.number.is_none() && slot.notes.is_empty(),
                 "an update waits for a batch"
             );
-            assert!(!slot.is_queued || self.queue.contains(stream) || self.urgent.contains(stream));
+            assert!(!slot.is_queued || own_queue.contains(stream) || own_urgent.contains(stream));
         }
-        let live = self.all.values().map(|slot| slot.log.live_bytes());
-        assert_eq!(self.live_bytes, live.sum::<u64>());
+        let live = all.values().map(|slot| slot.log.live_bytes());
+        assert_eq!(*live_bytes, live.sum::<u64>());
     }
 }

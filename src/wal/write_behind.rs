@@ -344,19 +344,35 @@ impl<O: Copy + Ord> WriteBehind<O> {
     }
 
     pub(crate) fn check_invariants(&self, view: &WalView) {
-        for (stream, own) in &self.streams {
+        let Self {
+            streams,
+            queue,
+            waiting: own_waiting,
+            timers: own_timers,
+            bytes,
+            // These have no rule here.
+            chain: _,
+            watched: _,
+            busy_count: _,
+            small_batches: _,
+            busy_until: _,
+            erase_at: _,
+            erase_deleted_at: _,
+            commit_batches: _,
+        } = self;
+        for (stream, own) in streams {
             own.check_invariants(view);
             assert!(
-                !own.has_records() || own.is_queued && self.queue.contains(stream),
+                !own.has_records() || own.is_queued && queue.contains(stream),
                 "records wait for a batch"
             );
-            assert_eq!(own.is_waiting(), self.waiting.contains(stream));
+            assert_eq!(own.is_waiting(), own_waiting.contains(stream));
             assert!(
-                own.settle_at == Now::NEVER || self.timers.contains(&(own.settle_at, *stream)),
+                own.settle_at == Now::NEVER || own_timers.contains(&(own.settle_at, *stream)),
                 "a late write has its timer"
             );
         }
-        let waiting = self.streams.values().map(|own| own.tail.waiting() as u64);
-        assert_eq!(self.bytes, waiting.sum::<u64>());
+        let waiting = streams.values().map(|own| own.tail.waiting() as u64);
+        assert_eq!(*bytes, waiting.sum::<u64>());
     }
 }

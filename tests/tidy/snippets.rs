@@ -253,3 +253,14 @@ fn a_room_that_is_gone_is_found() {
     faults.retain(|fault| fault.contains("`shards`"));
     assert_found(&faults, &["`grants`", "`account_loader`", "`shard`"]);
 }
+
+#[test]
+fn invariants_that_may_forget_a_field_are_found() {
+    let faults = |body: &str| {
+        let text = format!("fn check_invariants(&self) {{ {body} }}");
+        style::unnamed_fields(&source("src/log/a.rs", &text))
+    };
+    assert_found(&faults("let Self { a, b: _ } = self;"), &[]);
+    assert_found(&faults("let Self { a, .. } = self;"), &["without `..`"]);
+    assert_found(&faults("assert!(self.a);"), &["must begin"]);
+}

@@ -169,3 +169,25 @@ pub(crate) fn decisions_are_listed(readme: &str, pages: &[&str]) -> Faults {
         .map(fault)
         .collect()
 }
+
+/// Each `check_invariants` in `src` begins by destructuring `self` without `..`, so that a new
+/// field does not compile until it has its rule.
+pub(crate) fn unnamed_fields(source: &Source) -> Faults {
+    let functions = source.code.split("fn check_invariants").skip(1);
+    let bodies = functions
+        .filter_map(|rest| rest.split_once('{'))
+        .map(|(_, body)| body.trim_start());
+    let names_all = |body: &str| {
+        let pattern = body
+            .strip_prefix("let ")
+            .and_then(|it| it.split_once("} = self;"));
+        pattern.is_some_and(|(fields, _)| !fields.contains("..") && !fields.contains(';'))
+    };
+    let faulty = bodies.filter(|body| !body.starts_with('}') && !names_all(body));
+    let text = "`check_invariants` must begin with `let Self { … } = self;`, without `..`";
+    let is_product = source.path.starts_with("src/") && !source.module().contains(&"tests");
+    faulty
+        .filter(|_| is_product)
+        .map(|_| format!("{}: {text}", source.path))
+        .collect()
+}

@@ -29,6 +29,46 @@ pub(super) const WARNING_KEY: &str = "_nats.trunkline.warning";
 /// The metadata key with which a stream's info shows the durability in force.
 pub const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
 
+/// The settings of a stream. Code that must consider each of them matches on this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamSetting {
+    Archive,
+    ConsistentReads,
+    Durability,
+    KeepLast,
+    RenewTtl,
+}
+
+impl StreamSetting {
+    pub const ALL: [StreamSetting; 5] = [
+        StreamSetting::Archive,
+        StreamSetting::ConsistentReads,
+        StreamSetting::Durability,
+        StreamSetting::KeepLast,
+        StreamSetting::RenewTtl,
+    ];
+
+    const KEYS: [&str; StreamSetting::ALL.len()] = {
+        let mut keys = [""; StreamSetting::ALL.len()];
+        let mut place = 0;
+        while place < keys.len() {
+            keys[place] = StreamSetting::ALL[place].key();
+            place += 1;
+        }
+        keys
+    };
+
+    pub const fn key(self) -> &'static str {
+        match self {
+            StreamSetting::Archive => ARCHIVE_KEY,
+            StreamSetting::ConsistentReads => CONSISTENT_READS_KEY,
+            StreamSetting::Durability => DURABILITY_KEY,
+            StreamSetting::KeepLast => KEEP_LAST_KEY,
+            StreamSetting::RenewTtl => RENEW_TTL_KEY,
+        }
+    }
+}
+
 /// The settings of one kind of asset.
 #[derive(Clone, Copy, Debug)]
 pub struct Extensions {
@@ -38,13 +78,7 @@ pub struct Extensions {
 
 pub const OF_STREAMS: Extensions = Extensions {
     kind: "stream",
-    keys: &[
-        ARCHIVE_KEY,
-        CONSISTENT_READS_KEY,
-        DURABILITY_KEY,
-        KEEP_LAST_KEY,
-        RENEW_TTL_KEY,
-    ],
+    keys: &StreamSetting::KEYS,
 };
 pub const OF_CONSUMERS: Extensions = Extensions {
     kind: "consumer",

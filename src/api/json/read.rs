@@ -29,6 +29,7 @@ pub enum UnknownFields {
 ///
 /// # Errors
 /// Go's text for the first mistake.
+#[inline(never)]
 pub fn read<T: DeserializeOwned>(body: &[u8], unknown: UnknownFields) -> Result<T, String> {
     let value = json_errors::decode(body)?;
     let reader = Reader {
@@ -250,6 +251,9 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         visitor.visit_map(Fields::of(self, fields))
     }
 
+    // A crate uses the instances of the crates below it, unless they may be inlined. So the reader
+    // of a configuration is compiled once, for `config_readers`, also where it is a field.
+    #[inline(never)]
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,

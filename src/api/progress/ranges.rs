@@ -15,6 +15,10 @@ impl SequenceSet {
         self.len
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// About the memory that it takes. The nodes of a tree may be half empty.
     pub fn bytes(&self) -> usize {
         self.ranges.len() * 2 * size_of::<(Sequence, Sequence)>()

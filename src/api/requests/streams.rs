@@ -6,6 +6,7 @@ use crate::json::Nanos;
 use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 use trunkline_log::{LogState, Loss, Losses, Report};
 
 /// The body of `STREAM.INFO`.
@@ -304,13 +305,13 @@ impl Lost {
             return None;
         }
         // The short ones leave their share to the long ones.
-        shown.sort_by_key(|loss| loss.count());
+        shown.sort_cold_by_key(|loss| loss.count());
         let mut msgs = Vec::new();
         for (place, loss) in shown.iter().enumerate() {
             let share = (LOST_SHOWN - msgs.len()) / (shown.len() - place);
             msgs.extend(loss.sequences.clone().take(share));
         }
-        msgs.sort_unstable();
+        msgs.sort_cold();
         msgs.dedup();
         let damaged = damage.into_iter().flat_map(|report| &report.damaged);
         Some(Lost {

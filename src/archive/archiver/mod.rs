@@ -373,4 +373,38 @@ impl Archiver {
             now,
         }
     }
+
+    /// Panics if its parts contradict each other. The simulators call it after each step.
+    pub fn check_invariants(&self) {
+        let Archiver {
+            streams,
+            opened,
+            unsent,
+            jobs_out,
+            manifests_out,
+            has_bundle_out,
+            // These only say when something is tried.
+            check_at: _,
+            collect_at: _,
+            claim_at: _,
+            retry_at: _,
+            retry_millis: _,
+            rng: _,
+            // Settings, numbers and outputs.
+            setup: _,
+            next_bundle: _,
+            troubles: _,
+            records: _,
+        } = self;
+        streams.check_invariants();
+        assert!(manifests_out + usize::from(*has_bundle_out) <= *jobs_out);
+        assert!(
+            unsent.is_none() || opened.is_some(),
+            "a bundle belongs to a deployment"
+        );
+        assert!(
+            unsent.is_none() || !has_bundle_out,
+            "one bundle is made at a time"
+        );
+    }
 }

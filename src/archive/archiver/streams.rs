@@ -179,4 +179,27 @@ impl Streams {
         entry.is_queued = true;
         entry.behind_since.get_or_insert(terms.now);
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Streams {
+            all,
+            for_delta,
+            for_manifest,
+        } = self;
+        for (number, entry) in all {
+            let places = for_delta
+                .iter()
+                .chain(for_manifest)
+                .filter(|it| *it == number)
+                .count();
+            assert!(
+                !entry.is_queued || places > 0,
+                "a stream that is due is in a queue"
+            );
+            assert!(
+                !entry.is_queued || entry.uploader.is_some(),
+                "no job has a stream that waits"
+            );
+        }
+    }
 }

@@ -92,7 +92,9 @@ impl Server {
                 .jobs
                 .swap_remove(rng.below(64) as usize % self.jobs.len());
             job.run(&self.store);
+            self.archiver.check_invariants();
             self.archiver.finish(job, self.store.now());
+            self.archiver.check_invariants();
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use trunkline_archive::claims::Claim;
 use trunkline_archive::deployment::Deployment;
 use trunkline_archive::format::names::ManifestKind;
+use trunkline_base::cold::SortCold;
 
 pub(super) fn show(deployment: &Deployment) -> Result<bool, String> {
     let (mut reader, numbers, mut rows) =
@@ -40,7 +41,7 @@ pub(super) fn show(deployment: &Deployment) -> Result<bool, String> {
             ]);
         }
     }
-    rows.sort();
+    rows.sort_cold();
     rows.insert(
         0,
         [
@@ -79,7 +80,7 @@ pub(super) fn show_fork<'a>(claims: impl Iterator<Item = &'a Claim>) {
             .1 = claim.time;
     }
     let mut periods: Vec<_> = periods.into_values().collect();
-    periods.sort_unstable();
+    periods.sort_cold();
     show_line(
         "FORK: two copies of one store have written here. Each server names its writer in its log.",
     );

@@ -11,6 +11,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use trunkline_base::cold::SortCold;
 use trunkline_disk::figures::FLUSH_STALL;
 use trunkline_disk::wal::WalFile;
 use trunkline_runtime::probe::{Diagnosis, Finding};
@@ -45,7 +46,7 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     findings.extend([place, mount.promise(&path)]);
     match Scratch::new(directory).and_then(|scratch| Ok((scratch.flush()?, scratch.write()?))) {
         Ok((mut flushes, bandwidth)) => {
-            flushes.sort_unstable();
+            flushes.sort_cold();
             let millis = |part: usize| {
                 let index = (flushes.len() * part / 100).min(flushes.len() - 1);
                 flushes[index].as_secs_f64() * 1000.0
@@ -102,7 +103,7 @@ fn examine_wal(directory: &Path) -> io::Result<Finding> {
             break;
         }
     }
-    writes.sort_unstable();
+    writes.sort_cold();
     let median = writes[writes.len() / 2].as_secs_f64() * 1000.0;
     let how = file
         .direct()

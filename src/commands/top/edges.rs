@@ -8,6 +8,7 @@ use super::table::{Column, address, number, text};
 use serde::Deserialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 
 /// From `/leafz`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -102,7 +103,7 @@ impl Edges {
             rows.extend(all.into_iter().map(row));
         }
         let (leafs, gateways) = (leafz.leafs.len(), rows.len() - down);
-        leafz.leafs.sort_by_key(|leaf| {
+        leafz.leafs.sort_cold_by_key(|leaf| {
             let traffic = leaf.connection.traffic;
             (
                 Reverse(traffic.in_msgs.saturating_add(traffic.out_msgs)),

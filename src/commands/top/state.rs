@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 
 /// Which connections are shown, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -254,7 +255,7 @@ impl State {
         if self.options.sort == SortKey::Rate {
             let rate = |row: &Row| row.rates.map_or(-1.0, Rates::msgs);
             self.rows
-                .sort_by(|left, right| rate(right).total_cmp(&rate(left)));
+                .sort_cold_by(|left, right| rate(right).total_cmp(&rate(left)));
         }
         if self.options.is_reversed {
             self.rows.reverse();

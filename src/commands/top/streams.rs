@@ -8,6 +8,7 @@ use super::table::{Column, number, text};
 use super::troubles::{Disk, Trouble};
 use serde::Deserialize;
 use std::collections::HashMap;
+use trunkline_base::cold::SortCold;
 
 /// From `/jsz`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -143,7 +144,7 @@ impl Streams {
             }
         }
         // nats-server lists streams in random order.
-        rows.sort_by(|left, right| left.key.cmp(&right.key));
+        rows.sort_cold_by(|left, right| left.key.cmp(&right.key));
         // The worst trouble of a row comes last, and stays.
         self.troubles.reverse();
         self.troubles.retain(|trouble| {
@@ -157,13 +158,13 @@ impl Streams {
         let mut streams: Vec<&[StreamRow]> = rows
             .chunk_by(|left, right| left.key[..2] == right.key[..2])
             .collect();
-        streams.sort_by_key(|rows| rows.iter().map(StreamRow::rank).min());
+        streams.sort_cold_by_key(|rows| rows.iter().map(StreamRow::rank).min());
         let mut sorted = Vec::with_capacity(rows.len());
         for rows in streams {
             let first = sorted.len();
             sorted.extend_from_slice(rows);
             // Consumers stay below their stream.
-            sorted[first + 1..].sort_by_key(StreamRow::rank);
+            sorted[first + 1..].sort_cold_by_key(StreamRow::rank);
         }
         sorted
     }

@@ -6,6 +6,7 @@ use super::figure;
 use super::sample::{list, text};
 use serde::Deserialize;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 
 /// A list of the console.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -85,7 +86,7 @@ pub(super) fn flush_times(disks: &[Disk]) -> String {
         .iter()
         .filter_map(|it| Some((&it.name, it.flushes?)))
         .collect();
-    all.sort_by(|(_, one), (_, other)| other.longest_seconds.total_cmp(&one.longest_seconds));
+    all.sort_cold_by(|(_, one), (_, other)| other.longest_seconds.total_cmp(&one.longest_seconds));
     let millis = |seconds: f64| match Duration::try_from_secs_f64(seconds) {
         Ok(span) if span.as_secs() > 9 => figure::span(span),
         _ => format!("{:.1}ms", seconds * 1000.0),

@@ -30,6 +30,7 @@ use super::table::{
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
 use std::fmt;
+use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::go_quote;
 
 /// What the program should do.
@@ -348,7 +349,7 @@ fn flags(words: Vec<String>) -> Result<(Vec<Flag>, Vec<String>), String> {
             }
         }
     }
-    flags.sort_by_key(|(index, _)| *index);
+    flags.sort_cold_by_key(|(index, _)| *index);
     let words = matches.get_many::<String>(WORDS).into_iter().flatten();
     Ok((
         flags.into_iter().map(|(_, flag)| flag).collect(),

@@ -5,11 +5,10 @@
 //! which other values the reader takes in that place.
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_base::json_errors;
-use trunkline_jetstream::json::{self, UnknownFields};
+use trunkline_jetstream::json::{ReadConfig, UnknownFields};
 
 /// Users do not read more about one definition.
 const SENTENCES_MAX: usize = 5;
@@ -25,13 +24,13 @@ enum Step<'a> {
 ///
 /// # Errors
 /// Sentences about the keys that are refused.
-pub(super) fn read<T: DeserializeOwned + Serialize>(
+pub(super) fn read<T: ReadConfig + Serialize>(
     text: &str,
     unknown: UnknownFields,
 ) -> Result<(T, Vec<String>), String> {
     let given = json_errors::decode(text.as_bytes())?;
     let mut sentences = Vec::new();
-    let config = json::read::<T>(text.as_bytes(), unknown).map_err(|in_gos_words| {
+    let config = T::read(text.as_bytes(), unknown).map_err(|in_gos_words| {
         find_refused::<T>(&given, &[], unknown, &mut sentences);
         match sentences.is_empty() {
             true => in_gos_words,
@@ -48,7 +47,7 @@ pub(super) fn read<T: DeserializeOwned + Serialize>(
 }
 
 /// Adds a sentence for each of the smallest parts of `value` that the reader refuses.
-fn find_refused<T: DeserializeOwned>(
+fn find_refused<T: ReadConfig>(
     value: &Value,
     path: &[Step<'_>],
     unknown: UnknownFields,
@@ -81,7 +80,7 @@ fn find_refused<T: DeserializeOwned>(
 }
 
 /// Describes the values that the reader takes at `path`.
-fn wanted_at<T: DeserializeOwned>(path: &[Step<'_>]) -> String {
+fn wanted_at<T: ReadConfig>(path: &[Step<'_>]) -> String {
     let refusal = |sample: Value| refusal::<T>(&sample, path, UnknownFields::Ignore);
     if refusal(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {
         return "a whole number of nanoseconds, such as 30000000000 for 30 s".to_owned();
@@ -108,7 +107,7 @@ fn wanted_at<T: DeserializeOwned>(path: &[Step<'_>]) -> String {
 
 /// The values of an enum. serde's own reader lists them in its error, as in
 /// ``unknown variant `?`, expected `old` or `new` ``.
-fn choices_at<T: DeserializeOwned>(path: &[Step<'_>]) -> Option<String> {
+fn choices_at<T: ReadConfig>(path: &[Step<'_>]) -> Option<String> {
     // That reader knows the keys only in lower case.
     let text = alone(&json!("?"), path).to_lowercase();
     let error = serde_json::from_str::<T>(&text).err()?.to_string();
@@ -151,12 +150,12 @@ fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mu
 }
 
 /// Why the reader refuses a configuration that has nothing but this value.
-fn refusal<T: DeserializeOwned>(
+fn refusal<T: ReadConfig>(
     value: &Value,
     path: &[Step<'_>],
     unknown: UnknownFields,
 ) -> Option<String> {
-    json::read::<T>(alone(value, path).as_bytes(), unknown).err()
+    T::read(alone(value, path).as_bytes(), unknown).err()
 }
 
 /// The JSON of a configuration that has nothing but this value.

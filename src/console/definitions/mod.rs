@@ -122,7 +122,7 @@ fn unpack(packed: &str) -> Result<Vec<Question>, String> {
 fn read<T: Definition>(question: &Question, unknown: UnknownFields) -> Result<Reading, String> {
     let (given, mut hints) = mistakes::read::<T>(&question.config, unknown)?;
     let existing = (question.existing.as_ref())
-        .map(|text| json::read::<T>(text.as_bytes(), UnknownFields::Ignore))
+        .map(|text| T::read(text.as_bytes(), UnknownFields::Ignore))
         .transpose()?;
     hints.extend(given.warning());
     let (config, error) = match given.stored(existing.as_ref(), question.consumer_limits) {

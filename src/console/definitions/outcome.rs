@@ -5,7 +5,6 @@
 //! consumer leaves it open. The page saves the result, so the server stores what the preview shows.
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use trunkline_jetstream::config::extensions::{Metadata, OF_CONSUMERS, OF_STREAMS};
 use trunkline_jetstream::config::{
@@ -13,10 +12,10 @@ use trunkline_jetstream::config::{
 };
 use trunkline_jetstream::consumer::config::{self as consumers, ConsumerConfig, Surroundings};
 use trunkline_jetstream::errors::ApiError;
-use trunkline_jetstream::json::Nanos;
+use trunkline_jetstream::json::{Nanos, ReadConfig};
 
 /// The configuration of a stream or of a consumer.
-pub(super) trait Definition: DeserializeOwned + Serialize {
+pub(super) trait Definition: ReadConfig + Serialize {
     /// The configuration that the server would store in place of `existing`. `limits` are those of
     /// a consumer's stream.
     fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError>;

@@ -5,6 +5,7 @@ use super::parts::by_trouble;
 use serde_json::json;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::troubles::census::{Census, Consumer};
 
@@ -23,11 +24,11 @@ pub(super) fn part(census: &Census, wanted: &Wanted, query: &Query) -> Part {
         let mut all: Vec<&Consumer> = all
             .filter(|one| (&*one.account, &*one.stream) == names)
             .collect();
-        all.sort_by_key(|one| Reverse(by_trouble(one.trouble.as_ref(), one.lag())));
+        all.sort_cold_by_key(|one| Reverse(by_trouble(one.trouble.as_ref(), one.lag())));
         let (first, rest) = all.split_at(all.len().min(CONSUMERS_NAMED));
         let (in_all, in_rest) = (letter_subjects(&all), letter_subjects(rest));
         let mut subjects = Vec::from_iter(&in_all);
-        subjects.sort_by_key(|(_, consumers)| Reverse(**consumers));
+        subjects.sort_cold_by_key(|(_, consumers)| Reverse(**consumers));
         let subjects = subjects.into_iter().take(LETTER_SUBJECTS_NAMED);
         let subjects = subjects.map(|(subject, consumers)| {
             json!({"subject": subject, "consumers": consumers, "of_rest": in_rest.contains_key(subject)})

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 use trunkline_base::subject::{Pattern, intersection, matches};
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Refusal;
@@ -228,7 +229,7 @@ impl Wanted {
         if self.list == List::Accounts {
             rows = self.add_up(rows);
         }
-        rows.sort_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
+        rows.sort_cold_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
         // Several servers may tell of one trouble.
         rows.dedup_by(|(key, row), (kept_key, kept)| {
             // A replica knows better than its leader how far it has come.

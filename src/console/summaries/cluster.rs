@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 use std::net::IpAddr;
+use trunkline_base::cold::SortCold;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::{Time, pretty};
 use trunkline_monitor::reply::{JSON, Refusal, Reply};
@@ -10,7 +11,7 @@ use trunkline_shards::session::route::RouteRecord;
 
 pub(crate) async fn cluster(context: &MonitorContext) -> Result<Reply, Refusal> {
     let mut links = context.links().await?;
-    links.sort_by(|one, other| server_of(one).cmp(&server_of(other)));
+    links.sort_cold_by(|one, other| server_of(one).cmp(&server_of(other)));
     let by_server = links.chunk_by(|one, other| server_of(one) == server_of(other));
     let state = &context.server_state;
     let options = state.options.cluster.as_ref();

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::net::IpAddr;
+use trunkline_base::cold::SortCold;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::dials::{self, Dialled};
 use trunkline_monitor::go_json::{Time, pretty};
@@ -16,8 +17,8 @@ const LISTED_MAX: usize = 50;
 
 pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
     let (mut gateways, mut leafs) = (context.gateways().await?, context.leafs().await?);
-    gateways.sort_by(|one, other| cluster_of(one).cmp(cluster_of(other)));
-    leafs.sort_by_cached_key(|link| {
+    gateways.sort_cold_by(|one, other| cluster_of(one).cmp(cluster_of(other)));
+    leafs.sort_cold_by_key(|link| {
         Reverse((link.pending, link.received.messages + link.sent.messages))
     });
     let mut down = dials::gateways(context);

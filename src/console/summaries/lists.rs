@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use std::cmp::Reverse;
+use trunkline_base::cold::SortCold;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::{Time, pretty, text};
 use trunkline_monitor::pages::accounts::{AccountStat, Accstatz};
@@ -58,7 +59,7 @@ pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<
 pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Refusal> {
     let figures = context.surveyor.scan().await?.accounts().await?;
     let mut stats = Accstatz::new(context, &figures, true).account_statz;
-    stats.sort_by_key(|one| Reverse(one.weight()));
+    stats.sort_cold_by_key(|one| Reverse(one.weight()));
     let total = stats.len();
     stats.truncate(ACCOUNTS_MAX);
     let page = Busiest {

@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 use std::cmp::Reverse;
+use trunkline_base::cold::SortCold;
 use trunkline_jetstream::cluster::report::ReplicaReport;
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::pretty;
@@ -20,7 +21,7 @@ pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Refusal>
         .iter()
         .map(|(id, one)| Stream::new(context.account_name(*id), one));
     let mut streams: Vec<Stream<'_>> = streams.collect();
-    streams.sort_by_key(|one| Reverse(one.urgency()));
+    streams.sort_cold_by_key(|one| Reverse(one.urgency()));
     streams.truncate(STREAMS_MAX);
     let offline = catalog.servers.iter().filter(|server| !server.is_up);
     let page = Replicas {

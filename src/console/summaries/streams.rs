@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use std::cmp::Reverse;
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::Jetstream;
 use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_monitor::context::MonitorContext;
@@ -21,7 +22,7 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Refusal> 
     });
     let mut streams: Vec<_> = streams.collect();
     let total = streams.len();
-    streams.sort_by_key(|(_, _, stream)| Reverse(stream.state.bytes));
+    streams.sort_cold_by_key(|(_, _, stream)| Reverse(stream.state.bytes));
     streams.truncate(STREAMS_MAX);
     let mut consumers = Vec::new();
     for (account, shard, stream) in &streams {
@@ -33,7 +34,7 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Refusal> 
         }
     }
     let consumers_total = consumers.len();
-    consumers.sort_by_key(|one| Reverse(one.behind()));
+    consumers.sort_cold_by_key(|one| Reverse(one.behind()));
     consumers.truncate(CONSUMERS_MAX);
     let streams = streams.iter().map(|(account, _, stream)| Stream {
         account: context.account_name(*account),

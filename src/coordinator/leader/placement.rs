@@ -6,6 +6,7 @@ use crate::catalog::Load;
 use std::collections::BTreeSet;
 use trunkline_api::config::{Storage, StreamConfig};
 use trunkline_api::errors::{ApiError, CLUSTER_NO_PEERS};
+use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Peer, Presence, majority};
 use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::storage_index;
@@ -145,7 +146,7 @@ fn choose_among<'a>(
         candidates.iter().partition(|it| kept.contains(&it.peer));
     let tag_of = |it: &&Candidate<'_>| it.unique_tag(prefix?).map(str::to_owned);
     let mut taken: BTreeSet<String> = old.iter().filter_map(tag_of).collect();
-    new.sort_by_key(|it: &&Candidate<'_>| {
+    new.sort_cold_by_key(|it: &&Candidate<'_>| {
         let replicated = if count > 1 { it.load.replicated } else { 0 };
         (
             !it.presence.is_up,
@@ -190,7 +191,7 @@ fn choose_among<'a>(
     if kept.len() + chosen.len() < count {
         return None;
     }
-    chosen.sort_by_key(|it| {
+    chosen.sort_cold_by_key(|it| {
         (
             !it.presence.is_up,
             it.presence.is_leaving,

@@ -11,6 +11,7 @@ use crate::operator_request::MoveRequest;
 use crate::usage::Usage;
 use trunkline_api::config::{Storage, StreamConfig};
 use trunkline_api::errors::{self, ApiError};
+use trunkline_base::cold::SortCold;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::{read, reservation};
 use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
@@ -155,7 +156,7 @@ impl Placer<'_> {
             kept.retain(|peer| !is_moved || suits(peer));
             if kept.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
                 let leader = self.usage.of(old.number).map(|(_, leader)| leader);
-                kept.sort_by_key(|peer| {
+                kept.sort_cold_by_key(|peer| {
                     (
                         !self.context.known_peers.is_up(*peer),
                         Some(*peer) != leader,

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 use trunkline_api::config::Storage;
+use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Members, Peer, majority};
 use trunkline_jetstream::cluster::messages::ReplicaStatus;
 use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
@@ -84,7 +85,7 @@ impl Situation<'_> {
             .voting_replicas()
             .chain(stream.voters.iter().copied())
             .collect();
-        servers.sort_unstable();
+        servers.sort_cold();
         servers.dedup();
         let is_absent = |peer: &&Peer| {
             let is_given_up = stream.is_forced && !stream.wanted.contains(peer);

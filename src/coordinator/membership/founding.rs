@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::codec::Put;
+use trunkline_base::cold::SortCold;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::log::Level;
 use trunkline_base::rng::Rng;
@@ -135,7 +136,7 @@ impl Founding {
         };
         let mut all: Vec<(Peer, u64)> = free().map(|(peer, beat)| (peer, beat.offer.0)).collect();
         all.push((context.known_peers.me, member));
-        all.sort_unstable();
+        all.sort_cold();
         let mut bytes = Vec::new();
         all.iter()
             .for_each(|(peer, id)| bytes.numbers(&[peer.0, *id]));

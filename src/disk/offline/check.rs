@@ -12,6 +12,7 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
@@ -47,7 +48,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     for path in foreign {
         say(&format!("{} is not part of the store", path.display()));
     }
-    streams.sort_by(|one, other| {
+    streams.sort_cold_by(|one, other| {
         let name = |found: &Found| {
             (
                 found.directory.account.clone(),

@@ -19,6 +19,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::Saved;
@@ -66,7 +67,7 @@ fn detach_all(
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
-    streams.sort_by_cached_key(|found| store.of(&found.directory));
+    streams.sort_cold_by_key(|found| store.of(&found.directory));
     let mut is_whole = true;
     for found in streams {
         let (account, stream) = (&found.directory.account, &found.directory.stream);

@@ -18,6 +18,7 @@ use crate::removal::SET_ASIDE;
 use crate::replay::{self, Replay};
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::{Options, StoreKeys};
 use trunkline_jetstream::stream::{RepairedStates, States, has_open_damage};
 use trunkline_log::{
@@ -56,7 +57,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         .retain(|found| !store.is_internal(&found.directory));
     listed
         .streams
-        .sort_by_cached_key(|found| store.of(&found.directory));
+        .sort_cold_by_key(|found| store.of(&found.directory));
     for found in listed.streams {
         let directory = &found.directory;
         let (name, account) = (&directory.stream, &directory.account);
@@ -165,7 +166,7 @@ impl Remains {
         let Checked { opened, faults, .. } = check_log(found, files);
         let opened = opened.ok_or_else(|| faults.join("; "))?;
         names.extend(opened.report.quarantined.iter().map(|file| file.name()));
-        names.sort_unstable();
+        names.sort_cold();
         let mut salvage = Salvage::default();
         for name in names {
             let bytes = files.read(&name, 0, u32::MAX);

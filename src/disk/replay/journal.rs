@@ -8,6 +8,7 @@ use crate::work::{self, identity};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path};
+use trunkline_base::cold::SortCold;
 
 /// The file in the store's directory. No account's directory can have this name.
 pub(crate) const NAME: &str = "%journal";
@@ -57,7 +58,7 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
             None => is_damaged |= half.iter().any(|byte| *byte != 0),
         }
     }
-    halves.sort_by_key(|(head, _)| head.epoch);
+    halves.sort_cold_by_key(|(head, _)| head.epoch);
     let mut all = Extents::default();
     for (head, half) in halves {
         is_damaged |= head.read(half, |entry| {

@@ -11,6 +11,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use trunkline_base::cold::SortCold;
 use trunkline_os::progress;
 use trunkline_wal::{BLOCK, DIRECTORY, FileName};
 
@@ -85,7 +86,7 @@ impl WalDirectory {
                 own.unfinished.push(path);
             }
         }
-        own.files.sort_unstable();
+        own.files.sort_cold();
         Ok(own)
     }
 

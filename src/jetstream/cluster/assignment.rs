@@ -9,6 +9,7 @@ use crate::catalog::Entry;
 use crate::config::{Storage, StreamConfig};
 use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
+use trunkline_base::cold::SortCold;
 use trunkline_consensus::Peer;
 use trunkline_log::LossCause;
 
@@ -107,7 +108,7 @@ impl Assignment {
             .flat_map(|config| &config.subjects)
             .cloned()
             .collect();
-        all.sort_unstable();
+        all.sort_cold();
         all.dedup();
         all
     }
@@ -187,7 +188,7 @@ impl Assignment {
         let spare = self.active.iter().rev();
         let spare = spare.filter(|it| !self.wanted.contains(it));
         let mut all: Vec<Peer> = self.wanted.iter().chain(spare).copied().collect();
-        all[..self.wanted.len()].sort_by_key(|it| !self.voters.contains(it));
+        all[..self.wanted.len()].sort_cold_by_key(|it| !self.voters.contains(it));
         all.truncate(self.replicas());
         if all.len() != self.wanted.len() {
             self.wanted = all;

@@ -182,7 +182,7 @@ impl ReplicaStatus {
     pub fn reach(&self) -> Option<(u64, u64)> {
         // Releases before 0.6 do not tell it.
         let whole_log = self.log.filter(|_| self.is_whole);
-        self.reach.or(whole_log.map(|(_, last)| last))
+        self.reach.or_else(|| whole_log.map(|(_, last)| last))
     }
 
     pub fn is_voter_of(&self, members: &Members) -> bool {

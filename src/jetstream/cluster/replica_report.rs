@@ -4,6 +4,7 @@ use crate::api::{Cluster, PeerInfo};
 use crate::cluster::report::{GroupReport, MemberReport};
 use crate::json::{Nanos, Time};
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Peer, Peers};
 
@@ -43,7 +44,7 @@ impl ReplicaView<'_> {
         let mut replicas: Vec<_> = others
             .map(|peer| self.describe_peer(*peer, leader.is_some(), known_peers, now))
             .collect();
-        replicas.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        replicas.sort_cold_by(|one, other| one.name.cmp(&other.name));
         Cluster {
             name: known_peers.cluster_name.clone(),
             raft_group: name,

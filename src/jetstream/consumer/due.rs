@@ -52,14 +52,9 @@ impl Consumer {
     /// When [`Consumer::renew_wait`] is due for the deliveries that are held now, if they still
     /// are.
     pub fn next_renewal(&self, now: Now) -> Now {
-        let shortest = self
-            .progress
-            .waits()
-            .steps
-            .iter()
-            .min()
-            .unwrap_or(&self.progress.waits().usual);
-        match self.awaits_acks() && !self.progress.waits().usual.is_zero() {
+        let waits = self.progress.waits();
+        let shortest = waits.steps.iter().min().unwrap_or(&waits.usual);
+        match self.awaits_acks() && !waits.usual.is_zero() {
             true => now.after((*shortest / HELD_PART).max(RENEW_EVERY_MIN)),
             false => Now::NEVER,
         }

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 use trunkline_log::{Opened, StreamDirectory};
 
@@ -106,7 +107,7 @@ pub fn spread(
     shards: usize,
     front_of: impl Fn(&str) -> ShardId,
 ) -> Vec<Vec<Inherited>> {
-    found.sort_by_cached_key(|(directory, restored)| {
+    found.sort_cold_by_key(|(directory, restored)| {
         let bytes = match restored {
             Restored::Read(opened) => opened.log.bytes(),
             Restored::Unread(checkpoint, _) => checkpoint.state.bytes,
@@ -201,7 +202,7 @@ pub fn superseded<'a>(
             ranked.push((is_left_out, rank, account, name, number, place));
         }
     }
-    ranked.sort_unstable();
+    ranked.sort_cold();
     let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
     let mut superseded = BTreeSet::new();
     for (_, _, account, name, number, place) in ranked {

@@ -569,7 +569,15 @@ impl JetStreamAccount {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        let host = &self.host;
+        let Self {
+            host: own_host,
+            // These have no rule here.
+            location: _,
+            front: _,
+            founding: _,
+            outbox: _,
+        } = self;
+        let host = own_host;
         for (key, slot) in host.streams.iter() {
             assert_eq!(host.streams.key_of(slot.id), Some(key));
             slot.as_open()

@@ -15,6 +15,7 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
 use crate::json;
+use trunkline_base::cold::SortCold;
 
 impl Stream {
     /// Takes a request. Its answer may need further slices of [`Stream::run`].
@@ -155,7 +156,7 @@ impl Stream {
     ) -> Vec<ConsumerInfo> {
         let (states, parent) = (self.core.log.states(), self.core.parent());
         let mut names: Vec<&str> = self.saved_consumers(after).collect();
-        names.sort_unstable();
+        names.sort_cold();
         let infos = names.into_iter().take(max).filter_map(|name| {
             let own: Created<ConsumerConfig> = read(states.get(&config_of(name)[..])?)?;
             let mut consumer = match states.get(name.as_bytes()) {

@@ -436,9 +436,26 @@ impl Stream {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        self.core.log.check_invariants();
-        self.core.consumers.check_invariants();
-        self.service.iter().for_each(|it| it.check_invariants());
+        let Self {
+            core,
+            admission,
+            sourcing,
+            service,
+            // These have no rule here.
+            ageing: _,
+            jobs: _,
+            activity: _,
+            watch: _,
+            notices: _,
+            backups: _,
+            letter_inbox: _,
+        } = self;
+        core.log.check_invariants();
+        core.consumers.check_invariants();
+        core.timers.check_invariants();
+        admission.check_invariants(&core.config);
+        sourcing.iter().for_each(|it| it.check_invariants());
+        service.iter().for_each(|it| it.check_invariants());
     }
 }
 

@@ -1,13 +1,13 @@
 //! The answers of the JetStream API that a migration reads, from any version of either server.
 
 use data_encoding::BASE64;
-use serde::de::{DeserializeOwned, Error};
+use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use trunkline_api::config::{External, StreamConfig, SubjectTransform};
 use trunkline_api::consumer_config::ConsumerConfig;
-use trunkline_api::json::{self, Time, UnknownFields};
+use trunkline_api::json::{ReadConfig, Time, UnknownFields};
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -103,14 +103,14 @@ pub(crate) struct StoredMessage {
     pub(crate) time: Time,
 }
 
-impl<'de, T: DeserializeOwned + Default> Deserialize<'de> for Config<T> {
+impl<'de, T: ReadConfig + Default> Deserialize<'de> for Config<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Config<T>, D::Error> {
         let raw = Value::deserialize(from)?;
         let text = raw.to_string();
-        let (known, unknown) = match json::read(text.as_bytes(), UnknownFields::Refuse) {
+        let (known, unknown) = match T::read(text.as_bytes(), UnknownFields::Refuse) {
             Ok(known) => (known, None),
             Err(why) => {
-                let known = json::read(text.as_bytes(), UnknownFields::Ignore);
+                let known = T::read(text.as_bytes(), UnknownFields::Ignore);
                 (known.unwrap_or_default(), Some(why))
             }
         };

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 use trunkline_api::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+use trunkline_base::cold::SortCold;
 
 pub(crate) struct Side {
     /// "the old side" or "the new side".
@@ -124,7 +125,7 @@ impl Side {
             let text = format!("the consumer {name:?} does not answer");
             return Err(Failure::passing(text).at(self.name));
         }
-        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all.sort_cold_by(|one, other| one.name.cmp(&other.name));
         all.dedup_by(|one, other| one.name == other.name);
         Ok(all)
     }

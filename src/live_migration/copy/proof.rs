@@ -14,6 +14,7 @@ use std::collections::HashMap;
 use std::hash::BuildHasher;
 use tokio::time::Instant;
 use trunkline_api::requests::FillRecord;
+use trunkline_base::cold::SortCold;
 use trunkline_log::Change;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +43,7 @@ impl StreamCopy {
             let options = json!({ "deleted_details": asks_for_holes });
             let mut original = sides.old.stream_with(self.name(), &options).await?;
             let mut holes = std::mem::take(&mut original.state.deleted);
-            holes.sort_unstable();
+            holes.sort_cold();
             self.observe(original);
             self.compared_at = Instant::now();
             let (state, last) = (self.original.state.clone(), self.state.last_seq);

@@ -20,6 +20,7 @@ use crate::format::record;
 use crate::messages::segment::Copied;
 use crate::messages::segments::Segments;
 use std::ops::{Range, RangeInclusive};
+use trunkline_base::cold::SortCold;
 
 /// What is to be overwritten.
 #[derive(Debug, Default)]
@@ -189,7 +190,7 @@ impl Eraser {
         due.retain(|erasure| {
             file_of(erasure).is_some_and(|file| erasure.range.end <= file.durable)
         });
-        due.sort_by_key(|erasure| erasure.file);
+        due.sort_cold_by_key(|erasure| erasure.file);
         let mut works = Vec::new();
         for of_file in due.chunk_by(|one, next| one.file == next.file) {
             let number = of_file[0].file;

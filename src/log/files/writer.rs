@@ -265,12 +265,28 @@ impl CommitWriter {
     }
 
     pub(crate) fn check_invariants(&self, changes: u64, next: Sequence) {
+        let Self {
+            submitted,
+            durable,
+            durable_next,
+            // These have no rule here.
+            is_flush_wanted: _,
+            is_held_back: _,
+            is_early: _,
+            is_batch_early: _,
+            needs_flush: _,
+            durable_last_time: _,
+            batches: _,
+            failures: _,
+            fault: _,
+            removed: _,
+        } = self;
         assert!(
-            self.durable.max(self.submitted) <= changes,
+            *durable.max(submitted) <= changes,
             "no later change counts as written"
         );
         assert!(
-            self.durable_next <= next,
+            *durable_next <= next,
             "no durable sequence is given out again"
         );
     }

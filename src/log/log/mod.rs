@@ -198,15 +198,24 @@ impl Log {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
-        self.messages.check_invariants();
-        if let Some(files) = &self.files {
-            files.index.check_invariants(&self.messages.segments);
-            files
-                .writer
-                .check_invariants(self.changes, self.messages.next);
+        let Self {
+            messages,
+            changes,
+            files: own_files,
+            replication: own_replication,
+            // These have no rule here.
+            segment_bytes_max: _,
+            segment_bytes_fitting: _,
+            views: _,
+            tap: _,
+        } = self;
+        messages.check_invariants();
+        if let Some(files) = own_files {
+            files.index.check_invariants(&messages.segments);
+            files.writer.check_invariants(*changes, messages.next);
         }
-        if let Some(replication) = &self.replication {
-            replication.check_invariants(self.messages.next);
+        if let Some(replication) = own_replication {
+            replication.check_invariants(messages.next);
         }
     }
 }

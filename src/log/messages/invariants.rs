@@ -8,18 +8,30 @@ const MESSAGES_MAX: u64 = 256;
 
 impl Messages {
     pub(crate) fn check_invariants(&self) {
-        let sum = |of: &dyn Fn(&Segment) -> u64| self.segments.iter().map(of).sum::<u64>();
-        assert_eq!(sum(&|one| one.alive() as u64), self.count);
-        assert_eq!(sum(&|one| one.counted_bytes(self.storage())), self.bytes);
-        let oldest = self.segments.iter().position(|one| one.alive() > 0);
-        assert_eq!(self.segments.oldest(), oldest);
-        for (one, next) in self.segments.iter().zip(self.segments.iter().skip(1)) {
+        let Self {
+            segments,
+            count,
+            bytes,
+            // These have no rule here.
+            subjects: _,
+            next: _,
+            last_time: _,
+            storage: _,
+            wanted: _,
+            meter: _,
+        } = self;
+        let sum = |of: &dyn Fn(&Segment) -> u64| segments.iter().map(of).sum::<u64>();
+        assert_eq!(sum(&|one| one.alive() as u64), *count);
+        assert_eq!(sum(&|one| one.counted_bytes(self.storage())), *bytes);
+        let oldest = segments.iter().position(|one| one.alive() > 0);
+        assert_eq!(segments.oldest(), oldest);
+        for (one, next) in segments.iter().zip(segments.iter().skip(1)) {
             assert!(one.base <= next.base, "segments ascend by sequence");
             assert!(one.file.is_none() || one.number() < next.number());
             assert_eq!(one.first_from(next.base), None, "segments do not overlap");
         }
-        if self.count <= MESSAGES_MAX {
-            self.segments.iter().for_each(Segment::check_invariants);
+        if *count <= MESSAGES_MAX {
+            segments.iter().for_each(Segment::check_invariants);
         }
     }
 }

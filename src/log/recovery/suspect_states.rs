@@ -10,6 +10,7 @@ use crate::format::file_op::FileNumber;
 use crate::format::record::{self, Record, Salt, length};
 use crate::report::{Doubt, FileOffset};
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 
 /// Follows the records of states, and the damage between them.
 #[derive(Debug, Default)]
@@ -114,7 +115,7 @@ impl SuspectStates {
         &mut self,
         states: &BTreeMap<Box<[u8]>, SavedState>,
     ) -> BTreeMap<Box<[u8]>, Doubt> {
-        self.gaps.sort_unstable();
+        self.gaps.sort_cold();
         self.gaps.dedup();
         let mut doubts = BTreeMap::new();
         for name in states.keys() {

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::backup::nats_files::block::{self, Content, Records};
 use trunkline_jetstream::backup::nats_files::index::{Index, IndexedBlock};
@@ -427,7 +428,7 @@ pub(crate) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, Strin
         let name = entry.file_name().to_string_lossy().into_owned();
         names.push((name, entry.path()));
     }
-    names.sort_unstable();
+    names.sort_cold();
     Ok(names)
 }
 

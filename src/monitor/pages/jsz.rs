@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::jetstream::SyncInterval;
@@ -400,7 +401,7 @@ fn selected(
         return Vec::new();
     }
     let mut ids: Vec<AccountId> = accounts.keys().copied().collect();
-    ids.sort_by_key(|id| context.account_name(*id));
+    ids.sort_cold_by_key(|id| context.account_name(*id));
     match wanted.page {
         Some(page) => page.cut(ids),
         None => ids,

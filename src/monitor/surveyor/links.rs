@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ClientNumber;
 use trunkline_routing::links::Link;
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
@@ -132,6 +133,6 @@ fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
 
 /// Sorts records by their numbers. Of a link that has moved, the first record stays.
 fn keep_one_of_each<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
-    all.sort_by_cached_key(|one| record(one).facts.link.number);
+    all.sort_cold_by_key(|one| record(one).facts.link.number);
     all.dedup_by_key(|one| record(one).facts.link.number);
 }

@@ -2,6 +2,7 @@
 
 use super::{Scan, Surveyor};
 use crate::reply::Refusal;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
@@ -32,7 +33,7 @@ impl Scan<'_> {
                 }
             }
         }
-        all.sort_by(|(a, one), (b, other)| (a, &one.stream).cmp(&(b, &other.stream)));
+        all.sort_cold_by(|(a, one), (b, other)| (a, &one.stream).cmp(&(b, &other.stream)));
         Ok(all)
     }
 }

@@ -5,6 +5,7 @@ use crate::reply::Refusal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::SURVEYED_CONSUMERS;
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
@@ -127,7 +128,7 @@ impl Scan<'_> {
             }
         }
         for StreamsOfAccount { streams, .. } in all.values_mut() {
-            streams.sort_by(|one, other| one.config.name.cmp(&other.config.name));
+            streams.sort_cold_by(|one, other| one.config.name.cmp(&other.config.name));
             streams.dedup_by(|one, other| one.config.name == other.config.name);
         }
         Ok(all)

@@ -4,6 +4,7 @@ use super::Scan;
 use crate::reply::Refusal;
 use std::collections::HashMap;
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 use trunkline_base::limits::SURVEYED_SUBSCRIBERS;
 use trunkline_shards::session::record::SubscriptionRecord;
 use trunkline_shards::shard::survey::{Below, Branch, SurveyPage, SurveyQuery};
@@ -38,7 +39,7 @@ impl Level {
     /// The branches in the order of their subscriptions, most first.
     pub fn heaviest_first(&mut self) -> Vec<Branch> {
         let mut branches: Vec<Branch> = self.branches.drain().map(|(_, branch)| branch).collect();
-        branches.sort_unstable_by(|one, other| {
+        branches.sort_cold_by(|one, other| {
             let weight = |branch: &Branch| branch.ending + branch.below;
             let by_weight = weight(other).cmp(&weight(one));
             by_weight.then_with(|| one.token.cmp(&other.token))

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;
@@ -378,7 +379,7 @@ impl Census {
     /// A row without a trouble shows that of its failures. A stream without one shows the worst of
     /// its consumers, or else that of its dead letters.
     fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
-        failures.sort_by_key(|one| Reverse(one.level));
+        failures.sort_cold_by_key(|one| Reverse(one.level));
         let key = |one: &Trouble| row_key(&one.account, &one.stream, &one.consumer);
         let mut failures: HashMap<_, _> =
             failures.into_iter().map(|one| (key(&one), one)).collect();
@@ -394,7 +395,7 @@ impl Census {
             .iter()
             .filter(|one| one.kind == "letters_waiting");
         let mut others: Vec<&Trouble> = of_consumers.chain(of_letters).collect();
-        others.sort_by_key(|one| one.level);
+        others.sort_cold_by_key(|one| one.level);
         // Of equal keys the last one stays.
         let others = others.into_iter().rev();
         let others: HashMap<_, _> = others

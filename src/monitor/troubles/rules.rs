@@ -12,6 +12,7 @@ use crate::go_json::Time;
 use crate::reply::Refusal;
 use crate::slow_consumers::newest_slow_consumers;
 use serde::Serialize;
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 
@@ -172,7 +173,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
             .filter(|one| one.failure.is_empty())
             .cloned(),
     );
-    all.sort_by_cached_key(|one| (one.level, one.key()));
+    all.sort_cold_by_key(|one| (one.level, one.key()));
     all.dedup_by_key(|one| one.key());
     let missing = all.iter().filter(|one| one.kind == "server_missing");
     let missing: Vec<String> = missing.map(|one| one.server.clone()).collect();

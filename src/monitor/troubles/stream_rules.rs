@@ -4,6 +4,7 @@ use super::letters::Letters;
 use super::rules::{Level, NEAR_PERCENT, Trouble, percent, some};
 use crate::go_json::uptime;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_base::subject::intersection;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
@@ -76,7 +77,7 @@ pub(crate) fn of_stream(
         OF_STREAMS.warning(&info.config.metadata).map(of_metadata),
     ];
     let mut found: Vec<Trouble> = found.into_iter().flatten().collect();
-    found.sort_by_key(|trouble| trouble.level);
+    found.sort_cold_by_key(|trouble| trouble.level);
     found
 }
 

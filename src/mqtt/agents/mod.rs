@@ -175,16 +175,22 @@ impl Agents {
     }
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
+        let Self {
+            by_id: own_by_id,
+            with_output,
+            // These have no rule here.
+            review_at: _,
+        } = self;
         let addressed = sessions
             .iter()
             .filter_map(|(key, it)| Some((it.address?.0, key)));
         let listed =
-            (self.by_id.iter()).flat_map(|(id, it)| it.sessions.iter().map(|key| (*id, *key)));
+            (own_by_id.iter()).flat_map(|(id, it)| it.sessions.iter().map(|key| (*id, *key)));
         assert_eq!(BTreeSet::from_iter(listed), BTreeSet::from_iter(addressed));
-        for (id, agent) in &self.by_id {
+        for (id, agent) in own_by_id {
             let has_work = agent.has_input || agent.answer.is_some();
             assert!(
-                !has_work || self.with_output.contains(id),
+                !has_work || with_output.contains(id),
                 "an agent with work gets its turn"
             );
         }

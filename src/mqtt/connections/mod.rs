@@ -229,10 +229,18 @@ impl Connections {
     }
 
     pub(crate) fn check_invariants(&self, core: &Core) {
-        self.takeovers.check_invariants(&core.agents);
-        self.wills.check_invariants();
-        self.subscriptions.check_invariants(&core.sessions);
-        for key in &self.lag.keys {
+        let Self {
+            takeovers,
+            lag,
+            wills,
+            subscriptions,
+            // These have no rule here.
+            stamps: _,
+        } = self;
+        takeovers.check_invariants(&core.agents);
+        wills.check_invariants();
+        subscriptions.check_invariants(&core.sessions);
+        for key in &lag.keys {
             assert!(
                 core.sessions[*key].address.is_some(),
                 "only a connection lags"

@@ -97,9 +97,10 @@ impl Takeovers {
     }
 
     pub(super) fn check_invariants(&self, agents: &Agents) {
-        assert_eq!(self.deadlines.len(), self.by_id.len());
-        for (deadline, id) in &self.deadlines {
-            let takeover = &self.by_id[id];
+        let Self { by_id, deadlines } = self;
+        assert_eq!(deadlines.len(), by_id.len());
+        for (deadline, id) in deadlines {
+            let takeover = &by_id[id];
             assert_eq!(takeover.deadline, *deadline);
             assert!(
                 agents.generation_of(takeover.agent).is_some(),

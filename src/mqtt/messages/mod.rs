@@ -230,6 +230,14 @@ impl Messages {
     }
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
+        let Self {
+            needed,
+            pinned,
+            removals,
+            queued: own_queued,
+            // These have no rule here.
+            expiries: _,
+        } = self;
         let (mut users, mut pins) = (BTreeMap::<Sequence, u32>::new(), BTreeMap::new());
         let mut count = |sequence: &Sequence| *users.entry(*sequence).or_default() += 1;
         for sent in sessions.iter().flat_map(|(_, it)| it.in_flight()) {
@@ -246,25 +254,19 @@ impl Messages {
                 .iter()
                 .chain(&durable.returned)
                 .for_each(&mut count);
-            let sizes = durable
-                .queue
-                .iter()
-                .map(|it| u64::from(self.needed[it].bytes));
+            let sizes = durable.queue.iter().map(|it| u64::from(needed[it].bytes));
             assert_eq!(durable.queue_bytes, sizes.sum::<u64>());
             queued += durable.queue.len() as u64;
         }
-        for removal in &self.removals {
+        for removal in removals {
             if let Removal::Queue(queue) = removal {
                 queue.iter().for_each(&mut count);
             }
         }
-        assert_eq!((self.queued, &self.pinned), (queued, &pins));
+        assert_eq!((*own_queued, pinned), (queued, &pins));
         // A session that cannot be read counts as a further user of all older messages.
         if !sessions.has_unreadable {
-            let counted = self
-                .needed
-                .iter()
-                .map(|(sequence, it)| (*sequence, it.users));
+            let counted = needed.iter().map(|(sequence, it)| (*sequence, it.users));
             assert_eq!(
                 BTreeMap::from_iter(counted),
                 users,

@@ -313,7 +313,25 @@ impl Session {
     }
 
     fn check_invariants(&self) {
-        if let Some(outgoing) = &self.outgoing {
+        let Self {
+            address,
+            outgoing: own_outgoing,
+            durable: own_durable,
+            // These have no rule here.
+            id: _,
+            token: _,
+            terms: _,
+            will: _,
+            outbox_bytes_max: _,
+            stamp: _,
+            store: _,
+            is_paused: _,
+            due: _,
+            is_ready: _,
+            is_new: _,
+            last_id: _,
+        } = self;
+        if let Some(outgoing) = own_outgoing {
             assert!(outgoing.unsent <= outgoing.in_flight.len());
             assert_eq!(outgoing.bytes, outgoing.sizes.values().sum::<usize>());
             assert_eq!(
@@ -322,7 +340,7 @@ impl Session {
                 "packet identifiers in flight differ"
             );
         }
-        if let Some(durable) = &self.durable {
+        if let Some(durable) = own_durable {
             assert!(
                 durable.queue.iter().is_sorted(),
                 "a queue is in the order of the log"
@@ -336,7 +354,7 @@ impl Session {
                 "subscriptions are sorted, and differ"
             );
         }
-        assert!(self.address.is_none() || self.is_held() && self.as_group().is_none());
+        assert!(address.is_none() || self.is_held() && self.as_group().is_none());
     }
 }
 

@@ -217,6 +217,19 @@ impl SessionTable {
     }
 
     pub(crate) fn check_invariants(&self) {
+        let Self {
+            by_id,
+            by_token,
+            by_number,
+            last_number,
+            due,
+            ready,
+            // These have no rule here.
+            hasher: _,
+            slab: _,
+            has_unreadable: _,
+            notes: _,
+        } = self;
         let (mut connected, mut in_log, mut timers) = (0, 0, 0);
         for (key, session) in self.iter() {
             session.check_invariants();
@@ -227,19 +240,16 @@ impl SessionTable {
             );
             connected += usize::from(session.address.is_some());
             if let Some(durable) = &session.durable {
-                assert_eq!(self.by_number.get(&durable.number), Some(&key));
-                assert!(
-                    durable.number <= self.last_number,
-                    "no number is used twice"
-                );
+                assert_eq!(by_number.get(&durable.number), Some(&key));
+                assert!(durable.number <= *last_number, "no number is used twice");
                 in_log += 1;
             }
             if session.due != 0 {
-                assert!(self.due.contains(&(session.due, key)), "a timer is set");
+                assert!(due.contains(&(session.due, key)), "a timer is set");
                 timers += 1;
             }
             assert!(
-                !session.is_ready || self.ready.contains(&key),
+                !session.is_ready || ready.contains(&key),
                 "a ready session gets its turn"
             );
             for partner in self.partners(key) {
@@ -249,10 +259,10 @@ impl SessionTable {
                 );
             }
         }
-        assert_eq!(self.by_id.len(), self.len());
-        assert_eq!(self.by_token.len(), connected);
-        assert_eq!(self.by_number.len(), in_log);
-        assert_eq!(self.due.len(), timers);
+        assert_eq!(by_id.len(), self.len());
+        assert_eq!(by_token.len(), connected);
+        assert_eq!(by_number.len(), in_log);
+        assert_eq!(due.len(), timers);
     }
 }
 

@@ -29,6 +29,7 @@ use transfer_receiver::send_report;
 use transfer_sender::Transfer;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::Sequence;
@@ -244,7 +245,7 @@ impl Spreading {
         connections.lose_all_agents(core, io);
         let mut keys = core.sessions.keys();
         // A shared subscription usually ends with its last member.
-        keys.sort_by_key(|key| core.sessions[*key].as_group().is_some());
+        keys.sort_cold_by_key(|key| core.sessions[*key].as_group().is_some());
         for key in keys {
             if let Some(session) = core.sessions.get_mut(key) {
                 session.will = None;
@@ -260,8 +261,20 @@ impl Spreading {
     }
 
     pub(crate) fn check_invariants(&self, partition: &Partition) {
+        let Self {
+            transfer,
+            // These have no rule here.
+            plan: _,
+            has_news: _,
+            repeat_at: _,
+            reassembly: _,
+            unaware: _,
+            leader: _,
+            transfers_begun: _,
+            sweep_from: _,
+        } = self;
         assert!(
-            self.transfer.is_none() || !partition.is_serving(),
+            transfer.is_none() || !partition.is_serving(),
             "a store pauses while it transfers"
         );
     }

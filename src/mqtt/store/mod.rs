@@ -192,8 +192,17 @@ impl SessionStore {
 
     /// Panics if its parts contradict each other. It visits all sessions and queues.
     pub fn check_invariants(&self) {
-        self.core.check_invariants();
-        self.connections.check_invariants(&self.core);
-        self.spreading.check_invariants(&self.core.partition);
+        let Self {
+            core,
+            connections,
+            spreading,
+            // These have no rule here.
+            dispatcher: _,
+            copies: _,
+            loading: _,
+        } = self;
+        core.check_invariants();
+        connections.check_invariants(core);
+        spreading.check_invariants(&core.partition);
     }
 }

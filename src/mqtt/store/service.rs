@@ -246,7 +246,16 @@ impl Service for MqttService {
     }
 
     fn check_invariants(&self) {
-        self.store.iter().for_each(SessionStore::check_invariants);
+        let Self {
+            store,
+            // These have no rule here.
+            index: _,
+            is_listening: _,
+            hears_siblings: _,
+            peer_id: _,
+            effects: _,
+        } = self;
+        store.iter().for_each(SessionStore::check_invariants);
     }
 }
 

@@ -303,11 +303,12 @@ impl Subscriptions {
     }
 
     pub(crate) fn check_invariants(&self, sessions: &SessionTable) {
+        let Self { count, unqueued } = self;
         let in_log = sessions.iter().flat_map(|(_, it)| &it.durable);
         assert_eq!(
-            self.count,
+            *count,
             in_log.map(|it| it.subscriptions.len() as u64).sum::<u64>()
         );
-        self.unqueued.check_invariants(sessions);
+        unqueued.check_invariants(sessions);
     }
 }

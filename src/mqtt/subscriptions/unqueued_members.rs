@@ -101,18 +101,23 @@ impl UnqueuedMembers {
     }
 
     pub(super) fn check_invariants(&self, sessions: &SessionTable) {
+        let Self {
+            by_group,
+            by_session,
+            bytes: own_bytes,
+        } = self;
         let mut bytes = 0;
-        for (id, members) in &self.by_group {
+        for (id, members) in by_group {
             for key in members {
                 assert!(
                     sessions[*key].address.is_some(),
                     "an unqueued member is connected"
                 );
-                assert!(self.by_session[key].contains(id));
+                assert!(by_session[key].contains(id));
                 bytes += bytes_of(id);
             }
         }
-        assert_eq!(self.bytes, bytes);
+        assert_eq!(*own_bytes, bytes);
     }
 }
 

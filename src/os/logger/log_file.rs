@@ -18,6 +18,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::{go_error, go_quote};
 use trunkline_base::log::Level;
 
@@ -262,7 +263,7 @@ impl LogFile {
                 names.push(name);
             }
         }
-        names.sort_unstable();
+        names.sort_cold();
         Ok(names)
     }
 }

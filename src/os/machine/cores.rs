@@ -12,6 +12,7 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_base::limits::SHARDS_MAX;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::Pin;
@@ -252,7 +253,7 @@ fn place_on(
         let before = ranked.iter().filter(|(_, other)| siblings.contains(other));
         ranked.push((before.count(), core));
     }
-    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.sort_cold_by_key(|(rank, _)| *rank);
     let mut free: Vec<Core> = ranked.into_iter().map(|(_, core)| core).collect();
     if free.len() < current.len() {
         return None;

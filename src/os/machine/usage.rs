@@ -10,6 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::fmt::Write;
 use std::fs;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 
 /// Resident memory of the process in bytes. Zero where the kernel does not tell.
 pub fn resident_bytes() -> u64 {
@@ -65,7 +66,7 @@ pub fn threads() -> String {
         .flatten()
         .flatten()
         .collect();
-    tasks.sort_by_key(fs::DirEntry::file_name);
+    tasks.sort_cold_by_key(fs::DirEntry::file_name);
     for task in tasks {
         let read = |file: &str| fs::read_to_string(task.path().join(file)).unwrap_or_default();
         let number = task.file_name();

@@ -4,6 +4,7 @@
 use super::Account;
 use super::pages::Pages;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::AccountId;
 
 /// The accounts that import from one account. The lists are sorted, so they do not depend on the
@@ -62,8 +63,8 @@ pub(super) fn relink(
         all.services.retain(|importer| !changed.contains(importer));
         all.streams.extend(new.streams);
         all.services.extend(new.services);
-        all.streams.sort_unstable();
-        all.services.sort_unstable();
+        all.streams.sort_cold();
+        all.services.sort_cold();
         if old != Some(&all) {
             importers.set(exporter.index(), all);
         }

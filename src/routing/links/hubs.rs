@@ -18,6 +18,7 @@ use crate::auth::ServerCredentials;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
@@ -307,7 +308,7 @@ impl Hubs {
             let configured = &remote.options.urls;
             let others = remote.urls.iter().filter(|url| !configured.contains(url));
             let mut others: Vec<String> = others.map(LeafUrl::to_string).collect();
-            others.sort();
+            others.sort_cold();
             let urls = configured.iter().map(LeafUrl::to_string);
             DialStatus {
                 name: remote.options.account.clone(),

@@ -67,9 +67,16 @@ impl Announcer {
     }
 
     pub(super) fn check_invariants(&self, links: &Links) {
-        assert!(self.noted.is_empty(), "own changes are told at once");
-        assert!(self.fading.len() <= FADING_MAX);
-        assert!(self.listing.iter().all(|slot| links.get(*slot).is_some()));
+        let Self {
+            noted,
+            fading,
+            listing,
+            // These have no rule here.
+            has_listed: _,
+        } = self;
+        assert!(noted.is_empty(), "own changes are told at once");
+        assert!(fading.len() <= FADING_MAX);
+        assert!(listing.iter().all(|slot| links.get(*slot).is_some()));
     }
 }
 

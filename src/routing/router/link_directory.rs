@@ -120,8 +120,18 @@ impl Directory {
     }
 
     pub(super) fn check_invariants(&self) {
-        assert_eq!(self.peers.len() + self.leafs.len(), self.all.len());
-        for (name, place) in &self.named {
+        let Self {
+            all,
+            named,
+            peers,
+            leafs,
+            // These have no rule here.
+            by_place: _,
+            last: _,
+            counts: _,
+        } = self;
+        assert_eq!(peers.len() + leafs.len(), all.len());
+        for (name, place) in named {
             assert_eq!(self.get(*place).map(OpenLink::name), Some(*name));
         }
     }

@@ -142,7 +142,12 @@ impl MovingLinks {
     }
 
     pub(super) fn check_invariants(&self, links: &Links) {
-        for one in &self.all {
+        let Self {
+            all,
+            // These have no rule here.
+            left_for: _,
+        } = self;
+        for one in all {
             assert!(
                 links.get(one.slot).is_some(),
                 "a link stays until its move is over"

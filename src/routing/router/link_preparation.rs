@@ -45,8 +45,15 @@ impl Preparation {
     }
 
     pub(super) fn check_invariants(&self, links: &Links) {
+        let Self {
+            readers,
+            prepared,
+            // These have no rule here.
+            stage: _,
+            asked: _,
+        } = self;
         assert!(
-            self.prepared.without(self.readers).is_empty(),
+            prepared.without(*readers).is_empty(),
             "a shard has the names before it takes links"
         );
         assert!(links.takes_links() || links.named.is_empty());

@@ -181,15 +181,31 @@ impl Links {
 
     /// Panics if its parts contradict each other. The simulators call it after each turn.
     pub fn check_invariants(&self) {
-        assert!(self.all.is_sorted_by_key(|link| link.id.slot));
-        for (name, slot) in &self.named {
+        let Self {
+            all,
+            named,
+            directory,
+            preparation,
+            moving,
+            relay,
+            announcer,
+            // These have no rule here.
+            shard: _,
+            edges: _,
+            holds: _,
+            awaited: _,
+            traffic: _,
+            oversized: _,
+        } = self;
+        assert!(all.is_sorted_by_key(|link| link.id.slot));
+        for (name, slot) in named {
             assert_eq!(self.get(*slot).map(OpenLink::name), Some(*name));
         }
-        self.announcer.check_invariants(self);
-        self.directory.check_invariants();
-        self.moving.check_invariants(self);
-        self.preparation.check_invariants(self);
-        self.relay.iter().for_each(|it| it.check_invariants());
+        announcer.check_invariants(self);
+        directory.check_invariants();
+        moving.check_invariants(self);
+        preparation.check_invariants(self);
+        relay.iter().for_each(|it| it.check_invariants());
     }
 
     pub(super) fn has_routes(&self) -> bool {

@@ -4,6 +4,7 @@
 //! thousandth.
 
 use super::{Connections, EASY, FULL, GAIN_MIN};
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 
@@ -40,7 +41,7 @@ impl Plan {
         others.remove(shard.index());
         // Shards with very little load are filled in their order. If each got a little, they would
         // soon merge again.
-        others.sort_by_key(|(other, load)| ((*load).max(EASY / 2), *other));
+        others.sort_cold_by_key(|(other, load)| ((*load).max(EASY / 2), *other));
         let (mut targets, mut sum) = (Vec::new(), here);
         for ((other, load), sharing) in others.into_iter().zip(2..) {
             targets.push(Target::new(other, load));

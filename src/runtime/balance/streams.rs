@@ -12,6 +12,7 @@ use super::{FULL, GAIN_MIN, Loads, successor};
 use std::cmp::Reverse;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 
 /// How long a shard measures its streams.
@@ -100,7 +101,7 @@ impl StreamBalance {
             false => 0,
         };
         let is_light = self.easy >= EASY_TIME && self.active >= ACTIVE_WINDOWS;
-        streams.sort_by_key(|(_, steps)| Reverse(*steps));
+        streams.sort_cold_by_key(|(_, steps)| Reverse(*steps));
         if let Some(to) = successor.filter(|_| is_light) {
             if !streams.is_empty() {
                 self.loads.shards.expect(to, load, now, WINDOW);

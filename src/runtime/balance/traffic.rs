@@ -8,6 +8,7 @@
 use super::Connections;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId};
 
 /// So many bytes cost about as much as a system call.
@@ -90,7 +91,7 @@ impl Traffic {
             parts.select_nth_unstable_by_key(CANDIDATES_MAX, |(_, weight)| Reverse(*weight));
             parts.truncate(CANDIDATES_MAX);
         }
-        parts.sort_by_key(|(_, weight)| Reverse(*weight));
+        parts.sort_cold_by_key(|(_, weight)| Reverse(*weight));
         for (_, weight) in &mut parts {
             *weight = weight.saturating_mul(1000 * load) / total;
         }

@@ -12,6 +12,7 @@ use std::io::Read;
 use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_archive::{Bucket, Error, Listed, content_md5};
+use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::archive::Archive;
 use trunkline_monitor::archive_status::ArchiveStatus;
 use trunkline_os::clock::Clock;
@@ -288,7 +289,7 @@ impl Bucket for S3Bucket {
             all.extend(names.map(|it| it.trim_end_matches('/').to_owned()));
             true
         })?;
-        all.sort_unstable();
+        all.sort_cold();
         all.dedup();
         Ok(all)
     }

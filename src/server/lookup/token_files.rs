@@ -16,6 +16,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::claims::{TOKEN_BYTES_MAX, is_public_key};
 use trunkline_configuration::model::{Deletion, TokenDirectory};
@@ -40,7 +41,7 @@ pub fn list(directory: &TokenDirectory) -> Result<Vec<String>, String> {
         .filter_map(|name| Some(name.strip_suffix(ENDING)?.to_owned()))
         .filter(|key| is_public_key(key, &KeyPairType::Account))
         .collect();
-    keys.sort();
+    keys.sort_cold();
     Ok(keys)
 }
 
@@ -82,7 +83,7 @@ pub fn make_room(directory: &TokenDirectory, key: &str) -> Result<(), String> {
     others.retain(|other| other != key);
     let surplus = (others.len() + 1).saturating_sub(directory.files_max);
     if surplus > 0 {
-        others.sort_by_cached_key(|other| used_at(directory, other));
+        others.sort_cold_by_key(|other| used_at(directory, other));
     }
     others
         .iter()

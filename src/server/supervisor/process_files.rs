@@ -17,6 +17,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Identity;
 use trunkline_os::ownership;
@@ -84,7 +85,7 @@ impl PortsFile {
 /// A wildcard address is replaced by these, here and in `connect_urls` of `INFO`.
 pub fn interface_addresses() -> Vec<IpAddr> {
     let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-    interfaces.sort_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
+    interfaces.sort_cold_by_key(|interface| (interface.index, interface.ip().is_ipv6()));
     interfaces.iter().map(if_addrs::Interface::ip).collect()
 }
 

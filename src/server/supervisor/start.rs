@@ -23,6 +23,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use trunkline_base::cold::SortCold;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::sequence::Sequence;
 use trunkline_configuration::claims::authorization::ServerKeys;
@@ -425,7 +426,7 @@ impl<'a> Broker<'a> {
                 Err(_) => return Err("All shards have ended".to_owned()),
             }
         }
-        ready.sort_by_key(|(shard, _)| shard.0);
+        ready.sort_cold_by_key(|(shard, _)| shard.0);
         Ok(ready.into_iter().map(|(_, thread)| thread).collect())
     }
 }

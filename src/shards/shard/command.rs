@@ -8,6 +8,7 @@ use crate::session::description::Description;
 use crate::session::route::{RemoteSubscription, RouteRecord};
 use crate::session::settings::Settings;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_configuration::model;
@@ -182,7 +183,7 @@ fn newest(slots: &Slots, account: AccountId, count: usize) -> Vec<(ClientNumber,
     let mut all: Vec<_> = clients
         .map(|client| (client.number(), client.id()))
         .collect();
-    all.sort_unstable_by_key(|(number, _)| std::cmp::Reverse(*number));
+    all.sort_cold_by_key(|(number, _)| std::cmp::Reverse(*number));
     all.truncate(count);
     all
 }

@@ -44,6 +44,7 @@ use crate::session::session_move::{Immovable, Mover};
 use crate::session::settings::Settings;
 use crate::session::{MovableSession, Session};
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
@@ -509,7 +510,7 @@ fn subscriptions_that_move(session: &Session) -> Result<Vec<SubscriptionId>, Imm
     }
     let client = session.describe().ok_or(Immovable::NoSuchClient)?;
     let mut subscriptions: Vec<_> = client.subscriptions().collect();
-    subscriptions.sort_unstable();
+    subscriptions.sort_cold();
     Ok(subscriptions)
 }
 

@@ -10,6 +10,7 @@ use crate::session::route::{RemoteSubscription, Route, RouteRecord, SendQueue};
 use crate::session::settings::Settings;
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::Slot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_routing::links::{LinkFacts, LinkOrder};
@@ -171,7 +172,7 @@ impl Sessions {
         let edges = self.router.links.edges_from(Slot(0));
         let leafs = edges.filter(|link| link.edge.as_ref().is_some_and(is_of));
         let mut newest: Vec<_> = leafs.map(|link| (link.number, link.id)).collect();
-        newest.sort_unstable_by_key(|(number, _)| std::cmp::Reverse(*number));
+        newest.sort_cold_by_key(|(number, _)| std::cmp::Reverse(*number));
         newest.truncate(max);
         newest
     }

@@ -7,6 +7,7 @@ use super::Replay;
 use crate::format::{Key, Record};
 use crate::raft_update::{Entry, Member, State, Suspicion};
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 
 /// The run, the stamp and the batch of a record. Equal stamps are in the same WAL.
 type Order = (u64, u64, u64);
@@ -165,7 +166,7 @@ impl History<'_> {
 
     /// Walks from the last entry back to the base. `None` if the entries do not lead there.
     fn entries_of(&mut self, state: &State, last: (u64, u64)) -> Option<Vec<Entry>> {
-        self.entries.sort_by_key(|(order, _)| *order);
+        self.entries.sort_cold_by_key(|(order, _)| *order);
         let mut known = BTreeMap::new();
         for (_, run) in self.entries.iter().filter(|it| it.1.member == state.member) {
             let (mut index, mut before) = run.after;

@@ -5,6 +5,7 @@ use crate::format::Record;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::codec::Take;
+use trunkline_base::cold::SortCold;
 use trunkline_log::{FileNumber, StreamDirectory};
 
 /// The records of each stream since its last `Forget`.
@@ -41,7 +42,7 @@ impl<'a> Segments<'a> {
 
     pub(super) fn finish(self, extents: &mut Vec<Extent>) {
         for (stream, mut pieces) in self.0 {
-            pieces.sort_by_key(|piece| (piece.label, piece.offset));
+            pieces.sort_cold_by_key(|piece| (piece.label, piece.offset));
             for pieces in pieces.chunk_by(|a, b| a.label == b.label) {
                 if let Some((directory, file)) = read_label(stream, pieces[0].label) {
                     join(&Arc::new(directory), file, pieces, extents);

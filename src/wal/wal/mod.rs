@@ -341,16 +341,41 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// Panics if its parts contradict each other. The simulators call it after each step.
     pub fn check_invariants(&self) {
+        let Self {
+            ring,
+            members,
+            write_behind,
+            early,
+            durable,
+            in_flight,
+            // These have no rule here.
+            settings: _,
+            erases_early_log: _,
+            begun_at: _,
+            flush_at: _,
+            outputs: _,
+            keys: _,
+            buffer: _,
+            retirement: _,
+            earlier: _,
+            idle_at: _,
+            is_blocked: _,
+            fault: _,
+            erasure_fault: _,
+            is_stopping: _,
+            has_news: _,
+            now: _,
+            figures: _,
+        } = self;
         let next = self.next_number();
-        self.ring.check_invariants(self.durable.oldest, next);
-        self.members
-            .check_invariants(self.durable.oldest, self.in_flight.is_some());
-        self.write_behind.check_invariants(&self.view());
-        self.early.check_invariants();
-        if let Some(BatchInFlight { head, .. }) = &self.in_flight {
-            assert_eq!(head.number, self.durable.number + 1, "batches leave no gap");
+        ring.check_invariants(durable.oldest, next);
+        members.check_invariants(durable.oldest, in_flight.is_some());
+        write_behind.check_invariants(&self.view());
+        early.check_invariants();
+        if let Some(BatchInFlight { head, .. }) = in_flight {
+            assert_eq!(head.number, durable.number + 1, "batches leave no gap");
             assert!(
-                head.oldest >= self.durable.oldest,
+                head.oldest >= durable.oldest,
                 "a retired batch stays retired"
             );
         }

@@ -8,11 +8,10 @@ use super::Checksum;
 use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
 use crate::consumer_config::{self as consumer, ConsumerConfig, Surroundings};
 use crate::errors::ApiError;
-use crate::json::{self, Time, UnknownFields};
+use crate::json::{self, ReadConfig, Time, UnknownFields};
 use crate::portable::{PortableConsumer, PortableStream};
 use data_encoding::HEXLOWER;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 #[derive(Serialize)]
@@ -120,14 +119,14 @@ pub fn write_consumer(name: &str, consumer: &PortableConsumer) -> Vec<u8> {
 ///
 /// # Errors
 /// Why it cannot be read.
-pub fn read<T: DeserializeOwned>(plain: &[u8]) -> Result<(T, Time), String> {
+pub fn read<T: ReadConfig>(plain: &[u8]) -> Result<(T, Time), String> {
     let unreadable = |why: String| format!("its configuration cannot be read: {why}");
     let fields = serde_json::from_slice::<Map<String, Value>>(plain);
     let mut fields = fields.map_err(|error| unreadable(error.to_string()))?;
     fields.remove("Name");
     let created = fields.remove("Created").unwrap_or_default();
     let created = serde_json::from_value(created).map_err(|error| unreadable(error.to_string()))?;
-    let config = json::read(&json::write(&fields), UnknownFields::Refuse).map_err(unreadable)?;
+    let config = T::read(&json::write(&fields), UnknownFields::Refuse).map_err(unreadable)?;
     Ok((config, created))
 }
 

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use trunkline_base::cold::SortCold;
 
 /// A place in one of the files: line and column count from 1, the column in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +71,7 @@ impl Map {
             .iter()
             .map(|(key, entry)| (&**key, entry))
             .collect();
-        entries.sort_by_key(|(_, entry)| entry.order);
+        entries.sort_cold_by_key(|(_, entry)| entry.order);
         entries
     }
 }

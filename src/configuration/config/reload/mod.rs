@@ -4,6 +4,7 @@
 //! ([`super::table::Reload`]).
 
 use super::table::{Options, Row, TABLE};
+use trunkline_base::cold::SortCold;
 
 /// The changes from the old options to the new ones, as lines for the log.
 ///
@@ -14,7 +15,7 @@ pub fn changes(old: &Options, new: &Options) -> Result<Vec<String>, String> {
         .iter()
         .filter_map(|row| Some((place(row.field()?), row)))
         .collect();
-    rows.sort_by_key(|(place, _)| *place);
+    rows.sort_cold_by_key(|(place, _)| *place);
     let mut lines = Vec::new();
     for (_, row) in rows {
         lines.extend(row.compare(old, new)?);

@@ -9,6 +9,7 @@ use crate::config::{Options, StoreCipher, StoreKeys, shown};
 use crate::model::{Auth, Secret};
 use std::path::PathBuf;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::covers;
 
@@ -181,7 +182,7 @@ fn inherit(
     mut written: Vec<(String, WrittenLimits)>,
     global: ChannelLimits,
 ) -> Vec<(String, ChannelLimits)> {
-    written.sort_by(|(one, _), (other, _)| {
+    written.sort_cold_by(|(one, _), (other, _)| {
         let (left, right) = (one.split('.'), other.split('.'));
         let order = left.map(narrowness).cmp(right.map(narrowness));
         order.then_with(|| one.cmp(other))

@@ -18,6 +18,7 @@ use crate::config::tls::{HandshakeFirst, Tls};
 use crate::model::{Auth, Credentials, User, is_default_user};
 use std::fmt::Display;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::ids::AccountId;
 
@@ -307,7 +308,7 @@ pub(super) fn users(old: &Options, new: &Options) -> Lines {
         let users = users.iter().filter(|user| is_keyed(user) == by_key);
         let mut users: Vec<User> = users.cloned().collect();
         // Their order in the file does not matter.
-        users.sort_by(|one, other| one.name().cmp(other.name()));
+        users.sort_cold_by(|one, other| one.name().cmp(other.name()));
         users
     };
     let lines = [(true, "nkey users"), (false, "users")]

@@ -760,25 +760,43 @@ impl Pending {
     }
 
     pub(super) fn check_invariants(&self) {
-        self.ring.check_invariants();
+        let Self {
+            ring,
+            entries: own_entries,
+            first_acks,
+            acks,
+            delays,
+            again,
+            again_len,
+            news,
+            news_len,
+            redelivered,
+            // These have no rule here.
+            slots: _,
+            hasher: _,
+            order: _,
+            late: _,
+            most: _,
+        } = self;
+        ring.check_invariants();
         assert!(
             self.iter().is_sorted_by(|a, b| a.sequence < b.sequence),
             "messages are in stream order"
         );
         assert_eq!(self.iter().count(), self.len());
-        let entries = &self.entries;
-        let lists = self.acks.iter().chain([&self.first_acks, &self.again]);
+        let entries = own_entries;
+        let lists = acks.iter().chain([first_acks, again]);
         let listed = lists.map(|list| list.iter(entries).count()).sum::<usize>();
         assert_eq!(
-            listed + self.delays.len(),
+            listed + delays.len(),
             entries.len(),
             "each message waits in one place"
         );
-        assert_eq!(self.again.iter(entries).count(), self.again_len);
-        assert_eq!(self.news.iter(entries).count(), self.news_len);
+        assert_eq!(again.iter(entries).count(), *again_len);
+        assert_eq!(news.iter(entries).count(), *news_len);
         assert_eq!(
             entries.iter().filter(|(_, it)| it.deliveries > 1).count(),
-            self.redelivered
+            *redelivered
         );
     }
 }

@@ -216,17 +216,21 @@ impl Ring {
     }
 
     pub(super) fn check_invariants(&self) {
+        let Self {
+            places,
+            fresh,
+            fresh_end,
+            noted,
+            news,
+        } = self;
         let fresh_from = |at: usize| {
-            self.places
+            places
                 .iter()
                 .skip(at)
                 .filter(|it| it.holds == FRESH)
                 .count()
         };
-        assert!(self.places.front().is_none_or(|first| first.holds == FRESH));
-        assert_eq!(
-            [0, self.noted, self.fresh_end].map(fresh_from),
-            [self.fresh, self.news, 0]
-        );
+        assert!(places.front().is_none_or(|first| first.holds == FRESH));
+        assert_eq!([0, *noted, *fresh_end].map(fresh_from), [*fresh, *news, 0]);
     }
 }

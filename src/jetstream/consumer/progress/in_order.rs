@@ -86,6 +86,7 @@ impl<'a> Source<'a> for InOrder<'a> {
 impl Progress {
     /// The source of a delivery batch, if the consumer has keys. Otherwise `ahead` comes back.
     #[inline]
+    #[expect(clippy::result_large_err, reason = "the other variant holds it too")]
     pub(in crate::consumer) fn in_order<'a>(
         &'a mut self,
         ahead: Ahead<'a>,

@@ -630,24 +630,34 @@ impl Requests {
     }
 
     pub(super) fn check_invariants(&self) {
-        let all = || self.entries.iter().map(|(_, request)| request);
-        let lines = self
-            .lines
-            .iter()
-            .map(|line| line.iter(&self.entries).count());
+        let Self {
+            entries,
+            lines: own_lines,
+            wakes,
+            reply_bytes,
+            wanted,
+            // These have no rule here.
+            impatient: _,
+            len_max: _,
+            passed_over: _,
+            slice: _,
+            rested_in: _,
+            next_sweep: _,
+            policy: _,
+            pins: _,
+        } = self;
+        let all = || entries.iter().map(|(_, request)| request);
+        let lines = own_lines.iter().map(|line| line.iter(entries).count());
         assert_eq!(
             lines.sum::<usize>(),
-            self.entries.len(),
+            entries.len(),
             "each request is in one line"
         );
-        assert_eq!(all().map(Request::wanted).sum::<u128>(), self.wanted);
-        assert_eq!(
-            all().map(|it| it.reply.len()).sum::<usize>(),
-            self.reply_bytes
-        );
-        for (key, request) in self.entries.iter() {
+        assert_eq!(all().map(Request::wanted).sum::<u128>(), *wanted);
+        assert_eq!(all().map(|it| it.reply.len()).sum::<usize>(), *reply_bytes);
+        for (key, request) in entries.iter() {
             assert!(
-                self.wakes.contains(&(request.wake, key)) && request.wake <= request.expires,
+                wakes.contains(&(request.wake, key)) && request.wake <= request.expires,
                 "a request is woken when it expires"
             );
         }

@@ -7,6 +7,7 @@ use crate::config::API_LEVEL;
 use crate::host::messages::{Figures, Forwarded, ToHost};
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 
 /// A request that waits for figures.
@@ -95,7 +96,7 @@ impl Front {
         let payload = match page {
             Some(page) => {
                 let streams = &mut sum.streams;
-                streams.sort_unstable_by(|one, other| one.config.name.cmp(&other.config.name));
+                streams.sort_cold_by(|one, other| one.config.name.cmp(&other.config.name));
                 catalog.list(&call, page, sum.streams)
             }
             None => catalog.account_info(&call, server, &sum.used, &sum.requests),

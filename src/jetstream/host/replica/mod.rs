@@ -221,23 +221,50 @@ impl StreamReplica {
     }
 
     pub(super) fn check_invariants(&self, slot: &StreamSlot) {
-        self.member.iter().for_each(Replica::check_invariants);
-        let has_log = self
-            .member
+        let Self {
+            stage,
+            member: own_member,
+            spare_log,
+            lead,
+            // These have no rule here.
+            assignment: _,
+            mirrors: _,
+            membership_changed_at: _,
+            is_abandoned: _,
+            founded: _,
+            accepts_damage: _,
+            repairs: _,
+            rebirth: _,
+            rollback: _,
+            unlogged_state: _,
+            leaderless: _,
+            has_told_status: _,
+            note_at: _,
+            has_caught_up: _,
+            catches_up_to: _,
+            reads: _,
+            consistent_gets: _,
+            held_frames: _,
+            surveys: _,
+            retirement: _,
+            pulls: _,
+        } = self;
+        own_member.iter().for_each(Replica::check_invariants);
+        let has_log = own_member
             .as_ref()
             .is_some_and(|it| it.group.raft_log.is_some());
         assert!(
-            !(has_log && self.spare_log.is_some()),
+            !(has_log && spare_log.is_some()),
             "a stream has one Raft log on a server"
         );
-        assert!(!matches!(self.stage, Stage::Alone | Stage::Opening(_)) || self.member.is_none());
-        if let Some(member) = &self.member
+        assert!(!matches!(*stage, Stage::Alone | Stage::Opening(_)) || own_member.is_none());
+        if let Some(member) = own_member
             && let State::Open(open) = &slot.state
             && let log = open.stream.log()
             && log.replication().is_some_and(|it| it.closed_count() > 0)
         {
             assert!(
-                self.lead.term <= member.group.term(),
+                lead.term <= member.group.term(),
                 "a log leads in a term that its member has seen"
             );
             assert_eq!(

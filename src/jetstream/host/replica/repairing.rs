@@ -191,7 +191,8 @@ impl StreamReplica {
             .exchange
             .next_time()
             .min(listed_by.unwrap_or(Now::NEVER));
-        if !(is_needed && is_repairing) && !is_unlisted && repairs.exchange.is_idle() {
+        let has_work = is_unlisted || is_needed && is_repairing;
+        if !has_work && repairs.exchange.is_idle() {
             self.repairs = None;
         } else if is_needed && must_be_reopened {
             self.reopen(view);

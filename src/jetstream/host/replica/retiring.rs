@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_base::failures::Outcome;
 use trunkline_base::subject::{Subject, handovers, orphans};
 
@@ -198,7 +199,7 @@ impl StreamReplica {
         if let Some(own) = self.retirement.and_then(|key| all.get_mut(&key)) {
             own.alone_until = Now::ZERO;
         }
-        pulls.sort_unstable();
+        pulls.sort_cold();
         pulls.dedup();
         for pull in pulls {
             context.end_pull_later(self.retirement, pull);

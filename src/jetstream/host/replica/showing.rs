@@ -19,6 +19,7 @@ use crate::host::{JetStreamAccount, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Peer, Peers};
 
 impl StreamReplica {
@@ -35,7 +36,7 @@ impl StreamReplica {
         let own = Some(&self.assignment).filter(|_| !self.mirrors.is_empty());
         let all = own.into_iter().chain(&self.mirrors);
         let mut alternates: Vec<Alternate> = all.map(alternate).collect();
-        alternates.sort_by_key(|one| one.cluster != known_peers.cluster_of(&[server]));
+        alternates.sort_cold_by_key(|one| one.cluster != known_peers.cluster_of(&[server]));
         let earlier = known_peers
             .servers
             .values()

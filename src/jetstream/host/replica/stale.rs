@@ -178,7 +178,9 @@ impl Stale {
         if !self.keep(log) {
             return false;
         }
-        let until = *self.fork_told_until.get_or_insert(now.after(FORK_TOLD_FOR));
+        let until = *self
+            .fork_told_until
+            .get_or_insert_with(|| now.after(FORK_TOLD_FOR));
         if self.has_forked() && now < until {
             let state = log.state();
             let time = state.last_time;

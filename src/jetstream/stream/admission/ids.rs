@@ -233,6 +233,23 @@ impl MessageIds {
         let [one, other] = self.keys.each_ref().map(|key| key.hash_bytes(id));
         [(one >> 32) as u32, one as u32, (other >> 32) as u32]
     }
+
+    pub(super) fn check_invariants(&self) {
+        let MessageIds {
+            runs,
+            count,
+            latest,
+            // These only name the entries.
+            seed: _,
+            keys: _,
+            first_key: _,
+        } = self;
+        assert!(*count <= runs.iter().map(|run| run.ids.len()).sum());
+        assert!(
+            latest.len() <= *count,
+            "the table names only ids that are kept"
+        );
+    }
 }
 
 /// For checkpoints and copies.

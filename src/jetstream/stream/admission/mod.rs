@@ -407,6 +407,30 @@ impl Admission {
         }
         Ok(())
     }
+
+    pub(super) fn check_invariants(&self, config: &StreamConfig) {
+        let Admission {
+            ids,
+            copied_ids,
+            rewrites,
+            // Their limits are checked where they grow.
+            atomic: _,
+            fast: _,
+            counters: _,
+            backlog: _,
+            // Any value of these is right.
+            last_id: _,
+            acks: _,
+            busy_refusals: _,
+        } = self;
+        ids.check_invariants();
+        copied_ids.iter().for_each(|it| it.check_invariants());
+        let has_rewrites = config.subject_transform.is_some() || config.republish.is_some();
+        assert!(
+            has_rewrites || rewrites.is_empty(),
+            "only the configuration rewrites subjects"
+        );
+    }
 }
 
 impl<'a> Target<'a> {

@@ -329,15 +329,47 @@ impl Consumers {
     }
 
     pub(super) fn check_invariants(&self) {
-        assert_eq!(self.names.len(), self.entries.len());
-        for (key, entry) in self.entries.iter() {
-            assert_eq!(self.names.get(&entry.name), Some(&key));
+        let Self {
+            entries,
+            names,
+            bytes,
+            ready,
+            wakes,
+            unheard,
+            refiltered,
+            direct,
+            // These have no rule here.
+            filters: _,
+            inactive: _,
+            wants_durable: _,
+            deliveries_noted_at: _,
+            outputs: _,
+            events: _,
+            dead_letters: _,
+            releases: _,
+            said: _,
+            subject: _,
+        } = self;
+        assert_eq!(names.len(), entries.len());
+        for (key, entry) in entries.iter() {
+            assert_eq!(names.get(&entry.name), Some(&key));
             entry.consumer.check_invariants();
         }
         assert_eq!(
-            self.entries.iter().map(|(_, it)| it.counted).sum::<usize>(),
-            self.bytes
+            entries.iter().map(|(_, it)| it.counted).sum::<usize>(),
+            *bytes
         );
+
+        let configs = entries.iter().map(|(_, entry)| entry.consumer.config());
+        assert_eq!(configs.filter(|config| config.direct).count(), *direct);
+
+        let has_entry = |key: &u32| entries.get(*key).is_some();
+        assert!(unheard.iter().chain(refiltered).all(has_entry));
+        assert!(ready.iter().all(|key| entries[*key].is_ready));
+
+        let waiting = entries.iter().map(|(key, entry)| (entry.wake, key));
+        let waiting = waiting.filter(|(wake, _)| *wake != Now::NEVER);
+        assert_eq!(&waiting.collect::<BTreeSet<_>>(), wakes);
     }
 }
 

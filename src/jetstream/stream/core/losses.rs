@@ -9,6 +9,7 @@ use crate::json::Time;
 use crate::stream::saved::STREAM;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+use trunkline_base::cold::SortCold;
 use trunkline_log::{
     EARLY_SEQUENCES_MAX, LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, Removal, Sequence,
 };
@@ -70,7 +71,7 @@ impl Core {
     pub(in crate::stream) fn list_damage(&mut self) -> bool {
         let before = self.log.end();
         let mut ranges = self.log.take_unlisted_losses();
-        ranges.sort_unstable_by_key(|range| *range.start());
+        ranges.sort_cold_by_key(|range| *range.start());
         ranges.dedup_by(|next, range| {
             let is_adjacent = *next.start() <= range.end() + 1;
             if is_adjacent {

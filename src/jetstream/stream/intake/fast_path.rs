@@ -12,6 +12,7 @@
 
 use super::{Intake, pass_over};
 use crate::config::Retention;
+use crate::config::extensions::StreamSetting;
 use crate::consumer::Moment;
 use crate::failures::{self, Failures};
 use crate::stream::admission::{Accepted, Headroom, Plain, Quota};
@@ -81,12 +82,19 @@ impl Intake<'_> {
     #[inline]
     fn headroom(&self, quota: &Quota) -> Option<Headroom> {
         let (core, admission) = (&*self.core, &*self.admission);
+        // A new setting does not compile until it is placed here.
+        let needs_checks = |setting| match setting {
+            StreamSetting::RenewTtl => core.renews_ttl,
+            StreamSetting::KeepLast => core.spared_before > 0,
+            StreamSetting::Archive | StreamSetting::ConsistentReads | StreamSetting::Durability => {
+                false
+            }
+        };
         if !admission.backlog.is_empty()
             || core.atomic.awaits_read()
             || !admission.rewrites.is_empty()
             || !core.timers.schedules.is_empty()
-            || core.renews_ttl
-            || core.spared_before > 0
+            || StreamSetting::ALL.into_iter().any(needs_checks)
         {
             return None;
         }

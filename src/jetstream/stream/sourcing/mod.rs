@@ -277,6 +277,36 @@ impl Sourcing {
                 .extend([listen, StreamEffect::AnswerFor(origin)]);
         }
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Sourcing {
+            feeds,
+            by_key,
+            wakes,
+            queued_bytes,
+            // These may name feeds that have gone.
+            positions: _,
+            behind: _,
+            effects: _,
+            acks: _,
+            // Settings and buffers.
+            account: _,
+            answers_for_origin: _,
+            had_consistent_reads: _,
+            headers: _,
+        } = self;
+        assert!(by_key.values().all(|id| feeds.contains_key(id)));
+        assert!(
+            wakes
+                .iter()
+                .all(|(at, id)| feeds.get(id).is_some_and(|feed| feed.wake == *at))
+        );
+        let readings = feeds.values().filter_map(|feed| feed.reading.as_deref());
+        assert_eq!(
+            readings.map(|it| it.queue.bytes()).sum::<usize>(),
+            *queued_bytes
+        );
+    }
 }
 
 /// What answers show of its mirror, and of its sources.

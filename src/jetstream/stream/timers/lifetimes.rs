@@ -126,6 +126,15 @@ impl Lifetimes {
         }
         self.ends.remove(sequence);
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Lifetimes { ends, endless } = self;
+        ends.check_invariants();
+        assert!(
+            !endless.iter().any(|it| ends.contains(*it)),
+            "a message has one lifetime"
+        );
+    }
 }
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;

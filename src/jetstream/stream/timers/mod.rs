@@ -36,4 +36,15 @@ impl Timers {
     pub(super) fn bytes(&self) -> usize {
         self.lifetimes.bytes() + self.schedules.bytes()
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Timers {
+            lifetimes,
+            schedules,
+            // Any range of messages may be unread.
+            unknown: _,
+        } = self;
+        lifetimes.check_invariants();
+        schedules.check_invariants();
+    }
 }

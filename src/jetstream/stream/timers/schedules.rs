@@ -146,6 +146,24 @@ impl Schedules {
     pub(in crate::stream) fn next_time(&self) -> Option<u64> {
         self.times.next_time().filter(|_| !self.is_reading)
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Schedules {
+            times,
+            by_subject,
+            known,
+            is_reading: _,
+        } = self;
+        times.check_invariants();
+        assert!(
+            times
+                .from(0)
+                .all(|(sequence, _)| known.contains_key(&sequence))
+        );
+        for (subject, sequence) in by_subject {
+            assert_eq!(known.get(sequence).map(|it| it.subject), Some(*subject));
+        }
+    }
 }
 
 impl<'a> Order<'a> {

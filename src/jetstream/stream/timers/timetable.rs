@@ -72,4 +72,17 @@ impl Timetable {
         let first = self.by_time.first().copied();
         first.filter(|(time, _)| *time <= now)
     }
+
+    pub(super) fn check_invariants(&self) {
+        let Timetable {
+            by_sequence,
+            by_time,
+        } = self;
+        assert_eq!(by_sequence.len(), by_time.len());
+        assert!(
+            by_time
+                .iter()
+                .all(|(time, sequence)| by_sequence.get(sequence) == Some(time))
+        );
+    }
 }

@@ -181,9 +181,23 @@ impl IndexFiles {
 
     /// Checks that the sum of the segments is right.
     pub(crate) fn check_invariants(&self, segments: &Segments) {
+        let Self {
+            in_files,
+            // These have no rule here.
+            pinned: _,
+            is_eager: _,
+            is_disk_full: _,
+            unwritten: _,
+            writing: _,
+            failures: _,
+            rests: _,
+            rebuilds: _,
+            cached: _,
+            cached_bytes: _,
+        } = self;
         let counted = segments.iter().filter(|one| self.is_in_files(one));
         let counted = counted.map(Segment::alive).sum::<usize>();
-        assert_eq!(counted as u64, self.in_files.messages);
+        assert_eq!(counted as u64, in_files.messages);
     }
 }
 

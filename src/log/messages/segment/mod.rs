@@ -444,11 +444,32 @@ impl Segment {
 
     /// Checks that its entries ascend and add up to its counts.
     pub(crate) fn check_invariants(&self) {
+        let Self {
+            entries,
+            summary,
+            is_evicted,
+            // These have no rule here.
+            base: _,
+            far: _,
+            first: _,
+            alive: _,
+            alive_bytes: _,
+            with_headers: _,
+            has_many_subjects: _,
+            newest_time: _,
+            has_new_removals: _,
+            by_subject: _,
+            index_file: _,
+            in_files: _,
+            need: _,
+            content: _,
+            file: _,
+        } = self;
         let ascend = |one: &Entry, next: &Entry| one.distance < next.distance;
-        assert!(self.entries.is_sorted_by(ascend), "entries ascend");
-        if !self.is_evicted {
+        assert!(entries.is_sorted_by(ascend), "entries ascend");
+        if !*is_evicted {
             let alive: Vec<Entry> = self.from(0).map(|(_, entry)| *entry).collect();
-            match self.summary {
+            match *summary {
                 Some(_) => assert!(self.add_up(&alive), "entries match the summary"),
                 None => assert!(self.has_sums_of(&alive), "entries add up"),
             }

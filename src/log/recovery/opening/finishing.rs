@@ -12,6 +12,7 @@ use crate::losses::LOSS_STATE;
 use crate::messages::segment::Segment;
 use crate::report::Report;
 use crate::states::CONFIG_STATE;
+use trunkline_base::cold::SortCold;
 
 impl Opening {
     pub(super) fn finish(&mut self) -> Step {
@@ -155,7 +156,7 @@ impl Opening {
                 self.report.add_lost(*start, base);
             }
         }
-        self.report.lost.sort_by_key(|lost| *lost.start());
+        self.report.lost.sort_cold_by_key(|lost| *lost.start());
         for segment in log
             .messages
             .segments

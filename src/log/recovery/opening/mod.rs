@@ -47,6 +47,7 @@ use replaying::Records;
 use resuming::Resuming;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 
 /// A log that is being opened.
 #[derive(Debug)]
@@ -193,7 +194,7 @@ impl Opening {
         first: Sequence,
         seed: u64,
     ) -> Opening {
-        files.sort_unstable();
+        files.sort_cold();
         let listed = files.clone();
         files.retain(|(number, _)| *number < FileNumber::CHECKPOINT_DRAFT);
         let last = files.last().map_or(0, |(number, _)| number.0);

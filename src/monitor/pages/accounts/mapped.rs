@@ -2,6 +2,7 @@
 //! destinations by weight and shows running totals: the thresholds for its random numbers.
 
 use serde::Serialize;
+use trunkline_base::cold::SortCold;
 use trunkline_base::subject::numbered;
 use trunkline_configuration::model::Mapping;
 
@@ -48,7 +49,7 @@ fn within<'a>(mapping: &'a Mapping, cluster: Option<&'a str>) -> Vec<Destination
             cluster,
         });
     }
-    shown.sort_by_key(|one| one.weight);
+    shown.sort_cold_by_key(|one| one.weight);
     let mut so_far = 0;
     for one in &mut shown {
         so_far += one.weight;

@@ -8,6 +8,7 @@ use crate::pages::gatewayz::{cluster_of, is_outbound};
 use crate::reply::Refusal;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
+use trunkline_base::cold::SortCold;
 use trunkline_shards::session::route::RouteRecord;
 
 /// Leaf nodes, and links of gateways, that have metrics.
@@ -19,7 +20,7 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
     let server_id = &context.server_state.info.server_id;
     add_leafs(families, server_id, &context.leafs().await?);
     let mut gateways = context.gateways().await?;
-    gateways.sort_by_key(|link| !is_outbound(link));
+    gateways.sort_cold_by_key(|link| !is_outbound(link));
     for link in gateways.iter().take(LINKS_MAX) {
         add_gateway(families, context, link);
     }

@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 use std::cmp::Reverse;
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 use trunkline_protocols::protocol::info::ServerInfo;
 
 /// Streams that have metrics, and consumers of all of them together. Clients can make any number.
@@ -112,7 +113,7 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
     });
     let mut streams: Vec<_> = streams.collect();
     if streams.len() > STREAMS_MAX {
-        streams.sort_by_cached_key(|(_, stream)| Reverse(stream["state"]["bytes"].as_u64()));
+        streams.sort_cold_by_key(|(_, stream)| Reverse(stream["state"]["bytes"].as_u64()));
     }
     let all_consumers: usize = streams
         .iter()

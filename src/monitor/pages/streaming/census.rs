@@ -10,6 +10,7 @@ use crate::surveyor::{Adapter, Scan};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::api::ConsumerInfo;
@@ -143,7 +144,7 @@ impl<'a> Census<'a> {
         let mut channels: Vec<Channel> = channels.collect();
         // A copy of a channel's stream has the same metadata.
         let is_copy = |channel: &Channel| channel.stream.name != stream_name(&channel.name);
-        channels.sort_by(|one, other| {
+        channels.sort_cold_by(|one, other| {
             let by_name = one.name.cmp(&other.name);
             by_name.then_with(|| is_copy(one).cmp(&is_copy(other)))
         });

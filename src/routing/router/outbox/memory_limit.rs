@@ -12,6 +12,7 @@
 use super::{Outbox, Outboxes};
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::BATCH_BYTES;
 
@@ -107,7 +108,7 @@ impl Outboxes {
                 bytes: outbox.pending as u64,
             })
             .collect();
-        backlogs.sort_by_key(|backlog| (backlog.shared, Reverse(backlog.pending)));
+        backlogs.sort_cold_by_key(|backlog| (backlog.shared, Reverse(backlog.pending)));
         let share = |a: &Backlog, b: &Backlog| a.shared.is_some() && a.shared == b.shared;
         for sharers in backlogs.chunk_by_mut(share) {
             let each = (sharers[0].pending / sharers.len()) as u64;
@@ -115,7 +116,7 @@ impl Outboxes {
                 backlog.bytes = each;
             }
         }
-        backlogs.sort_by_key(|backlog| (Reverse(backlog.pending), backlog.slot.0));
+        backlogs.sort_cold_by_key(|backlog| (Reverse(backlog.pending), backlog.slot.0));
         backlogs
     }
 }

@@ -135,18 +135,31 @@ impl Relay {
     }
 
     pub(super) fn check_invariants(&self) {
+        let Self {
+            leafs: own_leafs,
+            reply_routes,
+            passing,
+            // These have no rule here.
+            tables: _,
+            inbound: _,
+            outbound: _,
+            gateway: _,
+            subscribed_at: _,
+            passing_from: _,
+            may_have_leafs: _,
+        } = self;
         assert_eq!(
-            self.passing,
+            *passing,
             MessageOrigin::default(),
             "no message is being routed"
         );
-        for leafs in self.leafs.values() {
+        for leafs in own_leafs.values() {
             assert_eq!(
                 leafs.open.len() + leafs.isolated.len(),
                 leafs.by_origin.len()
             );
         }
-        self.reply_routes.check_invariants();
+        reply_routes.check_invariants();
     }
 
     fn remove(&mut self, slot: Slot, edge: &Edge) {

@@ -54,10 +54,11 @@ struct PendingRoute {
 
 impl ReplyRoutes {
     pub(super) fn check_invariants(&self) {
-        let count: usize = self.all.values().map(Vec::len).sum();
-        assert_eq!(self.counts.values().sum::<usize>(), count);
+        let Self { all, counts, ends } = self;
+        let count: usize = all.values().map(Vec::len).sum();
+        assert_eq!(counts.values().sum::<usize>(), count);
         assert!(
-            (count..=ROUTES_MAX).contains(&self.ends.len()),
+            (count..=ROUTES_MAX).contains(&ends.len()),
             "each route has an end"
         );
     }

@@ -17,6 +17,7 @@ use crate::session::role::{Context, Handled};
 use crate::session::settings::Settings;
 use std::cmp::Reverse;
 use std::sync::Arc;
+use trunkline_base::cold::SortCold;
 use trunkline_routing::auth::{Eviction, Identity, Permissions, Refusal, ReloadVerdict};
 use trunkline_routing::interest::SubscriptionId;
 
@@ -116,7 +117,7 @@ impl Client {
             unseen.extend(self.user.member.subscriptions.ids());
         }
         if unseen.len() <= SORTED_MAX {
-            unseen.sort_unstable_by_key(|id| Reverse(*id));
+            unseen.sort_cold_by_key(|id| Reverse(*id));
         }
         self.revision = Some(Box::new(Revision {
             permissions,

@@ -242,13 +242,19 @@ impl Shard {
     /// Panics if the state of its WAL, links, devices or streams contradicts itself. It visits
     /// all of that state, so only tests call it.
     pub fn check_invariants(&self) {
-        self.sessions
-            .members
-            .jetstream_accounts
-            .wal
-            .check_invariants();
-        self.sessions.router.links.check_invariants();
-        let slots = &self.sessions.slots;
+        let Self {
+            sessions,
+            // These have no rule here.
+            lane_times: _,
+            lane_memos: _,
+            unpacking: _,
+            stuck_check_at: _,
+            chores: _,
+            rng: _,
+        } = self;
+        sessions.members.jetstream_accounts.wal.check_invariants();
+        sessions.router.links.check_invariants();
+        let slots = &sessions.slots;
         for session in (0..slots.bound()).filter_map(|slot| slots.in_slot(Slot(slot))) {
             match session {
                 Session::JetStream(own) => own.streams().check_invariants(),

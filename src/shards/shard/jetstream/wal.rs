@@ -75,7 +75,16 @@ impl ShardWal {
     }
 
     pub(super) fn check_invariants(&self) {
-        self.wal.check_invariants();
+        let Self {
+            wal,
+            // These have no rule here.
+            outputs: _,
+            write: _,
+            orders_out: _,
+            has_woken: _,
+            is_stopping: _,
+        } = self;
+        wal.check_invariants();
     }
 }
 

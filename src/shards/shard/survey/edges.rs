@@ -4,6 +4,7 @@
 use super::{Survey, SurveyPage};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord};
 use std::collections::{BTreeMap, HashSet};
+use trunkline_base::cold::SortCold;
 use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 use trunkline_base::limits::{
     SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES, SURVEYED_SUBSCRIPTIONS,
@@ -141,7 +142,7 @@ impl Survey<'_> {
         // The few gateways are found without a look at the many leaf nodes.
         let gateways = links.gateways().filter(|link| link.id.slot >= first);
         let mut gateways: Vec<&OpenLink> = gateways.collect();
-        gateways.sort_unstable_by_key(|link| link.id.slot);
+        gateways.sort_cold_by_key(|link| link.id.slot);
         self.edges_among(gateways.into_iter(), from, wanted)
     }
 

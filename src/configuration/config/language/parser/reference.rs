@@ -8,6 +8,7 @@ use super::{
     Container, Fault, Lexed, Lexer, Mistake, Next, Parser, Position, Trouble, Value, mistake_at,
 };
 use super::{INCLUDE_DEPTH_MAX, INCLUDES_MAX};
+use trunkline_base::cold::SortCold;
 
 impl Parser<'_, '_> {
     pub(super) fn variable(&mut self, name: &str, position: Position) -> Lexed<Value> {
@@ -113,7 +114,7 @@ impl Parser<'_, '_> {
         let bytes = self.reading.read(&path).map_err(|why| failed(&why))?;
         let map = self.reading.file(path, bytes).map_err(Trouble::Elsewhere)?;
         let mut entries: Vec<_> = map.entries.into_iter().collect();
-        entries.sort_by_key(|(_, entry)| entry.order);
+        entries.sort_cold_by_key(|(_, entry)| entry.order);
         for (key, entry) in entries {
             self.check_depth(position, entry.value.depth())?;
             self.innermost().key = Some((key.clone(), entry.position));

@@ -183,10 +183,43 @@ impl Device {
     }
 
     fn check_invariants(&self) {
-        let awaited = self.pending.iter().filter(|it| it.is_awaited()).count();
-        assert_eq!(self.awaited as usize, awaited);
+        let Self {
+            stage,
+            pending,
+            awaited: own_awaited,
+            // These have no rule here.
+            version: _,
+            buffer: _,
+            heard_at: _,
+            keep_alive: _,
+            check_at: _,
+            waits_since: _,
+            is_held: _,
+            is_taken_over: _,
+            is_bridge: _,
+            is_clean_start: _,
+            is_persistent: _,
+            is_kept: _,
+            can_queue: _,
+            has_assigned_id: _,
+            packet_bytes_max: _,
+            receive_max: _,
+            terms: _,
+            token: _,
+            generation: _,
+            alone_since: _,
+            catches_up_at: _,
+            store_id: _,
+            will: _,
+            filters: _,
+            scans: _,
+            rare: _,
+            spread: _,
+        } = self;
+        let awaited = pending.iter().filter(|it| it.is_awaited()).count();
+        assert_eq!(*own_awaited as usize, awaited);
         assert!(
-            self.stage >= Stage::Claiming || self.pending.is_empty(),
+            *stage >= Stage::Claiming || pending.is_empty(),
             "a device asks nothing of a store before its login"
         );
     }
@@ -232,7 +265,25 @@ impl Client {
     }
 
     pub(crate) fn check_invariants(&self) {
-        self.device.iter().for_each(|it| it.check_invariants());
+        let Self {
+            device,
+            // These have no rule here.
+            user: _,
+            revision: _,
+            login: _,
+            carry: _,
+            intake: _,
+            liveness: _,
+            active_at: _,
+            has_pinged: _,
+            tls_offer: _,
+            leaf: _,
+            throttle: _,
+            may_lose: _,
+            unacked: _,
+            awaits_leader_since: _,
+        } = self;
+        device.iter().for_each(|it| it.check_invariants());
     }
     #[inline]
     fn device(&mut self) -> &mut Device {

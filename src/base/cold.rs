@@ -1,0 +1,80 @@
+//! Sorting for code that runs seldom. *Control path.*
+//!
+//! The compiler makes a new sort, of some 6 KB, for each type and comparison, which costs time in
+//! every build. Here all callers share one sort, which takes about three times as long to run.
+
+use std::cmp::Ordering;
+
+/// Stable sorts that share their machine code.
+pub trait SortCold<T> {
+    fn sort_cold_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
+
+    /// Calls `key` once for each item.
+    fn sort_cold_by_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K);
+
+    fn sort_cold(&mut self)
+    where
+        T: Ord,
+    {
+        self.sort_cold_by(T::cmp);
+    }
+}
+
+impl<T> SortCold<T> for [T] {
+    fn sort_cold_by(&mut self, mut compare: impl FnMut(&T, &T) -> Ordering) {
+        let order = order_of(self.len(), &mut |one, other| {
+            compare(&self[one], &self[other])
+        });
+        arrange(order, &mut |one, other| self.swap(one, other));
+    }
+
+    fn sort_cold_by_key<K: Ord>(&mut self, key: impl FnMut(&T) -> K) {
+        let keys: Vec<K> = self.iter().map(key).collect();
+        let order = order_of(keys.len(), &mut |one, other| keys[one].cmp(&keys[other]));
+        arrange(order, &mut |one, other| self.swap(one, other));
+    }
+}
+
+/// For each place, the index of the item that belongs there.
+#[inline(never)]
+fn order_of(count: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..count).collect();
+    order.sort_by(|one, other| compare(*one, *other));
+    order
+}
+
+/// Brings each item to its place, one cycle of the permutation after the other.
+#[inline(never)]
+fn arrange(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
+    for start in 0..order.len() {
+        let mut place = start;
+        loop {
+            let source = std::mem::replace(&mut order[place], place);
+            if source == start {
+                break;
+            }
+            swap(place, source);
+            place = source;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn the_order_is_that_of_a_stable_sort(items: Vec<(u8, u16)>) {
+            let mut expected = items.clone();
+            expected.sort_by_key(|(key, _)| key % 8);
+            let mut by_key = items.clone();
+            by_key.sort_cold_by_key(|(key, _)| key % 8);
+            prop_assert_eq!(&by_key, &expected);
+            let mut compared = items;
+            compared.sort_cold_by(|one, other| (one.0 % 8).cmp(&(other.0 % 8)));
+            prop_assert_eq!(compared, expected);
+        }
+    }
+}
