@@ -8,6 +8,7 @@ use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
 use std::sync::Arc;
+use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 impl Consumer {
@@ -157,12 +158,12 @@ impl Consumer {
 
     /// A delivery has not reached any client. The message is delivered again at once, or lost if
     /// the consumer wants no acks.
-    pub fn undelivered(&mut self, to: &[u8], sequence: Sequence) {
+    pub fn undelivered(&mut self, to: &[u8], sequence: Sequence, now: Now) {
         match &mut self.side {
             Side::Pull(requests) => requests.give_up(to),
             Side::Push(receiver) => receiver.is_listening = false,
         }
-        self.progress.take_back_delivery(sequence);
+        self.progress.take_back_delivery(sequence, now);
     }
 }
 

@@ -44,10 +44,10 @@ impl Stream {
             let Some(missed) = outputs.drain(&self.core.ack_tokens, log, outlet) else {
                 return must_run;
             };
-            must_run |=
-                (self.core).tell_consumer(&missed.consumer, self.core.time, |consumer, _, _| {
-                    consumer.undelivered(&missed.to, missed.sequence);
-                });
+            let time = self.core.time;
+            must_run |= (self.core).tell_consumer(&missed.consumer, time, |consumer, _, _| {
+                consumer.undelivered(&missed.to, missed.sequence, time.now);
+            });
         }
     }
 

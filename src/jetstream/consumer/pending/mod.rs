@@ -465,6 +465,7 @@ impl Pending {
             let deliveries = &mut self.entries[slot].deliveries;
             self.redelivered -= usize::from(*deliveries == 2);
             *deliveries = deliveries.saturating_sub(1);
+            self.add_to_news(slot);
             self.deliver_again(sequence);
         }
     }

@@ -220,9 +220,11 @@ impl Progress {
         self.pending.deliver_first_again(max);
     }
 
-    /// The same for a delivery that has reached no client, and so does not count.
-    pub(super) fn take_back_delivery(&mut self, sequence: Sequence) {
+    /// The same for a delivery that has reached no client, and so does not count. That needs a
+    /// record: if the delivery was the last one allowed, another leader would give the message up.
+    pub(super) fn take_back_delivery(&mut self, sequence: Sequence, now: Now) {
         self.pending.undelivered(sequence);
+        self.recorder.changed_urgently(now);
     }
 
     /// Lets the next record say which messages are to be delivered again.

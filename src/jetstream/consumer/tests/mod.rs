@@ -4,6 +4,7 @@ mod delivery_batch;
 mod in_order;
 mod model;
 mod plain_acks;
+mod restarts;
 mod stalls;
 mod texts;
 mod waits;

@@ -1,0 +1,33 @@
+//! What a consumer knows after a crash.
+
+use super::*;
+
+fn pull(world: &mut World, reply: &[u8]) {
+    let (time, gone, outputs) = (moment(world.millis), &mut world.gone, &mut world.outputs);
+    world.consumer.request(b"1", reply, time, gone, outputs);
+    world.run();
+}
+
+#[test]
+fn a_delivery_that_has_reached_no_client_does_not_count_after_a_crash() {
+    let config = ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        ack_wait: Nanos::from_secs(5),
+        max_deliver: 1,
+        max_ack_pending: 100,
+        max_waiting: 10,
+        ..ConsumerConfig::default()
+    };
+    let mut world = World::new(config, &['a']);
+    pull(&mut world, b"r1");
+    world.note();
+    world.consumer.undelivered(b"r1", 1, Now::ZERO);
+    world.note();
+
+    world.crash();
+    world.millis = 6000;
+    pull(&mut world, b"r2");
+
+    let numbers = world.deliveries.iter().map(|it| it.deliveries);
+    assert_eq!(numbers.collect::<Vec<_>>(), [1, 1]);
+}
