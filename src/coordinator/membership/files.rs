@@ -154,7 +154,7 @@ pub(super) fn open(
         let fits =
             |mark: &Applied| mark.group == group && mark.index >= saved.base() || is_rescued(mark);
         let is_whole = is_sound && !saved.has_holes();
-        if let Some(applied) = mark.or_else(|| empty).filter(|mark| is_whole && fits(mark)) {
+        if let Some(applied) = mark.or(empty).filter(|mark| is_whole && fits(mark)) {
             let rescued_group = is_rescued(&applied).then_some(applied.group);
             log.replicate(applied, mark);
             let group = Group::restored(saved, context.known_peers.me, Some(raft_log), seed);
@@ -166,7 +166,7 @@ pub(super) fn open(
             };
         }
         // The files of a young catalog may have nothing yet, while its Raft log has all.
-        mark = mark.or(empty.filter(|_| saved.has_holes()));
+        mark = mark.or_else(|| empty.filter(|_| saved.has_holes()));
         unusable = Some(Box::new(saved));
     }
     if had_entries || unusable.as_ref().is_some_and(|it| it.has_holes()) {

@@ -140,8 +140,8 @@ impl Recorder {
             is_whole,
             origin: _,
         } = self;
-        let has_settled = changes.settled.len() > 0 || !unsorted.is_empty();
-        let has_news = has_settled || changes.given_up.len() > 0 || pending.news_len() > 0;
+        let has_settled = !changes.settled.is_empty() || !unsorted.is_empty();
+        let has_news = has_settled || !changes.given_up.is_empty() || pending.news_len() > 0;
         assert!(
             due.is_some() || !has_news && !is_whole,
             "each change makes a record due"

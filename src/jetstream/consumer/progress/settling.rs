@@ -139,7 +139,7 @@ impl Progress {
 
     /// Returns whether the message was given up.
     pub(in crate::consumer) fn forget_given_up(&mut self, sequence: Sequence, now: Now) -> bool {
-        let was_given_up = self.given_up.len() > 0 && self.given_up.remove(sequence);
+        let was_given_up = !self.given_up.is_empty() && self.given_up.remove(sequence);
         if was_given_up {
             self.recorder.note_forgotten(sequence, sequence, now);
         }
