@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `requests` | what a subject asks for, and the bodies of requests and answers |
 //! | `config`, `consumer_config` | configurations, with their defaults, checks and updates |
+//! | `config_readers` | reads them from JSON, once for all crates |
 //! | `advisory` | what the server tells of streams and consumers |
 //! | `errors` | codes and texts |
 //! | `failures` | errors and statuses as the monitor counts them |
@@ -21,6 +22,7 @@
 pub mod advisory;
 pub mod backup;
 pub mod config;
+pub mod config_readers;
 pub mod consumer_config;
 pub mod errors;
 pub mod failures;

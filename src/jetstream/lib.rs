@@ -40,7 +40,8 @@ pub mod room;
 pub mod stream;
 
 pub use trunkline_api::{
-    advisory, backup, config, errors, failures, json, patterns, portable, schedule,
+    advisory, backup, config, config_readers, errors, failures, json, patterns, portable,
+    schedule,
 };
 
 // The paths that these had inside this crate, for code outside this repository.

@@ -43,7 +43,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "patterns schedule",
             "config",
             "consumer_config",
-            "progress",
+            "config_readers progress",
             "portable requests",
             "advisory backup failures",
         ],

@@ -4,7 +4,6 @@
 //! The field lists of the types are serde's derived ones. `read` adds the rules of Go's decoder to
 //! them, [`write()`] those of its encoder.
 
-mod config_readers;
 mod read;
 mod stamp;
 mod values;
@@ -14,7 +13,6 @@ use serde_json::Value;
 use trunkline_base::go_text::escape_html;
 use trunkline_base::json_errors;
 
-pub use config_readers::ReadConfig;
 pub use read::{UnknownFields, read};
 pub use stamp::write_time;
 pub use values::{Nanos, Time, base64, is_default, read_time};

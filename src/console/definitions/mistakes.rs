@@ -8,7 +8,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_base::json_errors;
-use trunkline_jetstream::json::{ReadConfig, UnknownFields};
+use trunkline_jetstream::config_readers::ReadConfig;
+use trunkline_jetstream::json::UnknownFields;
 
 /// Users do not read more about one definition.
 const SENTENCES_MAX: usize = 5;

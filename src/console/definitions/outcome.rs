@@ -10,9 +10,10 @@ use trunkline_jetstream::config::extensions::{Metadata, OF_CONSUMERS, OF_STREAMS
 use trunkline_jetstream::config::{
     self as streams, AccountLimits, ConsumerLimits, ServerLimits, StreamConfig,
 };
+use trunkline_jetstream::config_readers::ReadConfig;
 use trunkline_jetstream::consumer::config::{self as consumers, ConsumerConfig, Surroundings};
 use trunkline_jetstream::errors::ApiError;
-use trunkline_jetstream::json::{Nanos, ReadConfig};
+use trunkline_jetstream::json::Nanos;
 
 /// The configuration of a stream or of a consumer.
 pub(super) trait Definition: ReadConfig + Serialize {

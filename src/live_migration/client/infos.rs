@@ -6,8 +6,9 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use trunkline_api::config::{External, StreamConfig, SubjectTransform};
+use trunkline_api::config_readers::ReadConfig;
 use trunkline_api::consumer_config::ConsumerConfig;
-use trunkline_api::json::{ReadConfig, Time, UnknownFields};
+use trunkline_api::json::{Time, UnknownFields};
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]

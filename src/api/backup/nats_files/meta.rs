@@ -6,9 +6,10 @@
 
 use super::Checksum;
 use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
+use crate::config_readers::ReadConfig;
 use crate::consumer_config::{self as consumer, ConsumerConfig, Surroundings};
 use crate::errors::ApiError;
-use crate::json::{self, ReadConfig, Time, UnknownFields};
+use crate::json::{self, Time, UnknownFields};
 use crate::portable::{PortableConsumer, PortableStream};
 use data_encoding::HEXLOWER;
 use serde::Serialize;

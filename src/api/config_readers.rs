@@ -1,9 +1,9 @@
 //! The readers of the two large configurations. They are not generic, so their machine code is made
 //! in this crate, and the crates above share it.
 
-use super::{UnknownFields, read};
 use crate::config::StreamConfig;
 use crate::consumer_config::ConsumerConfig;
+use crate::json::{UnknownFields, read};
 use serde::de::DeserializeOwned;
 
 /// A configuration as a client writes it.
