@@ -378,11 +378,12 @@ impl Archiver {
     pub fn check_invariants(&self) {
         let Archiver {
             streams,
-            opened,
             unsent,
             jobs_out,
             manifests_out,
             has_bundle_out,
+            // The claim can go at any time. A bundle then waits for the next one.
+            opened: _,
             // These only say when something is tried.
             check_at: _,
             collect_at: _,
@@ -398,10 +399,7 @@ impl Archiver {
         } = self;
         streams.check_invariants();
         assert!(manifests_out + usize::from(*has_bundle_out) <= *jobs_out);
-        assert!(
-            unsent.is_none() || opened.is_some(),
-            "a bundle belongs to a deployment"
-        );
+
         assert!(
             unsent.is_none() || !has_bundle_out,
             "one bundle is made at a time"
