@@ -131,6 +131,12 @@ impl World {
                     let id_of = |it: &Member| (it.state.member, it.state.term, it.last());
                     id_of(it) == id_of(found) && found.entries.ends_with(&it.entries)
                 }
+                // A member may be a suspect since an earlier start.
+                (Some(it), Some(found)) => {
+                    let mut it = it.clone();
+                    it.state.suspicion = Suspicion::None;
+                    it == *found
+                }
                 _ => member.as_ref() == found,
             };
             let is_suspect =
