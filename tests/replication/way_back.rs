@@ -3,7 +3,7 @@
 use super::client::{payload, sequences};
 use super::repeats::Repeats;
 use crate::support::Folder;
-use crate::support::cluster::{Cluster, Member, PATIENCE};
+use crate::support::cluster::{Cluster, Member, PATIENCE, eventually, require};
 use crate::{nats_server, trunkline};
 use serde_json::json;
 use std::process::Command;
@@ -76,7 +76,11 @@ fn backups_bring_the_streams_into_a_cluster_of_nats_servers() {
     let request = json!({"config": answer["config"], "state": answer["state"]});
     let begun = client.insist("STREAM.RESTORE.S", request);
     let subject = begun["deliver_subject"].as_str().expect("a subject");
-    client.request_with_bytes(subject, &archive.body);
+    // nats-server answers before the other servers know of its subscription.
+    eventually("the chunk is taken", || {
+        let answer = client.request_with_bytes(subject, &archive.body);
+        require(answer.status() != Some(503), "no responders")
+    });
     let restored = client.request_with_bytes(subject, b"").json();
     assert_eq!(restored["state"]["messages"], 3, "{restored}");
     new.settled("S", 3);

@@ -43,7 +43,7 @@ fn cluster_for(archive: &Archive) -> Cluster {
 
 /// Publishes until the archive has 60 new messages of each stream. Returns how far it has each.
 fn work(client: &mut ApiClient, last: &mut u64) -> [u64; 3] {
-    let (goal, deadline) = (*last + 60, Instant::now() + PATIENCE);
+    let (goal, mut deadline) = (*last + 60, None);
     loop {
         *last += 1;
         let archived = STREAMS.map(|(name, _)| {
@@ -60,7 +60,11 @@ fn work(client: &mut ApiClient, last: &mut u64) -> [u64; 3] {
         if archived.iter().all(|it| *it >= goal) {
             return archived;
         }
-        assert!(Instant::now() < deadline, "{archived:?} of {last}");
+        // The archive's time begins when the messages are there, however slow the disks are.
+        if *last >= goal {
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+            assert!(Instant::now() < deadline, "{archived:?} of {last}");
+        }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
