@@ -7,6 +7,7 @@
 //! | `config`, `consumer_config` | configurations, with their defaults, checks and updates |
 //! | `config_readers` | reads them from JSON, once for all crates |
 //! | `advisory` | what the server tells of streams and consumers |
+//! | `ledger` | what has become of the messages of a stream or a consumer |
 //! | `errors` | codes and texts |
 //! | `failures` | errors and statuses as the monitor counts them |
 //! | `backup` | the formats of backups, among them the files of nats-server |
@@ -27,6 +28,7 @@ pub mod consumer_config;
 pub mod errors;
 pub mod failures;
 pub mod json;
+pub mod ledger;
 pub mod patterns;
 pub mod portable;
 pub mod progress;

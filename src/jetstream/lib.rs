@@ -40,7 +40,7 @@ pub mod room;
 pub mod stream;
 
 pub use trunkline_api::{
-    advisory, backup, config, config_readers, errors, failures, json, patterns, portable,
+    advisory, backup, config, config_readers, errors, failures, json, ledger, patterns, portable,
     schedule,
 };
 

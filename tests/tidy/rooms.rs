@@ -40,7 +40,7 @@ const ORDERS: &[(&str, &[&str])] = &[
         "api",
         &[
             "errors json",
-            "patterns schedule",
+            "ledger patterns schedule",
             "config",
             "consumer_config",
             "config_readers progress",

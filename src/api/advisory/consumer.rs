@@ -2,6 +2,7 @@
 
 use crate::config::StreamConfig;
 use crate::consumer_config::{ConsumerConfig, dead_letter_subject};
+use crate::ledger::Cause;
 use std::sync::Arc;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_log::Sequence;
@@ -33,6 +34,12 @@ pub enum Event {
         deliveries: u64,
         /// Nanoseconds since the delivery.
         took: u64,
+    },
+    /// The stream has removed so many messages since the last such event, before the consumer had
+    /// finished them. nats-server has no such advisory.
+    Lost {
+        cause: Cause,
+        messages: u64,
     },
     Paused,
     Resumed,
@@ -83,6 +90,7 @@ impl Event {
             | Event::Deleted
             | Event::Naked { .. }
             | Event::Acked { .. }
+            | Event::Lost { .. }
             | Event::Paused
             | Event::Resumed
             | Event::Pinned { .. }

@@ -11,6 +11,7 @@ pub use cluster::ClusterEvent;
 pub use consumer::{Event, REMOVED_UNACKED};
 
 use super::json::{self, Time, is_default};
+use crate::ledger::Cause;
 use crate::requests::StreamState;
 use serde::{Deserialize, Serialize};
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -224,6 +225,10 @@ enum Details<'a> {
     },
     Transfer(&'a Transfer),
     Loss(&'a Loss),
+    LostWork {
+        cause: Cause,
+        messages: u64,
+    },
     Pause {
         paused: bool,
         pause_until: Time,
@@ -262,6 +267,7 @@ impl Advisory<'_> {
                     Event::Naked { .. } => "ADVISORY.CONSUMER.MSG_NAKED",
                     Event::Terminated { .. } => "ADVISORY.CONSUMER.MSG_TERMINATED",
                     Event::Acked { .. } => "METRIC.CONSUMER.ACK",
+                    Event::Lost { .. } => "ADVISORY.CONSUMER.MESSAGES_LOST",
                     Event::Paused | Event::Resumed => "ADVISORY.CONSUMER.PAUSE",
                     Event::Pinned { .. } => "ADVISORY.CONSUMER.PINNED",
                     Event::Unpinned { .. } => "ADVISORY.CONSUMER.UNPINNED",
@@ -426,6 +432,10 @@ fn details(event: &Event, pause_until: Time) -> (&'static str, Details<'_>) {
                 deliveries: *deliveries,
                 reason: "",
             },
+        ),
+        &Event::Lost { cause, messages } => (
+            "io.trunkline.jetstream.advisory.v1.consumer_messages_lost",
+            Details::LostWork { cause, messages },
         ),
         Event::Paused | Event::Resumed => (
             "io.nats.jetstream.advisory.v1.consumer_pause",

@@ -13,6 +13,7 @@ pub const ARCHIVE_KEY: &str = "trunkline.archive";
 pub const CONSISTENT_READS_KEY: &str = "trunkline.consistent_reads";
 pub const DURABILITY_KEY: &str = "trunkline.durability";
 pub const KEEP_LAST_KEY: &str = "trunkline.keep_last";
+pub const MEANT_LOSSES_KEY: &str = "trunkline.losses_are_meant";
 pub const RENEW_TTL_KEY: &str = "trunkline.renew_ttl";
 pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
 pub const ORDER_KEY: &str = "trunkline.order_by";
@@ -36,15 +37,17 @@ pub enum StreamSetting {
     ConsistentReads,
     Durability,
     KeepLast,
+    MeantLosses,
     RenewTtl,
 }
 
 impl StreamSetting {
-    pub const ALL: [StreamSetting; 5] = [
+    pub const ALL: [StreamSetting; 6] = [
         StreamSetting::Archive,
         StreamSetting::ConsistentReads,
         StreamSetting::Durability,
         StreamSetting::KeepLast,
+        StreamSetting::MeantLosses,
         StreamSetting::RenewTtl,
     ];
 
@@ -64,6 +67,7 @@ impl StreamSetting {
             StreamSetting::ConsistentReads => CONSISTENT_READS_KEY,
             StreamSetting::Durability => DURABILITY_KEY,
             StreamSetting::KeepLast => KEEP_LAST_KEY,
+            StreamSetting::MeantLosses => MEANT_LOSSES_KEY,
             StreamSetting::RenewTtl => RENEW_TTL_KEY,
         }
     }

@@ -4,6 +4,7 @@ use super::Cluster;
 use super::Page;
 use crate::consumer_config::ConsumerConfig;
 use crate::json::{Nanos, Time, is_default};
+use crate::ledger::ConsumerLedger;
 use crate::progress::SequencePair;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -95,6 +96,9 @@ pub struct ConsumerInfo {
     /// For the monitor, if the stream has `max_age`: the age of the oldest message that it needs.
     #[serde(skip)]
     pub backlog_age: Option<Duration>,
+    /// Only the server that runs the consumer has it.
+    #[serde(skip)]
+    pub ledger: Option<Box<ConsumerLedger>>,
 }
 
 /// Why a consumer with work to do makes no progress.
@@ -108,7 +112,10 @@ pub enum Stall {
     /// `max_ack_pending` is reached, and no ack comes.
     AckPending,
     /// Most of its pending messages are delivered again and again.
-    Redelivering,
+    Redelivering {
+        /// Of the first pending message.
+        deliveries: u32,
+    },
     /// Its dead letters are not stored, for this reason.
     DeadLetters(String),
     /// Its first pending message gets no ack after so many deliveries, while others may.

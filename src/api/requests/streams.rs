@@ -4,6 +4,7 @@ use crate::config::{AccountLimits, External, StreamConfig, StreamSource, Subject
 use crate::errors::ApiError;
 use crate::json::Nanos;
 use crate::json::{Time, is_default};
+use crate::ledger::StreamLedger;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
@@ -126,6 +127,12 @@ pub struct StreamInfo {
     pub time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub did_create: bool,
+    /// The one in force, for the console.
+    #[serde(skip)]
+    pub durability: Option<&'static str>,
+    /// Only the server that leads the stream has it.
+    #[serde(skip)]
+    pub ledger: Option<Box<StreamLedger>>,
 }
 
 /// A stream that has the messages of another one.

@@ -9,10 +9,12 @@ use super::config::AckPolicy;
 use super::dead_letters::Cause;
 use super::output::Output;
 use super::pending::Unacked;
+use super::progress::Ending;
 use super::progress::Worker;
 use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, say};
 use crate::advisory::Event;
 use std::time::Duration;
+use trunkline_api::ledger;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
@@ -48,9 +50,9 @@ impl Consumer {
             Ack::Again(_) | Ack::Progress | Ack::Terminate(_)
                 if self.orders_keys() && self.is_superseded(numbers) => {}
             Ack::Disconnected => self.take_back(numbers, time.now),
-            Ack::Done => self.settle(numbers, true, time.now, outputs),
+            Ack::Done => self.settle(numbers, Ending::Acknowledged, time.now, outputs),
             Ack::Next(request) => {
-                self.settle(numbers, true, time.now, outputs);
+                self.settle(numbers, Ending::Acknowledged, time.now, outputs);
                 // The reply is for the messages, not for the ack.
                 return self.request(request, reply, time, interest, outputs);
             }
@@ -64,7 +66,9 @@ impl Consumer {
                             deliveries: numbers.deliveries,
                         }),
                     );
-                    match delay.or_else(|| self.backoff_after_nak(sequence)) {
+                    let delay = delay.or_else(|| self.backoff_after_nak(sequence));
+                    (self.activity).delayed(time.now.after(delay.unwrap_or_default()));
+                    match delay {
                         Some(delay) => {
                             self.progress
                                 .delay(sequence, time.now.after(delay), time.now)
@@ -81,7 +85,7 @@ impl Consumer {
                 let cause = Cause::terminated(reason, reply);
                 let is_dead = self.make_dead(sequence, cause, time.now, outputs);
                 if !is_dead {
-                    self.settle(numbers, false, time.now, outputs);
+                    self.settle(numbers, Ending::Terminated, time.now, outputs);
                 }
                 let reason = String::from_utf8_lossy(reason).into_owned();
                 say(
@@ -139,7 +143,7 @@ impl Consumer {
     pub(super) fn settle(
         &mut self,
         numbers: &DeliveryNumbers,
-        may_sample: bool,
+        ending: Ending,
         now: Now,
         outputs: &mut Vec<Output>,
     ) {
@@ -155,7 +159,8 @@ impl Consumer {
             true => Worker::MayGoOn,
             false => Worker::IsDone,
         };
-        let settled = self.progress.settle(sequence, worker, now);
+        let settled = self.progress.settle(sequence, ending, worker, now);
+        let may_sample = ending == Ending::Acknowledged;
         if let Some(entry) = settled.as_ref().filter(|_| may_sample) {
             self.sample(entry, now, outputs);
         }
@@ -226,7 +231,7 @@ impl Consumer {
     /// A message was delivered as often as allowed, or is dead already.
     pub(super) fn give_up(&mut self, sequence: Sequence, now: Now, outputs: &mut Vec<Output>) {
         if !self.make_dead(sequence, Cause::MaxDeliver, now, outputs)
-            && let Some(deliveries) = self.progress.give_up(sequence, now)
+            && let Some(deliveries) = self.give_up_without_letter(sequence, now)
         {
             let event = Event::MaxDeliveries {
                 sequence,
@@ -234,6 +239,13 @@ impl Consumer {
             };
             say(outputs, Action::Event(event));
         }
+    }
+
+    /// Returns the deliveries of the message, if it was pending.
+    pub(super) fn give_up_without_letter(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
+        let deliveries = self.progress.give_up(sequence, now)?;
+        self.count_if_lost(ledger::Cause::MaxDeliver, 1, self.progress.moment(now));
+        Some(deliveries)
     }
 
     /// Tells the stream that it need not keep these messages for this consumer.

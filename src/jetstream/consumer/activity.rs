@@ -22,6 +22,8 @@ pub(super) struct Activity {
     last_ack: Option<Now>,
     /// When a client last said that it works on a message. At first, when the consumer began.
     last_progress: Now,
+    /// When the longest delay that a nak has asked for ends.
+    delayed_until: Now,
     /// What earlier leaders of the stream have done.
     pub(super) earlier: LastActive,
 }
@@ -43,6 +45,7 @@ impl Activity {
             has_delivered: false,
             last_ack: None,
             last_progress: created.now,
+            delayed_until: Now::ZERO,
             earlier: [None; 2],
         }
     }
@@ -91,6 +94,15 @@ impl Activity {
     /// A client is still working on a message.
     pub(super) fn progressed(&mut self, now: Now) {
         self.last_progress = now;
+    }
+
+    /// A client wants a message again, but not before this time.
+    pub(super) fn delayed(&mut self, until: Now) {
+        self.delayed_until = self.delayed_until.max(until);
+    }
+
+    pub(super) fn delayed_until(&self) -> Now {
+        self.delayed_until
     }
 
     /// Since when there has been no delivery, and no ack or sign of progress.

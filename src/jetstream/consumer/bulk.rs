@@ -1,6 +1,7 @@
 //! Acks for many messages at once. Only the adapter for NATS Streaming sends them. *Its hot path.*
 
 use super::output::Output;
+use super::progress::Ending;
 use super::{Consumer, DeliveryNumbers, Side};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
@@ -59,7 +60,7 @@ impl Consumer {
                 for sequence in sequences {
                     self.activity.acked(now);
                     numbers.stream_sequence = sequence;
-                    self.settle(&numbers, true, now, outputs);
+                    self.settle(&numbers, Ending::Acknowledged, now, outputs);
                 }
             }
             Bulk::Again => sequences.for_each(|it| self.deliver_again(it, now, outputs)),

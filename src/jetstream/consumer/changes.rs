@@ -4,13 +4,14 @@
 use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::Output;
 use super::pending::AckWaits;
-use super::progress::Worker;
+use super::progress::{Ending, Recount, Worker};
 use super::{Action, Consumer, Moment, Side, filter_of, say};
 use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
 use crate::config::memory_of;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::json::Time;
+use trunkline_api::ledger::Cause;
 use trunkline_base::clock::Now;
 use trunkline_log::{Leading, Log, Sequence};
 
@@ -18,24 +19,31 @@ use trunkline_log::{Leading, Log, Sequence};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
     /// By its age or by request.
-    Single,
+    Single(Cause),
     /// By a limit, to make room for a newer message.
-    Displaced,
+    Displaced(Cause),
     /// With many others.
-    Purge,
+    Purge(Cause),
     /// With all others that a newer message replaces.
     Rollup,
 }
 
 impl Removal {
+    #[inline]
+    pub fn cause(self) -> Cause {
+        match self {
+            Removal::Single(cause) | Removal::Displaced(cause) | Removal::Purge(cause) => cause,
+            Removal::Rollup => Cause::Rollup,
+        }
+    }
     /// Whether a newer message has caused it.
     pub fn is_displacement(self) -> bool {
-        matches!(self, Removal::Displaced | Removal::Rollup)
+        matches!(self, Removal::Displaced(_) | Removal::Rollup)
     }
 
     /// Whether an advisory tells that the message was pending. nats-server has none for purges.
     fn is_reported(self) -> bool {
-        matches!(self, Removal::Single | Removal::Displaced)
+        matches!(self, Removal::Single(_) | Removal::Displaced(_))
     }
 }
 
@@ -49,7 +57,8 @@ impl Consumer {
     /// So many messages with consecutive sequences were appended, and all match the filter.
     #[inline]
     pub fn appended_range(&mut self, first: Sequence, count: u64) {
-        self.cursor.appended(first, count);
+        let ahead = self.cursor.appended(first, count);
+        self.progress.ledger_mut().arrived(ahead);
     }
 
     /// A message was removed that matches the filter.
@@ -60,7 +69,9 @@ impl Consumer {
         time: Moment,
         outputs: &mut Vec<Output>,
     ) {
-        self.cursor.removed(sequence);
+        if self.cursor.removed(sequence) {
+            self.count_undelivered(why.cause(), time);
+        }
         self.forget(sequence, why, time, outputs);
     }
 
@@ -79,6 +90,9 @@ impl Consumer {
         for sequence in self.pending_up_to(segment.last).collect::<Vec<_>>() {
             self.forget(sequence, why, time, outputs);
         }
+        if self.progress.ledger().recount() != Some(Recount::Ordered) {
+            self.begin_recount(Recount::Removed(why.cause(), time));
+        }
     }
 
     /// A message was removed that the consumer may have delivered. It need not match the filter.
@@ -90,9 +104,15 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         self.progress.forget_given_up(sequence, time.now);
-        let Some(entry) = self.progress.settle(sequence, Worker::MayGoOn, time.now) else {
+        let ending = Ending::Removed(why.cause());
+        let settled = self
+            .progress
+            .settle(sequence, ending, Worker::MayGoOn, time.now);
+        let Some(entry) = settled else {
             return;
         };
+
+        self.count_if_lost(why.cause(), 1, time);
         if !entry.is_due() && !self.config.is_push() {
             // A client has worked on it until now.
             self.activity.seen(time.now);
@@ -135,6 +155,7 @@ impl Consumer {
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
             self.progress.follow_filter(time.now);
+            self.begin_recount(Recount::Ordered);
         }
         if old.inactive_threshold != self.config.inactive_threshold {
             self.activity.seen(time.now);
@@ -236,5 +257,6 @@ impl Consumer {
         self.displaced.clear();
         self.unnoted_before = 0;
         self.progress.reset(next, &mut self.cursor, time.now);
+        self.begin_recount(Recount::Ordered);
     }
 }

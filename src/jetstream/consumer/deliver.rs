@@ -16,6 +16,7 @@ use super::{
 };
 use std::ops::AddAssign;
 use std::sync::Arc;
+use trunkline_api::ledger::Cause;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::route::delivery::tracked_len;
@@ -364,11 +365,13 @@ impl Consumer {
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {
                     // The stream tells of removals. This one was lost with a damaged file.
-                    self.removed(sequence, super::Removal::Single, time, outputs);
+                    let why = super::Removal::Single(Cause::Damaged);
+                    self.removed(sequence, why, time, outputs);
                     continue;
                 }
                 Lookup::Gone | Lookup::Damaged => {
                     self.progress.pass_over(sequence, &mut self.cursor);
+                    self.count_undelivered(Cause::Damaged, time);
                     continue;
                 }
             };
@@ -462,16 +465,19 @@ impl Consumer {
             time,
             ..
         } = candidate.numbers;
+        self.activity.delivered(now);
         if candidate.copy.is_some() {
             self.displaced.remove_first();
-        } else if !candidate.is_again && !self.progress.hold_key(sequence, log, now) {
+            return self.progress.note_copy(sequence, now);
+        }
+
+        if !candidate.is_again && !self.progress.hold_key(sequence, log, now) {
             self.cursor.pass(sequence);
             self.replay.delivered(sequence, time, now);
         }
-        let is_pending = self.awaits_acks() && candidate.copy.is_none();
-        let deliveries = is_pending.then(|| u32::try_from(deliveries).unwrap_or(u32::MAX));
+        let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
+        let deliveries = self.awaits_acks().then_some(deliveries);
         self.progress.note_delivery(sequence, deliveries, now);
-        self.activity.delivered(now);
     }
 
     /// Counts what is on its way to a receiver with flow control, and asks it for an answer.

@@ -33,6 +33,7 @@ impl Consumer {
             self.not_before.unwrap_or(Now::NEVER),
             paused_until,
             note_due,
+            self.progress.ledger().next_time(),
             self.activity.next_look(),
             self.inactive_at(),
             (self.progress.keys().and_then(|keys| keys.first_lingering()))
@@ -70,6 +71,9 @@ impl Consumer {
         let now = time.now;
         if self.paused_until.take_if(|until| *until <= now).is_some() {
             say(outputs, Action::Event(Event::Resumed));
+        }
+        if let Some(lost) = self.progress.ledger_mut().take_event(now) {
+            say(outputs, Action::Event(lost));
         }
         let later = self.inherited.len().saturating_sub(EXPIRIES_A_SLICE);
         let mut due: Vec<_> = self.inherited.drain(later..).rev().collect();

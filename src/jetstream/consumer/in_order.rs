@@ -9,6 +9,7 @@
 //! - A delivery leaves when the record that notes it is durable. So no crash takes back an ack
 //!   after the next message of its key has left.
 
+use super::Removal;
 use super::ack::Ack;
 use super::ack_subject::DeliveryNumbers;
 use super::deliver::{Rest, Stop};
@@ -66,10 +67,11 @@ impl Consumer {
     }
 
     /// Whether the messages up to `last` must be removed one by one, because it needs their
-    /// subjects or their content.
+    /// subjects or their content, or could not count them otherwise.
     pub fn needs_single_removals(&self, last: Sequence) -> bool {
         self.may_defer_up_to(last)
             || self.orders_keys() && self.pending_up_to(last).next().is_some()
+            || !self.can_count_range(last)
     }
 
     /// Whether a message is deferred. It matches the filter, and is indexed.
@@ -88,9 +90,10 @@ impl Consumer {
 
     /// The stream is about to remove such a message. [`Consumer::removed`] follows.
     #[inline]
-    pub fn before_removal(&mut self, sequence: Sequence, log: &Log, now: Now) {
+    pub fn before_removal(&mut self, sequence: Sequence, why: Removal, log: &Log, time: Moment) {
         if let Some(key) = self.deferring_key(sequence, log) {
-            self.progress.remove_deferred(key, sequence, now);
+            self.progress.remove_deferred(key, sequence, time.now);
+            self.count_undelivered(why.cause(), time);
         }
     }
 

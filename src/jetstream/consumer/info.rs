@@ -54,6 +54,7 @@ impl Consumer {
             stall: self.stall(time.now),
             first_pending: self.first_pending(),
             backlog_age: None,
+            ledger: Some(Box::new(self.ledger())),
         }
     }
 }

@@ -42,6 +42,7 @@
 //!
 //! | other files | |
 //! |---|---|
+//! | `accounting` | enters removals in the ledger, and tells which of them are lost work |
 //! | `stall` | why a consumer with work to do makes no progress, for operators |
 //! | `info` | the consumer as requests show it |
 //! | `chain` | linked lists through a slab |
@@ -66,6 +67,7 @@
 //! - The number of messages left is exact, and so is the one in each ack subject.
 //! - An ack that asks for an answer gets it when the ack is durable.
 
+mod accounting;
 mod ack;
 mod ack_batch;
 mod ack_subject;
@@ -101,6 +103,7 @@ mod stall;
 mod status;
 
 pub use crate::advisory::Event;
+pub use accounting::{LOST_WORK_PREFIX, lost_work_of};
 pub use ack_subject::{
     AckForm, AckTemplate, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control,
 };
@@ -377,15 +380,25 @@ impl Consumer {
     /// Answers that show the consumer wait for it.
     #[inline]
     pub fn prepare(&mut self, log: &Log) -> Rest {
+        match self.is_prepared() {
+            true => Rest::Idle,
+            false => self.prepare_slice(log),
+        }
+    }
+
+    #[inline(never)]
+    fn prepare_slice(&mut self, log: &Log) -> Rest {
         let before = self.cursor.next();
         let rest = self.cursor.prepare(log);
         if self.cursor.next() != before {
             self.progress.start_before(self.cursor.next());
         }
-        match rest {
+        let rest = match rest {
             Rest::Idle if !self.is_prepared() => self.progress.prepare_keys(&self.cursor, log),
             rest => rest,
-        }
+        };
+        self.end_recount_if_prepared();
+        rest
     }
 
     /// Whether [`Consumer::prepare`] is done.
@@ -573,6 +586,7 @@ impl Consumer {
             not_before: _,
         } = self;
         progress.check_invariants();
+        progress.ledger().check_invariants(self.open_count());
         early_acks.check_invariants();
         displaced.check_invariants();
         if let Some(letters) = dead_letters {

@@ -2,6 +2,7 @@
 //! paths.*
 
 use super::Consumer;
+use super::lost_work_of;
 use super::output::{Action, Output};
 use super::progress::Record;
 use crate::config::Retention;
@@ -12,7 +13,11 @@ impl Consumer {
     /// When [`Consumer::note`] has to be called at the latest. It may be called earlier, if the log
     /// is about to write anyway.
     pub fn note_due(&self) -> Option<Now> {
-        self.progress.record_due(&self.cursor)
+        let of_progress = self.progress.record_due(&self.cursor);
+        match self.progress.ledger().save_due() {
+            None => of_progress,
+            Some(due) => Some(of_progress.map_or(due, |other| other.min(due))),
+        }
     }
 
     /// The whole state as a record, for a log that wants to forget the earlier ones.
@@ -23,10 +28,17 @@ impl Consumer {
     /// Writes what has changed since the last call to the log. Acks are answered when that is
     /// durable.
     pub fn note(&mut self, log: &mut Log, outputs: &mut Vec<Output>) {
+        // Otherwise a restart ends the consumer.
+        let is_stored = !self.config.mem_storage || log.is_replicated();
+        if let Some(state) = self.progress.ledger_mut().take_unsaved_state()
+            && is_stored
+        {
+            log.put_state(&lost_work_of(&self.name), &state);
+        }
+
         match self.progress.take_record(&self.cursor) {
             None => return,
-            // A restart ends the consumer.
-            Some(_) if self.config.mem_storage && !log.is_replicated() => {}
+            Some(_) if !is_stored => {}
             Some(Record::Whole(state)) => log.put_state(self.name.as_bytes(), &state),
             Some(Record::Change(change)) => log.change_state(self.name.as_bytes(), &change),
         }

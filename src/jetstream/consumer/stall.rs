@@ -12,8 +12,6 @@ use trunkline_log::{Log, Sequence};
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A message holds the ack floor back from this delivery on. One retry is usual.
 const DELIVERIES_TO_STALL: u32 = 3;
-/// It also does if its client is silent about it for so long, and acknowledges others.
-const SILENCE_TO_STALL: Duration = Duration::from_secs(600);
 
 /// A delivered message without an ack, as operators see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -45,19 +43,29 @@ impl Consumer {
             Side::Push(receiver) => receiver.is_listening,
         };
         let [delivered, acked] = self.activity.quiet_since().map(|since| now.since(since));
-        let floor_stall = self.floor_stall(now, acked);
+        let floor_stall = self.floor_stall(now);
+        let deliveries = self
+            .progress
+            .pending()
+            .first()
+            .map_or(0, |first| first.deliveries);
+        // A client has the whole wait for its ack, also after the delay that it has asked for.
+        let silent = acked.min(now.since(self.activity.delayed_until()));
+        let ack_wait = self.progress.waits().after(deliveries);
+        let is_overdue = deliveries > 1 && silent >= PATIENCE.max(ack_wait.unwrap_or_default());
         let has_work = self.cursor.left() + self.deliverable_deferred() > 0
             || self.progress.pending().has_again();
         // Clients that work on their messages do not pull meanwhile.
         let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= PATIENCE {
             Some(Stall::NoClient)
+        } else if has_work && self.is_full() && is_overdue {
+            Some(Stall::AckPending)
         } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()
+            && deliveries >= DELIVERIES_TO_STALL
             && acked >= PATIENCE
         {
-            Some(Stall::Redelivering)
-        } else if has_work && self.is_full() && acked >= PATIENCE {
-            Some(Stall::AckPending)
+            Some(Stall::Redelivering { deliveries })
         } else {
             floor_stall
         }
@@ -65,17 +73,15 @@ impl Consumer {
 
     /// Acks must not pay for a clock of the floor. So its time counts from the first look that has
     /// found the same message at the front.
-    fn floor_stall(&self, now: Now, since_ack: Duration) -> Option<Stall> {
+    fn floor_stall(&self, now: Now) -> Option<Stall> {
         let first = self.progress.pending().first()?;
         if self.first_pending_seen.get().0 != first.sequence {
             self.first_pending_seen.set((first.sequence, now));
         }
-        let (held, deliveries) = (first.held_for(now), first.deliveries);
+        let deliveries = first.deliveries;
         let is_failing = deliveries >= DELIVERIES_TO_STALL
             && now.since(self.first_pending_seen.get().1) >= PATIENCE;
-        let is_forgotten = held >= SILENCE_TO_STALL && since_ack < held;
-        ((is_failing || is_forgotten) && !self.is_dead(first.sequence))
-            .then_some(Stall::AckFloor { deliveries })
+        (is_failing && !self.is_dead(first.sequence)).then_some(Stall::AckFloor { deliveries })
     }
 
     /// The message that the ack floor waits for.

@@ -174,6 +174,7 @@ impl Stream {
             consumer.prepare(&self.core.log);
             let mut info = consumer.info(own.created, time);
             info.cluster = self.core.cluster.as_deref().cloned();
+            info.ledger = None;
             Some(info)
         });
         infos.collect()

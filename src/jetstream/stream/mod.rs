@@ -451,6 +451,9 @@ impl Stream {
             letter_inbox: _,
         } = self;
         core.log.check_invariants();
+        if core.keeps_ledger() {
+            core.ledger.check_invariants(&core.log);
+        }
         core.consumers.check_invariants();
         core.timers.check_invariants();
         admission.check_invariants(&core.config);

@@ -13,7 +13,9 @@ use super::sourcing::POSITIONS;
 use super::{Consumers, Role, Stream};
 use crate::api::Cluster;
 use crate::config::StreamConfig;
+use crate::consumer::lost_work_of;
 use crate::consumer::{Moment, ReplySubject, Status};
+use crate::stream::core::LOST_WORK;
 use std::fmt::Debug;
 use trunkline_consensus::replica::StateMachine;
 use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, Sequence};
@@ -129,6 +131,7 @@ impl Stream {
         self.note_positions();
         self.save(STREAM);
         self.save(POSITIONS);
+        self.save(LOST_WORK);
         let names: Vec<String> = self
             .core
             .consumers
@@ -137,6 +140,7 @@ impl Stream {
             .collect();
         for name in &names {
             self.save(&saved::config_of(name));
+            self.save(&lost_work_of(name));
             self.core
                 .tell_consumer(name, time, |consumer, log, outputs| {
                     consumer.note_whole(log, time.now, outputs);
@@ -153,6 +157,7 @@ impl Stream {
         self.core.log.replicator().lead();
         self.admission.copied_ids = None;
         let states = self.core.log.states().clone();
+        self.core.open_ledger(states.get(LOST_WORK), time.wall);
         self.core
             .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
         // Only the last replica that is left leads with such damage.

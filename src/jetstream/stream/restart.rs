@@ -9,6 +9,7 @@ use super::{Role, Stream};
 use crate::api::Server;
 use crate::config::StreamConfig;
 use crate::consumer::Moment;
+use crate::stream::core::LOST_WORK;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_log::tap::ERASED_STATE;
@@ -32,6 +33,7 @@ impl Stream {
         }
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.core.time = time;
+        stream.core.open_ledger(states.get(LOST_WORK), time.wall);
         (stream.core.damage, stream.core.revision) = (own.damage, own.revision);
         stream.core.is_async = own.is_async;
         stream.core.review_settings();
@@ -178,10 +180,11 @@ impl Stream {
         true
     }
 
-    /// Writes the positions that have changed. To be called before a commit batch begins or an
-    /// entry ends.
+    /// Writes the positions and the lost work that have changed. To be called before a commit batch
+    /// begins or an entry ends.
     #[inline]
     pub fn note_positions(&mut self) {
+        self.core.note_lost_work();
         if let Some(own) = &mut self.sourcing {
             own.note_positions(&mut self.core);
         }

@@ -38,6 +38,7 @@ impl Stream {
             RestoreProgress::Slice(of_restore) => return rest.or(of_restore),
             RestoreProgress::Whole(positions) => {
                 self.feeds().begin_feeds_at(positions);
+                self.core.open_ledger(None, time.wall);
                 self.resume_leading();
             }
             RestoreProgress::Concluded(show) => self.begin_showing(*show),

@@ -58,6 +58,8 @@ pub struct Log {
     pub(crate) messages: Messages,
     /// How many changes there were.
     changes: u64,
+    /// How many of them were messages.
+    appended: u64,
     pub(crate) segment_bytes_max: usize,
     /// What [`Log::fit_segments`] has chosen.
     segment_bytes_fitting: usize,
@@ -89,6 +91,7 @@ impl Log {
         Log {
             messages: Messages::new(segment, seed),
             changes: 0,
+            appended: 0,
             segment_bytes_max: segment::BYTES_MAX,
             segment_bytes_fitting: segment::BYTES_MAX,
             files,
@@ -127,7 +130,13 @@ impl Log {
             self.note_closed(open.number(), Some(closed));
         }
         self.changes += 1;
+        self.appended += 1;
         sequence
+    }
+
+    /// The number of messages that it has stored since it was opened.
+    pub fn appended(&self) -> u64 {
+        self.appended
     }
 
     /// Uses up a sequence without storing a message.
@@ -201,6 +210,7 @@ impl Log {
         let Self {
             messages,
             changes,
+            appended,
             files: own_files,
             replication: own_replication,
             // These have no rule here.
@@ -210,6 +220,7 @@ impl Log {
             tap: _,
         } = self;
         messages.check_invariants();
+        assert!(appended <= changes);
         if let Some(files) = own_files {
             files.index.check_invariants(&messages.segments);
             files.writer.check_invariants(*changes, messages.next);

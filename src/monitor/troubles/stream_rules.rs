@@ -17,8 +17,8 @@ use trunkline_log::{Loss, LossCause};
 
 /// From here on, the next message hardly fits.
 const FULL_PERCENT: u64 = 99;
-/// A loss to `max_age` is a trouble for so long after the last message of the stream has expired.
-const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3600);
+/// So many deliveries without an ack are no retries any more, unless `max_deliver` plans for them.
+const DELIVERIES_CRITICAL: u32 = 5;
 
 /// A replica that lacks so many entries is behind. A busy one has some dozens on their way.
 const LAG_MIN: u64 = 200;
@@ -65,7 +65,9 @@ pub(crate) fn of_stream(
         return found.into_iter().flatten().collect();
     }
     let durable = consumers.iter().filter(|one| one.config.is_durable());
-    let by_age = durable.filter_map(|one| overtaking_by_age(info, one));
+    let by_age = durable
+        .into_iter()
+        .find_map(|one| overtaking_by_age(info, one));
     let found = [
         unhealthy,
         lost(info),
@@ -73,7 +75,7 @@ pub(crate) fn of_stream(
         degraded(info),
         trailing(info),
         cut_off(info),
-        by_age.min_by_key(|trouble| trouble.level),
+        by_age,
         OF_STREAMS.warning(&info.config.metadata).map(of_metadata),
     ];
     let mut found: Vec<Trouble> = found.into_iter().flatten().collect();
@@ -169,36 +171,20 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
-/// The oldest message that a consumer needs is near `max_age`, or has expired.
+/// The oldest message that a consumer needs is near `max_age`.
 fn overtaking_by_age(info: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
-    let (config, state, name) = (&info.config, &info.state, &consumer.name);
-    let max_age = Some(config.max_age.duration()).filter(|age| !age.is_zero())?;
-    // Sequences show a loss only if the consumer wants all messages, and no other limit applies.
-    let is_countable = consumer.config.filters().next().is_none()
-        && config.mirror.is_none()
-        && config.max_msgs_per_subject <= 0
-        && fullness(info) < Some(NEAR_PERCENT);
-    let lost = state
-        .first_seq
-        .saturating_sub(consumer.last_delivered().saturating_add(1));
-    let is_recent = age(state.last_time, info.time) < max_age.saturating_add(LOSS_SHOWN_FOR);
-    let limit = GoDuration(max_age);
-    let trouble = if is_countable && lost > 0 && is_recent {
-        let lost = messages(lost);
-        let text =
-            format!("has removed {lost} that consumer {name} has not read: its max_age is {limit}");
-        Trouble::critical("max_age", text)
-    } else if consumer.backlog_age? >= max_age - max_age / 10 {
-        let text = format!(
-            "is about to remove messages that consumer {name} has not processed: its max_age is {limit}"
-        );
-        Trouble::warning("max_age", text)
-    } else {
+    let max_age = Some(info.config.max_age.duration()).filter(|age| !age.is_zero())?;
+    if consumer.backlog_age? < max_age - max_age / 10 {
         return None;
-    };
+    }
+
+    let (name, limit) = (&consumer.name, GoDuration(max_age));
+    let text = format!(
+        "is about to remove messages that consumer {name} has not processed: its max_age is {limit}"
+    );
     Some(Trouble {
         overtaken: name.clone(),
-        ..trouble
+        ..Trouble::warning("max_age", text)
     })
 }
 
@@ -311,13 +297,14 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
                 messages(unacked as u64)
             ),
         ),
-        Stall::Redelivering => Trouble::critical(
-            "redelivering",
-            format!(
-                "delivers {} again and again, and gets no ack",
-                messages(info.num_redelivered)
-            ),
-        ),
+        Stall::Redelivering { deliveries } => {
+            let count = messages(info.num_redelivered);
+            let text = format!("delivers {count} again and again, and gets no ack");
+            match *deliveries >= DELIVERIES_CRITICAL && info.config.max_deliver <= 0 {
+                true => Trouble::critical("redelivering", text),
+                false => Trouble::warning("redelivering", text),
+            }
+        }
         Stall::DeadLetters(why) => Trouble::critical(
             "dead_letters",
             format!("cannot store its dead letters: {why}"),

@@ -271,18 +271,22 @@ impl Cursor {
         }
     }
 
-    /// So many messages that match were appended, with consecutive sequences.
+    /// So many messages that match were appended, with consecutive sequences. Returns how many of
+    /// them it will deliver.
     #[inline]
-    pub(super) fn appended(&mut self, first: Sequence, count: u64) {
+    pub(super) fn appended(&mut self, first: Sequence, count: u64) -> u64 {
+        let ahead = count.saturating_sub(self.next.saturating_sub(first));
         // A count that is under way will find them.
         if matches!(self.work, Work::Done) {
-            self.left += count.saturating_sub(self.next.saturating_sub(first));
+            self.left += ahead;
         }
+        ahead
     }
 
-    /// A message that matches is gone.
-    pub(super) fn removed(&mut self, sequence: Sequence) {
+    /// A message that matches is gone. Returns whether the cursor is known to have had it ahead.
+    pub(super) fn removed(&mut self, sequence: Sequence) -> bool {
         let is_listing = matches!(self.work, Work::Subjects { .. });
+        let was_ahead = !is_listing && self.is_placed() && self.will_deliver(sequence);
         match (&mut self.lasts, &mut self.work) {
             (Some(lasts), _) if sequence < lasts.end => {
                 if is_listing {
@@ -296,6 +300,7 @@ impl Cursor {
             (_, Work::Done) if sequence >= self.next => self.left = self.left.saturating_sub(1),
             _ => {}
         }
+        was_ahead
     }
 
     /// The leading segment is gone, with so many messages that match.

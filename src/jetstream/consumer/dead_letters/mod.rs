@@ -16,6 +16,7 @@ use super::config::dead_letter_subject;
 use super::pending::{Wait, nanos};
 use super::progress::Worker;
 use super::{Action, Consumer, Event, Output, Rest, say};
+use crate::consumer::progress::Ending;
 use queue::HOLD;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -126,10 +127,10 @@ impl Consumer {
                 // Without a letter, the message has its usual end.
                 Ok(None) => match letters.drop_next() {
                     Some(Cause::Terminated(_, reply)) => {
-                        self.let_go(sequence, &reply, now, outputs)
+                        self.let_go(sequence, Ending::Terminated, &reply, now, outputs)
                     }
                     Some(Cause::MaxDeliver) => {
-                        self.progress.give_up(sequence, now);
+                        self.give_up_without_letter(sequence, now);
                     }
                     None => {}
                 },
@@ -161,19 +162,25 @@ impl Consumer {
             return letters.note_refusal(reason);
         }
         match letters.note_stored(sequence) {
-            Some(Cause::Terminated(_, reply)) => self.let_go(sequence, &reply, now, outputs),
-            Some(Cause::MaxDeliver) => self.let_go(sequence, b"", now, outputs),
+            Some(Cause::Terminated(_, reply)) => {
+                self.let_go(sequence, Ending::Terminated, &reply, now, outputs)
+            }
+            Some(Cause::MaxDeliver) => self.let_go(sequence, Ending::GivenUp, b"", now, outputs),
             None => {}
         }
     }
 
     /// Settles a dead message, and answers the ack that has terminated it.
-    fn let_go(&mut self, sequence: Sequence, reply: &[u8], now: Now, outputs: &mut Vec<Output>) {
-        if self
-            .progress
-            .settle(sequence, Worker::IsDone, now)
-            .is_some()
-        {
+    fn let_go(
+        &mut self,
+        sequence: Sequence,
+        ending: Ending,
+        reply: &[u8],
+        now: Now,
+        outputs: &mut Vec<Output>,
+    ) {
+        let settled = self.progress.settle(sequence, ending, Worker::IsDone, now);
+        if settled.is_some() {
             self.release(sequence, sequence, outputs);
         }
         self.progress.answer_when_durable(reply, now);

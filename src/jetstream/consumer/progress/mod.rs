@@ -8,12 +8,15 @@
 //! |---|---|
 //! | `settling` | the ways in which a message stops being pending, and the floor that follows |
 //! | `in_order` | the same for a consumer that keeps each key in order |
+//! | `ledger` | how many messages have ended in each way |
 //! | `records` | when the progress is written to the log, and how it is read back |
 
 mod in_order;
+mod ledger;
 mod records;
 mod settling;
 
+pub(super) use ledger::{Ending, Ledger, Recount};
 pub(super) use records::Record;
 pub(super) use settling::{AckedRange, Worker};
 
@@ -40,6 +43,7 @@ pub(super) struct Progress {
     /// `None` unless the consumer keeps each key in order.
     keys: Option<Box<Keys>>,
     recorder: Recorder,
+    ledger: Ledger,
 }
 
 /// What others may read.
@@ -79,6 +83,17 @@ impl Progress {
         self.keys.as_deref()
     }
 
+    #[inline]
+    pub(super) fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// For messages that were not delivered. The ledger knows when it must be stored.
+    #[inline]
+    pub(super) fn ledger_mut(&mut self) -> &mut Ledger {
+        &mut self.ledger
+    }
+
     /// About the memory that the progress takes.
     pub(super) fn bytes(&self) -> usize {
         self.pending.bytes() + self.given_up.bytes() + self.keys().map_or(0, Keys::bytes)
@@ -97,6 +112,7 @@ impl Progress {
             reset_from: 0,
             keys,
             recorder: Recorder::new(time),
+            ledger: Ledger::new(time),
         }
     }
 
@@ -152,10 +168,29 @@ impl Progress {
         let consumer_sequence = self.delivered.consumer_sequence;
         match deliveries {
             Some(deliveries) => {
+                let before = self.pending.len();
                 (self.pending).delivered(sequence, consumer_sequence, deliveries, now, &self.waits);
+                if self.pending.len() == before {
+                    self.ledger.delivered_again();
+                }
             }
-            None if self.pending.is_empty() => self.floor = self.delivered,
-            None => {}
+            None => {
+                self.ledger.ended(Ending::Acknowledged, 1);
+                self.follow_deliveries();
+            }
+        }
+    }
+
+    /// Notes the delivery of a copy. Its message counts as removed, and awaits no ack.
+    pub(super) fn note_copy(&mut self, sequence: Sequence, now: Now) {
+        self.advance(1, sequence, now);
+        self.follow_deliveries();
+    }
+
+    #[inline]
+    fn follow_deliveries(&mut self) {
+        if self.pending.is_empty() {
+            self.floor = self.delivered;
         }
     }
 
@@ -184,13 +219,13 @@ impl Progress {
     #[inline]
     pub(super) fn note_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
         self.advance(count, last, now);
-        if self.pending.is_empty() {
-            self.floor = self.delivered;
-        }
+        self.ledger.ended(Ending::Acknowledged, count);
+        self.follow_deliveries();
     }
 
     #[inline]
     fn advance(&mut self, count: u64, last: Sequence, now: Now) {
+        self.ledger.delivered(count);
         self.delivered.consumer_sequence += count;
         self.delivered.stream_sequence = self.delivered.stream_sequence.max(last);
         self.recorder.changed(now);
@@ -247,6 +282,8 @@ impl Progress {
             reset_from: _,
             keys,
             recorder,
+            // The consumer checks it, because it knows the messages that wait.
+            ledger: _,
         } = self;
         pending.check_invariants();
         recorder.check_invariants(pending);

@@ -157,6 +157,13 @@ impl Progress {
         self.recorder.origin = Origin::of(time);
     }
 
+    /// The same time on both clocks.
+    pub(in crate::consumer) fn moment(&self, now: Now) -> Moment {
+        let wall = self.recorder.origin.0 + i128::from(now.nanos());
+        let wall = u64::try_from(wall).unwrap_or(0);
+        Moment { now, wall }
+    }
+
     /// The next record is the whole state: a change cannot say what has happened.
     pub(in crate::consumer) fn record_whole(&mut self, now: Now) {
         self.recorder.is_whole = true;

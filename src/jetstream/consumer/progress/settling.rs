@@ -1,5 +1,6 @@
 //! The ways in which a message stops being pending, and the ack floor that follows. *Hot path.*
 
+use super::Ending;
 use super::Progress;
 use crate::consumer::SequencePair;
 use crate::consumer::pending::Unacked;
@@ -42,10 +43,12 @@ impl Progress {
     pub(in crate::consumer) fn settle(
         &mut self,
         sequence: Sequence,
+        ending: Ending,
         worker: Worker,
         now: Now,
     ) -> Option<Unacked> {
         let entry = self.pending.remove(sequence)?;
+        self.ledger.ended(ending, 1);
         if worker == Worker::MayGoOn {
             self.hold_key_for_worker(&entry, now);
         }
@@ -78,6 +81,8 @@ impl Progress {
         is_last: bool,
         now: Now,
     ) -> (Sequence, Sequence) {
+        let count = range.last - range.first + 1;
+        self.ledger.ended(Ending::Acknowledged, count);
         self.note_settled(range.first, range.last, range.are_known, now);
         if self.given_up.overlaps(range.first, range.last) {
             for sequence in range.first..=range.last {
@@ -123,6 +128,7 @@ impl Progress {
     pub(in crate::consumer) fn drop_first_settled(&mut self) -> Option<Sequence> {
         let first = self.first_settled()?;
         let entry = self.pending.remove(first).expect("it is pending");
+        self.ledger.ended(Ending::Acknowledged, 1);
         self.floor.consumer_sequence = entry.consumer_sequence.max(self.floor.consumer_sequence);
         Some(first)
     }
@@ -131,7 +137,7 @@ impl Progress {
     /// messages for their consumers do not lose it unseen. Returns its deliveries, if it was
     /// pending.
     pub(in crate::consumer) fn give_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
-        let entry = self.settle(sequence, Worker::IsDone, now)?;
+        let entry = self.settle(sequence, Ending::GivenUp, Worker::IsDone, now)?;
         self.given_up.insert(sequence);
         self.recorder.note_given_up(sequence, now);
         Some(entry.deliveries.into())

@@ -186,7 +186,10 @@ fn pull() -> impl Strategy<Value = String> {
 
 fn step() -> impl Strategy<Value = Step> {
     let letters = select(vec!["a", "ab", "aaab", "abbbbcc"]);
-    let why = select(vec![Removal::Single, Removal::Displaced]);
+    let why = select(vec![
+        Removal::Single(Cause::Deleted),
+        Removal::Displaced(Cause::MaxMsgsPerSubject),
+    ]);
     let body = select(vec!["", "", "", "-NAK"]);
     prop_oneof![
         8 => (prop_oneof![1..8_usize, 1..300_usize], letters, select(vec![0, 9, 300]))

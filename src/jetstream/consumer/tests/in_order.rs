@@ -102,8 +102,9 @@ impl Account {
             .remove(&sequence)
             .is_some_and(|it| it != "other")
         {
-            (world.consumer).before_removal(sequence, &world.log, time.now);
-            (world.consumer).removed(sequence, Removal::Single, time, &mut world.outputs);
+            let why = Removal::Single(Cause::Deleted);
+            (world.consumer).before_removal(sequence, why, &world.log, time);
+            (world.consumer).removed(sequence, why, time, &mut world.outputs);
         }
         world.log.remove(sequence, trunkline_log::Removal::Plain);
         self.undelivered.remove(&sequence);

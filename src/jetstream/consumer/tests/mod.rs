@@ -16,6 +16,7 @@ use crate::json::{Nanos, Time};
 use model::{Model, Request, Seen, Settings, place};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_api::ledger::Cause;
 use trunkline_base::subject::Subject;
 use trunkline_log::NewMessage;
 
@@ -314,9 +315,12 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
                 let letter = model.messages[place(sequence)].expect("it exists");
                 if model.settings.filter.contains(&letter) {
                     let outputs = &mut world.outputs;
-                    world
-                        .consumer
-                        .removed(sequence, Removal::Single, time, outputs);
+                    world.consumer.removed(
+                        sequence,
+                        Removal::Single(Cause::Deleted),
+                        time,
+                        outputs,
+                    );
                 }
                 model.remove(sequence);
             }

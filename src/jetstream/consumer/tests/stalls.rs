@@ -64,11 +64,48 @@ fn a_message_stalls_the_floor_from_its_third_delivery_until_its_ack() {
 }
 
 #[test]
-fn a_long_ack_wait_hides_a_forgotten_message_for_ten_minutes_only() {
+fn a_job_may_take_its_whole_ack_wait() {
     let mut world = with_one_left(Nanos::from_secs(3600));
-    assert_eq!(stall_at(&mut world, 599), None);
-    assert_eq!(
-        stall_at(&mut world, 601),
-        Some(Stall::AckFloor { deliveries: 1 })
-    );
+    assert_eq!(stall_at(&mut world, 3599), None);
+}
+
+/// One job is delivered, and a second one waits behind `max_ack_pending`.
+fn with_a_full_window() -> World {
+    let config = ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        ack_wait: Nanos::from_secs(600),
+        max_ack_pending: 1,
+        max_waiting: 10,
+        ..ConsumerConfig::default()
+    };
+    let mut world = World::new(config, &['a'; 2]);
+    let (gone, outputs) = (&mut world.gone, &mut world.outputs);
+    (world.consumer).request(b"1000", b"r1", moment(0), gone, outputs);
+    world.run();
+    world
+}
+
+fn silent_stall_at(world: &mut World, second: u64) -> Option<Stall> {
+    world.millis = second * 1000;
+    world.run();
+    world.consumer.stall(moment(world.millis).now)
+}
+
+#[test]
+fn a_full_window_is_a_stall_only_after_the_ack_wait() {
+    let mut world = with_a_full_window();
+    assert_eq!(silent_stall_at(&mut world, 599), None);
+    assert_eq!(silent_stall_at(&mut world, 601), Some(Stall::AckPending));
+}
+
+#[test]
+fn the_ack_wait_of_a_stall_begins_after_the_delay_of_a_nak() {
+    let mut world = with_a_full_window();
+    let (numbers, gone, outputs) = (world.deliveries[0], &mut world.gone, &mut world.outputs);
+    (world.consumer).ack(&numbers, b"-NAK 1h", b"", moment(0), gone, outputs);
+
+    assert_eq!(silent_stall_at(&mut world, 3000), None);
+    assert_eq!(silent_stall_at(&mut world, 3600), None);
+    assert_eq!(silent_stall_at(&mut world, 4199), None);
+    assert_eq!(silent_stall_at(&mut world, 4201), Some(Stall::AckPending));
 }

@@ -553,11 +553,12 @@ fn a_resting_stream_wakes_when_it_is_used() {
 fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     let begin = |fields: &str| {
         let mut world = World::new(AccountLimits::default());
-        world.create_stream(r#","max_msgs":3"#);
+        world.create_stream("");
         world.create_consumer(fields);
         for subject in ["a.1", "a.2", "a.1", "a.2"] {
             world.ask(subject, "x");
         }
+        world.ask("$JS.API.STREAM.MSG.DELETE.S", r#"{"seq":1}"#);
         world.wait(1000);
         world
     };
@@ -571,10 +572,17 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     let mut with_hole = begin("");
     with_hole.ask("$JS.API.STREAM.MSG.DELETE.S", r#"{"seq":3}"#);
     let with_filter = begin(r#","filter_subject":"a.1""#);
+    // Only a running stream shows the trouble of its lost work.
+    let mut with_loss = begin("");
+    with_loss.ask(
+        "$JS.API.STREAM.UPDATE.S",
+        r#"{"name":"S","subjects":["a.>"],"max_msgs":2}"#,
+    );
+    with_loss.wait(1000);
     // The first one waits for acks now.
     world.wait(1000);
     world.wait(1000);
-    for mut world in [world, with_hole, with_filter] {
+    for mut world in [world, with_hole, with_filter, with_loss] {
         let (_, opened) = world.disk.open().expect("a stream");
         assert!(
             UnloadedStream::read(&opened.log.state(), &opened.states, Services::NONE).is_none()

@@ -24,6 +24,7 @@ use crate::stream::sourcing::Sourcing;
 use crate::stream::{Publication, Quota, Request, Rest, Role, StreamEffect, StreamSubscription};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
+use trunkline_api::ledger::Cause;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::Pattern;
@@ -373,7 +374,8 @@ fn remove_subject(stream: &mut Core, subject: &[u8]) -> Result<Rest, Unread> {
         if !slice.goes_on(&stream.log) {
             return Ok(Rest::More);
         }
-        stream.remove(state.first, Removal::Plain, Why::Displaced)?;
+        let why = Why::Displaced(Cause::MaxMsgsPerSubject);
+        stream.remove(state.first, Removal::Plain, why)?;
     }
     Ok(Rest::Idle)
 }

@@ -9,6 +9,7 @@
 use super::feeding::without_start;
 use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
+use crate::consumer::lost_work_of;
 use crate::consumer::{Consumer, ConsumerState, Event, Moment};
 use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::Core;
@@ -19,6 +20,7 @@ use crate::stream::saved::{
 use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use trunkline_api::ledger::LostWork;
 use trunkline_log::{Doubt, Filter, SavedState};
 
 /// The lasting consumers that have changed, while the host watches them.
@@ -152,8 +154,11 @@ impl Definitions<'_> {
                 watch.unconfirmed.insert(name.to_owned());
             }
         }
-        if self.core.consumers.get(name).is_none() {
+        let Some(consumer) = self.core.consumers.get(name) else {
             return self.forget_offline_consumer(name);
+        };
+        if consumer.lost_work_state().is_some() {
+            self.core.log.remove_state(&lost_work_of(name));
         }
         self.core.log.remove_state(&config_of(name));
         self.core.log.remove_state(name.as_bytes());
@@ -320,7 +325,7 @@ fn restore_consumer(
     }
     let own: Created<ConsumerConfig> = read(states.get(&config[..])?)?;
     let (parent, log, time) = (stream.parent(), &stream.log, stream.time);
-    let (consumer, is_set_back) = match states.get(name.as_bytes()) {
+    let (mut consumer, is_set_back) = match states.get(name.as_bytes()) {
         Some(saved) => {
             let (progress, is_set_back) = safe_progress(saved, of_progress)?;
             let consumer = Consumer::restored(name, own.config, &parent, &progress, log, time);
@@ -338,6 +343,15 @@ fn restore_consumer(
         stream.damage.offline_consumers.remove(name);
         stream.save(STREAM);
     }
+    // A release without a ledger leaves the state of a deleted consumer behind.
+    let lost = states.get(&lost_work_of(name)[..]);
+    let lost = lost.and_then(|saved| LostWork::read(&saved.value));
+    if let Some(lost) = lost.map(|lost| lost.since(own.created)) {
+        consumer.restore_lost_work(lost);
+    }
+    // The limits may remove messages before its first turn.
+    consumer.terms = stream.consumer_context();
+
     stream.consumers.insert(consumer, own.created);
     stream.consumers.start(name);
     if is_set_back {

@@ -61,7 +61,7 @@ impl Consumers {
                 keeping_up.push(key);
             }
             is_in_flight |= entry.consumer.has_in_flight(sequence);
-            entry.consumer.before_removal(sequence, log, time.now);
+            entry.consumer.before_removal(sequence, why, log, time);
             entry.consumer.removed(sequence, why, time, &mut said);
             entry.make_ready(key, &mut self.ready);
             keep_events(entry, &mut said, &mut self.events);

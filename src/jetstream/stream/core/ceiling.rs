@@ -7,7 +7,9 @@
 //! are those that would go if it were made after each one. So no client sees the excess.
 
 use super::Core;
+use super::removals::exceeded_limit;
 use crate::consumer::{Claim, Claims, KEEPING_UP_LEFT_MAX};
+use trunkline_api::ledger::Cause;
 use trunkline_log::Sequence;
 
 /// [`Core::make_room`] is due when one of these is passed.
@@ -60,12 +62,12 @@ impl Core {
     #[inline]
     pub(super) fn displace_ranges(&mut self, newest: Sequence) {
         for _ in 0..RANGES_MAX {
-            let Some((first, last)) = self.oldest_excess(newest) else {
+            let Some((first, last, cause)) = self.oldest_excess(newest) else {
                 break;
             };
             let claims = self.consumers.claims(&self.log, first, last, false);
             let (claim, last) = claims.at(first);
-            if claim != Claim::Free || self.remove_unclaimed(first, last).is_err() {
+            if claim != Claim::Free || self.remove_unclaimed(first, last, cause).is_err() {
                 break;
             }
         }
@@ -74,7 +76,7 @@ impl Core {
     /// The first range of the messages before `newest` that `max_msgs` and `max_bytes` displace.
     /// `None` also if these are about as few as one message displaces, or must go one by one.
     #[inline]
-    fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence)> {
+    fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence, Cause)> {
         let (messages_max, bytes_max) = self.limits().totals()?;
         let state = self.state();
         let (mut messages, mut bytes) = (state.messages, state.bytes);
@@ -90,6 +92,7 @@ impl Core {
             }
             (messages, bytes, last) = (messages - 1, bytes - size, Some(sequence));
         }
-        Some((state.first, last?))
+        let cause = exceeded_limit(state.messages, messages_max);
+        Some((state.first, last?, cause))
     }
 }

@@ -31,12 +31,18 @@ impl Core {
         metadata.remove(DURABILITY_IN_FORCE_KEY);
         let is_asked = metadata.contains_key(DURABILITY_KEY)
             || self.wanted_durability() == Durability::Written;
-        let name = match self.log.is_early() {
-            _ if !is_asked || self.log.storage() == Storage::Memory => return,
+        if let Some(name) = self.durability_in_force().filter(|_| is_asked) {
+            metadata.insert(DURABILITY_IN_FORCE_KEY.to_owned(), name.to_owned());
+        }
+    }
+
+    /// `None` for a stream in memory.
+    pub(in crate::stream) fn durability_in_force(&self) -> Option<&'static str> {
+        Some(match self.log.is_early() {
+            _ if self.log.storage() == Storage::Memory => return None,
             _ if self.server.limits.has_sync_interval => "sync_interval",
             true => Durability::Written.name(),
             false => Durability::Flushed.name(),
-        };
-        metadata.insert(DURABILITY_IN_FORCE_KEY.to_owned(), name.to_owned());
+        })
     }
 }

@@ -9,6 +9,7 @@ use crate::json::Time;
 use crate::stream::saved::STREAM;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+use trunkline_api::ledger::Cause;
 use trunkline_base::cold::SortCold;
 use trunkline_log::{
     EARLY_SEQUENCES_MAX, LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, Removal, Sequence,
@@ -92,7 +93,7 @@ impl Core {
         self.add_losses(LossCause::Damage, ranges);
         for sequence in self.log.unrepairable_messages() {
             // An index that must be read first lets the stream run again.
-            let _ = self.remove(sequence, Removal::Plain, Why::Single);
+            let _ = self.remove(sequence, Removal::Plain, Why::Single(Cause::Damaged));
         }
         self.log.end() != before
     }

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `observed` | adds or removes one message, for the stream and for its service |
 //! | `removals` | removes messages, and makes room for a new one |
+//! | `ledger` | counts the messages that come and go, by cause |
 //! | `limits` | what the limits of the configuration allow |
 //! | `ceiling` | how far a run may go beyond them before room is made |
 //! | `purge` | removes many messages in slices |
@@ -28,6 +29,7 @@ mod ceiling;
 mod consuming;
 mod disk;
 mod durability;
+mod ledger;
 mod limits;
 mod losses;
 mod observed;
@@ -41,6 +43,7 @@ use super::saved::Damage;
 use super::timers::{Lifetime, Timers};
 use crate::api::{self, Cluster, Server};
 use crate::capacity::{Shortage, Shortages};
+use crate::config::Retention;
 use crate::config::extensions::{KEEP_LAST_KEY, RENEW_TTL_KEY, is_on};
 use crate::config::{AccountLimits, StreamConfig, consistent_reads, memory_of};
 use crate::consumer::Moment;
@@ -56,6 +59,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_log::{Dropped, Log, LogState, NewMessage, Sequence};
 
 pub(super) use atomic::AtomicJob;
+pub(super) use ledger::{LOST_WORK, Ledger};
 pub(super) use limits::Limits;
 pub(super) use observed::ObservedLog;
 pub(super) use purge::Purge;
@@ -108,6 +112,7 @@ pub(super) struct Core {
     pub(super) cluster: Option<Box<Cluster>>,
     pub(super) damage: Damage,
     pub(super) log: Log,
+    pub(super) ledger: Ledger,
     pub(super) timers: Timers,
     pub(super) consumers: Consumers,
     /// It is filled from a snapshot, and not whole yet.
@@ -153,6 +158,7 @@ impl Core {
             warnings: Vec::new(),
             created,
             log,
+            ledger: Ledger::default(),
             role: Role::Leading,
             revision: 0,
             cluster: None,
@@ -171,6 +177,7 @@ impl Core {
             },
             shortages: Shortages::default(),
         };
+        core.open_ledger(None, created.nanos().try_into().unwrap_or(0));
         core.review_settings();
         core.pin_index();
         core
@@ -181,6 +188,7 @@ impl Core {
         let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
         self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
         self.is_filling = self.config.is_filling();
+        self.ledger.is_work_queue = self.config.retention == Retention::WorkQueue;
         self.review_durability();
         self.keeps_last = is_on(&self.config.metadata, KEEP_LAST_KEY);
         self.renews_ttl = is_on(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
@@ -202,6 +210,7 @@ impl Core {
             log: &mut self.log,
             consumers: &mut self.consumers,
             timers: &mut self.timers,
+            ledger: &mut self.ledger,
         }
     }
 

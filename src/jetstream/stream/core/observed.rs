@@ -1,5 +1,6 @@
 //! Adds or removes one message so that consumers and timers hear of it. *Hot path.*
 
+use super::Ledger;
 use crate::consumer::{Moment, Removal as Why};
 use crate::stream::consumers::Consumers;
 use crate::stream::timers::Timers;
@@ -11,6 +12,7 @@ pub(in crate::stream) struct ObservedLog<'a> {
     pub(in crate::stream) log: &'a mut Log,
     pub(in crate::stream) consumers: &'a mut Consumers,
     pub(in crate::stream) timers: &'a mut Timers,
+    pub(in crate::stream) ledger: &'a mut Ledger,
 }
 
 impl ObservedLog<'_> {
@@ -38,6 +40,7 @@ impl ObservedLog<'_> {
         let is_removed = self.log.remove(sequence, how).is_some();
         if is_removed {
             self.timers.removed(sequence);
+            self.ledger.removed(why.cause(), 1, time.wall);
         }
         is_removed
     }

@@ -8,6 +8,7 @@ use crate::stream::Rest;
 use crate::stream::consumers::Release;
 use crate::stream::scan::{Unread, need_entry};
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
@@ -91,7 +92,7 @@ impl Purge {
         }
         let why = match self.is_rollup() {
             true => Why::Rollup,
-            false => Why::Purge,
+            false => Why::Purge(Cause::Purged),
         };
         let takes_oldest = self.filter.is_all() && self.next <= stream.state().first;
         if takes_oldest && self.end > stream.state().last {
@@ -147,7 +148,7 @@ impl Release {
             return Ok(Rest::Idle);
         }
         if self.filter.is_all() && self.next < self.last {
-            let dropped = stream.drop_segments(Why::Purge, |stream, segment| {
+            let dropped = stream.drop_segments(Why::Purge(Cause::Released), |stream, segment| {
                 let is_within = self.next <= segment.first && segment.last <= self.last;
                 is_within && stream.consumers.are_past(&stream.log, segment.last)
             });
@@ -198,11 +199,11 @@ fn release_alike(
 ) -> Result<Sequence, Unread> {
     match claims.at(sequence) {
         (Claim::Needed, last) => Ok(last),
-        (Claim::Free, last) => stream.remove_unclaimed(sequence, last),
+        (Claim::Free, last) => stream.remove_unclaimed(sequence, last, Cause::Released),
         (Claim::Unsure, _) => {
             need_entry(&stream.log, sequence)?;
             if !stream.consumers.need(&stream.log, sequence, is_done) {
-                stream.remove(sequence, Removal::Plain, Why::Purge)?;
+                stream.remove(sequence, Removal::Plain, Why::Purge(Cause::Released))?;
             }
             Ok(sequence)
         }

@@ -8,6 +8,7 @@ use crate::config::Retention;
 use crate::consumer::Removal as Why;
 use crate::stream::Rest;
 use crate::stream::scan::{Slice, Unread, need_entry};
+use trunkline_api::ledger::Cause;
 use trunkline_base::budget::price;
 use trunkline_log::{Leading, Removal, Sequence, SubjectId};
 
@@ -17,6 +18,15 @@ const REMOVED_AT_ONCE: usize = 1024;
 /// A segment goes at once only if at most so many of its messages have a timer or are pending.
 /// Each of these takes work of its own.
 const NOTED_IN_SEGMENT_MAX: usize = 8 * REMOVED_AT_ONCE;
+
+/// Which of its two limits a stream with so many messages exceeds, if it exceeds one.
+#[inline]
+pub(super) fn exceeded_limit(messages: u64, messages_max: u64) -> Cause {
+    match messages > messages_max {
+        true => Cause::MaxMsgs,
+        false => Cause::MaxBytes,
+    }
+}
 
 impl Core {
     /// Removes a message, and tells timers and consumers. Returns whether it was there.
@@ -37,9 +47,13 @@ impl Core {
         &mut self,
         first: Sequence,
         last: Sequence,
+        cause: Cause,
     ) -> Result<Sequence, Unread> {
         need_entry(&self.log, first)?;
+        let before = self.state().messages;
         let end = self.log.remove_range(first, last);
+        let count = before - self.state().messages;
+        self.ledger.removed(cause, count, self.time.wall);
         for sequence in first..=end {
             self.timers.removed(sequence);
             self.log.meter.count(price::OPERATION);
@@ -73,6 +87,7 @@ impl Core {
                 self.timers.up_to(segment.last).next().is_none(),
                 "a timer outlives its segment"
             );
+            (self.ledger).removed(why.cause(), segment.messages, self.time.wall);
             messages += segment.messages;
         }
         messages
@@ -97,6 +112,7 @@ impl Core {
         let dropped = self.log.drop_all();
         self.dropped.push(dropped);
         self.consumers.dropped_all(&all, why, self.time);
+        (self.ledger).removed(why.cause(), all.messages, self.time.wall);
         timed.into_iter().for_each(|one| self.timers.removed(one));
         debug_assert!(
             self.timers.up_to(all.last).next().is_none(),
@@ -168,7 +184,8 @@ impl Core {
                 let Some(state) = state.filter(|state| state.count > max) else {
                     break;
                 };
-                self.remove(state.first, Removal::Plain, Why::Displaced)?;
+                let why = Why::Displaced(Cause::MaxMsgsPerSubject);
+                self.remove(state.first, Removal::Plain, why)?;
             }
         }
         self.remove_beyond_limits().map(|_| ())
@@ -193,7 +210,8 @@ impl Core {
             if state.messages <= messages_max && state.bytes <= bytes_max {
                 return Ok(Rest::Idle);
             }
-            self.remove(state.first, Removal::Plain, Why::Displaced)?;
+            let why = Why::Displaced(exceeded_limit(state.messages, messages_max));
+            self.remove(state.first, Removal::Plain, why)?;
         }
         Ok(Rest::More)
     }
@@ -206,7 +224,8 @@ impl Core {
                 state.messages - segment.messages >= messages_max
                     || state.bytes - segment.bytes >= bytes_max
             };
-            if self.drop_segments(Why::Displaced, is_beyond) > 0 {
+            let why = Why::Displaced(exceeded_limit(self.state().messages, messages_max));
+            if self.drop_segments(why, is_beyond) > 0 {
                 return Ok(Rest::More);
             }
         }

@@ -1,6 +1,8 @@
 //! Writes the configuration of a stream and the states of its consumers to the log. *Control path.*
 
 use super::Core;
+use super::LOST_WORK;
+use crate::consumer::LOST_WORK_PREFIX;
 use crate::json;
 use crate::stream::saved::{Created, Damage, STREAM};
 use trunkline_base::budget::price;
@@ -33,6 +35,14 @@ impl Core {
                 is_restoring: self.is_restoring,
                 is_async: self.is_async,
             }));
+        }
+
+        if name == LOST_WORK {
+            return self.ledger.state();
+        }
+        if let Some(consumer) = name.strip_prefix(LOST_WORK_PREFIX) {
+            let consumer = std::str::from_utf8(consumer).ok()?;
+            return self.consumers.get(consumer)?.lost_work_state();
         }
 
         let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;

@@ -86,9 +86,10 @@ impl Intake<'_> {
         let needs_checks = |setting| match setting {
             StreamSetting::RenewTtl => core.renews_ttl,
             StreamSetting::KeepLast => core.spared_before > 0,
-            StreamSetting::Archive | StreamSetting::ConsistentReads | StreamSetting::Durability => {
-                false
-            }
+            StreamSetting::Archive
+            | StreamSetting::ConsistentReads
+            | StreamSetting::Durability
+            | StreamSetting::MeantLosses => false,
         };
         if !admission.backlog.is_empty()
             || core.atomic.awaits_read()
@@ -133,6 +134,7 @@ impl Intake<'_> {
                     original = admission.ids.claim(id, window, now, sequence, new.time);
                 }
                 if let Some(original) = original {
+                    core.ledger.duplicate();
                     unstored
                         .get_or_insert_default()
                         .duplicates
@@ -151,7 +153,7 @@ impl Intake<'_> {
                             .get_or_insert_default()
                             .unwanted
                             .add(new.subject, reply);
-                        pass_over(log, &new, !id.is_empty());
+                        pass_over(log, &mut core.ledger, &new, !id.is_empty());
                     }
                     last_id = Some(id);
                     if is_answered {

@@ -9,6 +9,7 @@ use crate::stream::admission::Origin;
 use crate::stream::scan::{Unread, need_entry};
 use crate::stream::{Publication, Quota};
 use std::time::Duration;
+use trunkline_api::ledger::Cause;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_log::{Lookup, Removal, Sequence};
@@ -16,7 +17,11 @@ use trunkline_protocols::protocol::headers;
 
 impl Intake<'_> {
     /// Removes a message, or replaces it by a marker.
-    pub(in crate::stream) fn end_message(&mut self, sequence: Sequence) -> Result<(), Unread> {
+    pub(in crate::stream) fn end_message(
+        &mut self,
+        sequence: Sequence,
+        cause: Cause,
+    ) -> Result<(), Unread> {
         need_entry(&self.core.log, sequence)?;
         if let Some(seconds) = self.core.config.marker_seconds()
             && self.is_last_of_subject(sequence)
@@ -31,7 +36,8 @@ impl Intake<'_> {
             }
         }
         // A marker has removed it already, if the stream has taken the marker.
-        self.core.remove(sequence, Removal::Plain, Why::Single)?;
+        self.core
+            .remove(sequence, Removal::Plain, Why::Single(cause))?;
         Ok(())
     }
 

@@ -25,6 +25,7 @@ use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Rest};
 use crate::errors::{self, ApiError};
 use crate::failures;
+use crate::stream::core::Ledger;
 use std::fmt::Debug;
 use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
@@ -165,7 +166,10 @@ impl Intake<'_> {
         self.admission.counters.forget_values();
         match result {
             Err(error) => self.count_refusal(message, error),
-            Ok(Accepted::Duplicate(_)) => self.count_failure(message, failures::duplicate()),
+            Ok(Accepted::Duplicate(_)) => {
+                self.core.ledger.duplicate();
+                self.count_failure(message, failures::duplicate());
+            }
             Ok(_) => {}
         }
         let reply = message.reply;
@@ -311,7 +315,8 @@ impl Intake<'_> {
                 let failure = failures::unwanted().of_message(subject, b"");
                 self.core.replies.failures.add(failure);
                 let has_id = publish_headers.has(Name::Id);
-                (None, pass_over(&mut self.core.log, &new, has_id))
+                let Core { log, ledger, .. } = self.core;
+                (None, pass_over(log, ledger, &new, has_id))
             }
         };
         let window = self.core.config.duplicate_window;
@@ -355,8 +360,10 @@ impl Intake<'_> {
 
 /// Uses up a sequence for a message that no consumer wants. Its client is answered as if it were
 /// stored, and removed at once.
-fn pass_over(log: &mut Log, new: &NewMessage<'_>, has_id: bool) -> Sequence {
-    if !(has_id && log.is_replicated()) {
+fn pass_over(log: &mut Log, ledger: &mut Ledger, new: &NewMessage<'_>, has_id: bool) -> Sequence {
+    let must_be_appended = has_id && log.is_replicated();
+    ledger.unwanted(must_be_appended);
+    if !must_be_appended {
         return log.skip_at(new.time);
     }
     // Followers learn an id only from its message.

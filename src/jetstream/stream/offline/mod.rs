@@ -9,6 +9,8 @@ use super::service::Services;
 use super::sourcing::{POSITIONS, are_positions};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
+use crate::stream::core::LOST_WORK;
+use trunkline_api::ledger::LostWork;
 use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{LOSS_STATE, LOSSES_STATE, MARK_STATE, SavedState};
 
@@ -22,6 +24,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool 
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
         None if name == POSITIONS => are_positions(saved),
+        None if name.starts_with(LOST_WORK) => LostWork::read(&saved.value).is_some(),
         None => match services.of_state(name) {
             Some(format) => (format.is_readable)(saved),
             None => {

@@ -8,6 +8,7 @@ use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
+use crate::stream::core::LOST_WORK;
 use crate::stream::saved::{Created, Damage, STREAM, config_of, consumer_of, read, safe_progress};
 use crate::stream::service::Services;
 use crate::stream::sourcing::POSITIONS;
@@ -109,6 +110,10 @@ impl RepairedStates {
                 .remove_entry(POSITIONS)
                 .filter(|(name, saved)| is_readable(name, saved, services)),
         );
+        let lost_work = states.iter().filter(|(name, saved)| {
+            name.starts_with(LOST_WORK) && is_readable(name, saved, services)
+        });
+        kept.extend(lost_work.map(|(name, saved)| (name.clone(), saved.clone())));
         kept.extend(states.remove_entry(LOSS_STATE));
         kept.extend(states.remove_entry(LOSSES_STATE));
         own.damage = damage;

@@ -251,5 +251,7 @@ pub(in crate::stream) fn stream_info(
         cluster: stream.cluster.as_deref().cloned(),
         time: Time::since_epoch(now),
         did_create: false,
+        ledger: stream.shown_ledger(),
+        durability: stream.durability_in_force(),
     }
 }

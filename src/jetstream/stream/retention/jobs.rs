@@ -9,6 +9,7 @@ use crate::stream::readers::filter;
 use crate::stream::scan::{SubjectWalk, Unread, Walked};
 use crate::stream::{Request, Rest};
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, Removal, Sequence};
 
 /// Checks a request to purge in nats-server's order.
@@ -83,7 +84,8 @@ impl Delete {
     }
 
     pub(in crate::stream) fn run(&self, stream: &mut Core) -> Result<Rest, Unread> {
-        let error = match stream.remove(self.sequence, self.how, Why::Single) {
+        let why = Why::Single(Cause::Deleted);
+        let error = match stream.remove(self.sequence, self.how, why) {
             Ok(true) => {
                 if self.how == Removal::Erase && stream.server.limits.has_archive {
                     stream.log.note_erasure(self.sequence);
@@ -118,7 +120,8 @@ impl TrimSubjects {
         while slice.goes_on(&stream.log) {
             match self.0.step(&stream.log) {
                 Walked::At(_, state) if state.count > max => {
-                    stream.remove(state.first, Removal::Plain, Why::Purge)?;
+                    let why = Why::Purge(Cause::MaxMsgsPerSubject);
+                    stream.remove(state.first, Removal::Plain, why)?;
                 }
                 Walked::At(..) => self.0.pass(),
                 Walked::Searching => {}

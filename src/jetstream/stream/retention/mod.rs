@@ -11,6 +11,7 @@ use super::intake::Intake;
 use super::scan::{Unread, need_entry};
 use crate::consumer::Removal as Why;
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, Found, Leading, Log, Sequence};
 
 pub(super) use jobs::{Delete, TrimSubjects, purge_for};
@@ -70,7 +71,7 @@ impl Ageing {
             if !slice.goes_on(&intake.core.log) {
                 return Ok(Rest::More);
             }
-            intake.end_message(sequence)?;
+            intake.end_message(sequence, Cause::Ttl)?;
             intake.core.timers.lifetimes.removed(sequence);
         }
         Ok(Rest::Idle)
@@ -88,7 +89,11 @@ impl Ageing {
                 && stream.config.marker_seconds().is_none()
                 && !stream.timers.lifetimes.has_endless_up_to(segment.last)
         };
-        if intake.core.drop_segments(Why::Single, is_over) > 0 {
+        if intake
+            .core
+            .drop_segments(Why::Single(Cause::MaxAge), is_over)
+            > 0
+        {
             return Ok(Rest::More);
         }
         let mut slice = intake.core.slice_of_removals();
@@ -100,7 +105,9 @@ impl Ageing {
                 Some((sequence, time)) if is_old(time) && is_spared(intake.core, sequence)? => {
                     (self.from, intake.core.spared_before) = (sequence + 1, sequence + 1);
                 }
-                Some((sequence, time)) if is_old(time) => intake.end_message(sequence)?,
+                Some((sequence, time)) if is_old(time) => {
+                    intake.end_message(sequence, Cause::MaxAge)?
+                }
                 _ => return Ok(Rest::Idle),
             }
         }

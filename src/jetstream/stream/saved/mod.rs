@@ -5,6 +5,7 @@
 //! | `.` | the configuration of the stream |
 //! | `.sources` | how far its sources are |
 //! | `.losses` | the list of its losses |
+//! | `.ledger`, `.ledger.c` | the work that the stream, or its consumer `c`, has lost |
 //! | `.erased` | erasures that the archive has yet to follow |
 //! | `.` and another word | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |

@@ -4,11 +4,13 @@ use crate::api::Server;
 use crate::config::StreamConfig;
 use crate::consumer::{Interest, Moment, Removal as Why};
 use crate::json::Time;
+use crate::stream::core::Ledger;
 use crate::stream::core::ObservedLog;
 use crate::stream::timers::Timers;
 use crate::stream::{Consumers, Quota};
 use std::fmt;
 use std::ops::Deref;
+use trunkline_api::ledger::Cause;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::{Log, Lookup, NewMessage, Removal, Sequence, Storage};
 
@@ -61,7 +63,7 @@ impl fmt::Debug for ServiceContext<'_> {
 #[derive(Debug)]
 pub struct ServiceLog<'a> {
     pub(super) log: &'a mut Log,
-    pub(super) observers: Option<(&'a mut Consumers, &'a mut Timers)>,
+    pub(super) observers: Option<(&'a mut Consumers, &'a mut Timers, &'a mut Ledger)>,
 }
 
 impl<'a> ServiceLog<'a> {
@@ -93,13 +95,14 @@ impl<'a> ServiceLog<'a> {
             observed.consumers.is_empty() || !observed.consumers.outputs.has_deliveries(),
             "deliveries leave first"
         );
-        observed.remove(sequence, Removal::Plain, Why::Single, time);
+        observed.remove(sequence, Removal::Plain, Why::Single(Cause::Released), time);
     }
 
     #[inline(always)]
     fn observed(&mut self) -> Option<ObservedLog<'_>> {
-        let (consumers, timers) = self.observers.as_mut()?;
+        let (consumers, timers, ledger) = self.observers.as_mut()?;
         Some(ObservedLog {
+            ledger,
             log: self.log,
             consumers,
             timers,

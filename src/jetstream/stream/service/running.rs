@@ -80,7 +80,11 @@ impl<'a> ServiceRunner<'a> {
         let context = ServiceContext {
             log: ServiceLog {
                 log: &mut self.core.log,
-                observers: Some((&mut self.core.consumers, &mut self.core.timers)),
+                observers: Some((
+                    &mut self.core.consumers,
+                    &mut self.core.timers,
+                    &mut self.core.ledger,
+                )),
             },
             publish: &mut |log: &Log, message: [&[u8]; 4]| replies.publish(log, message),
             clients,

@@ -112,6 +112,35 @@ impl Feed {
         }
     }
 
+    /// Enters the sequences behind `position` and up to `passed` in the ledger. Returns whether
+    /// they are lost work, which they are not unless the feed `was_following` its origin.
+    ///
+    /// With a filter, a gap does not tell whether its messages were wanted.
+    #[cold]
+    pub(super) fn count_skipped(
+        &self,
+        stream: &mut Core,
+        position: Sequence,
+        passed: Sequence,
+        was_following: bool,
+    ) -> bool {
+        let source = &self.source;
+        let is_all = |filter: &str| filter.is_empty() || filter == ">";
+        let transforms = &source.subject_transforms;
+        let wants_all = source.consumer.is_none()
+            && is_all(&source.filter_subject)
+            && transforms.iter().all(|it| is_all(&it.source));
+        let count = passed.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
+        if position == 0 || count == 0 || !wants_all {
+            return false;
+        }
+
+        // The origin of a bucket has overwritten those values.
+        let is_loss = was_following && stream.config.max_msgs_per_subject <= 0;
+        stream.ledger.skipped(count, is_loss, stream.time.wall);
+        is_loss
+    }
+
     fn consumer(&self, stream: &mut Core, account: &str, level: u32) -> ConsumerConfig {
         let took = self.answer_took.as_secs().cast_signed();
         let mut config = ConsumerConfig {
@@ -376,6 +405,7 @@ impl Sourcing {
     /// The origin has nothing for the feed up to `passed`.
     fn place(&mut self, stream: &mut Core, id: FeedId, passed: Sequence, identity: &[u8]) {
         if self.feed(id).is_mirror {
+            self.note_missed(stream, id, passed);
             if passed >= stream.log.next_sequence() {
                 stream.log.skip_to(passed + 1);
             }
@@ -386,11 +416,26 @@ impl Sourcing {
         if !known.is_empty() && !identity.is_empty() && *known != identity {
             self.start_over(id);
         }
+        self.note_missed(stream, id, passed);
         let feed = self.feeds.get_mut(&id).expect("it has asked");
         if passed > feed.position || feed.identity != identity || feed.since.is_some() {
             (feed.position, feed.identity) = (feed.position.max(passed), identity.into_owned());
             feed.since = None;
             self.positions.change(id, feed);
+        }
+    }
+
+    /// The origin may have removed messages up to `passed` while the feed was not connected.
+    fn note_missed(&mut self, stream: &mut Core, id: FeedId, passed: Sequence) {
+        let feed = &self.feeds[&id];
+        let position = feed.position_in(stream);
+        if feed.count_skipped(stream, position, passed, true) {
+            let (name, first) = (&feed.source.name, position + 1);
+            let text = format!(
+                "has skipped the messages {first} to {passed} of {name:?}: that stream has removed \
+                 them before they were copied"
+            );
+            self.effects.push_back(StreamEffect::Warn(text));
         }
     }
 

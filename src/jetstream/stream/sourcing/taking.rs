@@ -194,6 +194,10 @@ impl Sourcing {
             Err(Declined::Unread) => return Outcome::Later(None),
             Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
         }
+        if sequence > position + 1 {
+            // An origin may have had gaps before the feed came to them.
+            feed.count_skipped(intake.core, position, sequence - 1, feed.has_caught_up);
+        }
         (feed.position, feed.lag) = (sequence, numbers.pending);
         let time = numbers.time.max(feed.mark.map_or(0, |mark| mark.time));
         feed.mark = Some(Mark { sequence, time });

@@ -1,0 +1,243 @@
+//! What has become of the messages of a stream, and of those that a consumer was to get.
+//!
+//! The counts begin when a server begins to run the stream. Those in [`LostWork`] are stored, so
+//! they outlast a restart and a failover.
+
+use crate::json::Time;
+use serde::ser::SerializeMap;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::time::Duration;
+
+/// Losses that lie further apart than this are told apart.
+pub const LOSS_RECENT_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// Why a message has left a stream, or has not reached its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// A work queue or an interest stream has no consumer that still needs it.
+    Released,
+    /// An interest stream had no consumer for it when it came.
+    Unwanted,
+    MaxMsgs,
+    MaxBytes,
+    MaxMsgsPerSubject,
+    MaxAge,
+    Ttl,
+    Rollup,
+    Purged,
+    Deleted,
+    Damaged,
+    /// A consumer has given it up.
+    MaxDeliver,
+    /// The origin of a mirror or a source has removed it before it was copied.
+    Origin,
+}
+
+impl Cause {
+    pub const ALL: [Cause; 13] = [
+        Cause::Released,
+        Cause::Unwanted,
+        Cause::MaxMsgs,
+        Cause::MaxBytes,
+        Cause::MaxMsgsPerSubject,
+        Cause::MaxAge,
+        Cause::Ttl,
+        Cause::Rollup,
+        Cause::Purged,
+        Cause::Deleted,
+        Cause::Damaged,
+        Cause::MaxDeliver,
+        Cause::Origin,
+    ];
+
+    /// Whether an unfinished message that ends so is lost work. It is not if a user has ordered its
+    /// end, nor if a newer value has taken its place outside a queue. `is_queue`: the stream keeps
+    /// messages only until they are finished.
+    #[inline]
+    pub fn loses_work(self, is_queue: bool) -> bool {
+        match self {
+            Cause::MaxMsgs | Cause::MaxBytes | Cause::MaxAge => true,
+            Cause::MaxDeliver | Cause::Origin => true,
+            Cause::MaxMsgsPerSubject | Cause::Ttl => is_queue,
+            Cause::Released | Cause::Unwanted => false,
+            Cause::Rollup | Cause::Purged | Cause::Deleted => false,
+            // The stream's list of losses has it.
+            Cause::Damaged => false,
+        }
+    }
+}
+
+/// A count of messages for each cause. Its JSON leaves out those without any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ByCause([u64; Cause::ALL.len()]);
+
+impl ByCause {
+    #[inline]
+    pub fn add(&mut self, cause: Cause, messages: u64) {
+        self.0[cause as usize] += messages;
+    }
+
+    pub fn of(&self, cause: Cause) -> u64 {
+        self.0[cause as usize]
+    }
+
+    pub fn total(&self) -> u64 {
+        self.0.iter().sum()
+    }
+}
+
+impl Serialize for ByCause {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        for cause in Cause::ALL.into_iter().filter(|cause| self.of(*cause) > 0) {
+            map.serialize_entry(&cause, &self.of(cause))?;
+        }
+        map.end()
+    }
+}
+
+/// The unfinished messages that one cause has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostTo {
+    pub cause: Cause,
+    pub messages: u64,
+    /// Those of them since the last whole day without such a loss.
+    pub recent: u64,
+    /// In nanoseconds since the Unix epoch.
+    #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
+    pub last_at: u64,
+}
+
+impl LostTo {
+    /// The time since the last of them. `wall` is the time of day.
+    pub fn age(&self, wall: u64) -> Duration {
+        Duration::from_nanos(wall.saturating_sub(self.last_at))
+    }
+}
+
+fn write_time<S: Serializer>(nanos: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    Time::since_epoch(*nanos).serialize(serializer)
+}
+
+fn read_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    Time::deserialize(deserializer).map(|time| time.nanos().try_into().unwrap_or(0))
+}
+
+/// All work that a stream or a consumer has lost since its creation. Its JSON is also its state in
+/// a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct LostWork(Vec<LostTo>);
+
+impl LostWork {
+    /// `None` if the state is damaged.
+    pub fn read(state: &[u8]) -> Option<LostWork> {
+        serde_json::from_slice(state).ok()
+    }
+
+    pub fn all(&self) -> &[LostTo] {
+        &self.0
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn add(&mut self, cause: Cause, messages: u64, wall: u64) {
+        let Some(known) = self.0.iter_mut().find(|known| known.cause == cause) else {
+            return self.0.push(LostTo {
+                cause,
+                messages,
+                recent: messages,
+                last_at: wall,
+            });
+        };
+        if known.age(wall) >= LOSS_RECENT_FOR {
+            known.recent = 0;
+        }
+        known.messages = known.messages.saturating_add(messages);
+        known.recent = known.recent.saturating_add(messages);
+        known.last_at = wall;
+    }
+
+    /// Leaves out the causes whose last loss came before a time.
+    pub fn since(mut self, time: Time) -> LostWork {
+        self.0
+            .retain(|lost| Time::since_epoch(lost.last_at) >= time);
+        self
+    }
+}
+
+/// `held_at_start + accepted` is `held` and all that is `removed`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct StreamLedger {
+    pub since: Time,
+    pub held_at_start: u64,
+    pub accepted: u64,
+    pub held: u64,
+    pub removed: ByCause,
+    /// Publishes that were answered with the sequence of an earlier message.
+    pub duplicates: u64,
+    /// Sequences of an origin that a mirror or a source without a filter has not got.
+    pub skipped: u64,
+    pub lost: LostWork,
+}
+
+/// `messages` is the sum of the counts from `acknowledged` to `waiting`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ConsumerLedger {
+    pub since: Time,
+    /// Those that the consumer was to get.
+    pub messages: u64,
+    /// Or delivered, if the consumer wants no acks.
+    pub acknowledged: u64,
+    pub terminated: u64,
+    pub given_up: u64,
+    /// Before the consumer had finished them.
+    pub removed: ByCause,
+    /// By a reset or a new filter.
+    pub skipped: u64,
+    pub pending: u64,
+    pub waiting: u64,
+    /// With the redeliveries.
+    pub deliveries: u64,
+    pub redeliveries: u64,
+    pub lost: LostWork,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json;
+
+    const DAY: u64 = 86_400_000_000_000;
+
+    #[test]
+    fn each_cause_has_its_own_count() {
+        let places = Cause::ALL.map(|cause| cause as usize);
+        assert!(places.into_iter().eq(0..Cause::ALL.len()));
+    }
+
+    #[test]
+    fn a_loss_after_a_quiet_day_is_counted_apart_from_the_earlier_ones() {
+        let mut lost = LostWork::default();
+        lost.add(Cause::MaxAge, 1000, DAY);
+        lost.add(Cause::MaxAge, 5, 2 * DAY - 1);
+        assert_eq!((lost.all()[0].messages, lost.all()[0].recent), (1005, 1005));
+
+        lost.add(Cause::MaxAge, 2, 3 * DAY);
+        assert_eq!((lost.all()[0].messages, lost.all()[0].recent), (1007, 2));
+    }
+
+    #[test]
+    fn lost_work_has_this_state() {
+        let state =
+            br#"[{"cause":"max_msgs","messages":7,"recent":7,"last_at":"1970-01-02T00:00:00Z"}]"#;
+        let mut lost = LostWork::default();
+        lost.add(Cause::MaxMsgs, 7, DAY);
+        assert_eq!(json::write(&lost), state);
+        assert_eq!(LostWork::read(state), Some(lost));
+        assert_eq!(LostWork::read(&state[..20]), None);
+    }
+}

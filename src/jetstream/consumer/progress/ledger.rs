@@ -1,0 +1,252 @@
+//! Counts what becomes of the messages that a consumer was to get. *Hot path.*
+//!
+//! Invariants
+//! - Each message that it was to get has ended in one way, or is pending, or waits.
+//! - A loss is stored at once, or within [`SAVED_EVERY`] if the last one was stored just before.
+
+use crate::advisory::Event;
+use crate::consumer::Moment;
+use crate::json::{self, Time};
+use std::time::Duration;
+use trunkline_api::ledger::{ByCause, Cause, ConsumerLedger, LostWork};
+use trunkline_base::clock::Now;
+
+/// An abandoned consumer of a full stream loses a message with each publish.
+const SAVED_EVERY: Duration = Duration::from_secs(1);
+const TOLD_EVERY: Duration = Duration::from_secs(10);
+
+/// How a message stops being pending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::consumer) enum Ending {
+    Acknowledged,
+    Terminated,
+    GivenUp,
+    Removed(Cause),
+}
+
+/// Why the messages that wait are being counted, so that the sums cannot agree yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::consumer) enum Recount {
+    /// The consumer has just begun.
+    First,
+    /// Many messages were removed at once. The count shows how many of them it had yet to get.
+    Removed(Cause, Moment),
+    /// A user has reset it, or changed its filter.
+    Ordered,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::consumer) struct Ledger {
+    /// In nanoseconds since the Unix epoch.
+    since: u64,
+    /// The messages that it was to get.
+    owed: u64,
+    recount: Option<Recount>,
+    acknowledged: u64,
+    terminated: u64,
+    given_up: u64,
+    removed: ByCause,
+    skipped: u64,
+    deliveries: u64,
+    redeliveries: u64,
+    /// `None` until it loses work.
+    lost: Option<Box<Lost>>,
+}
+
+#[derive(Debug, Default)]
+struct Lost {
+    work: LostWork,
+    /// When it must be stored, if it has changed.
+    save_at: Option<Now>,
+    /// The last such time.
+    saved_at: Option<Now>,
+    /// The last cause, and the messages of which no advisory has told.
+    untold: Option<(Cause, u64)>,
+    tell_from: Now,
+}
+
+/// Only the progress counts deliveries and their endings.
+impl Ledger {
+    pub(super) fn new(time: Moment) -> Ledger {
+        Ledger {
+            since: time.wall,
+            recount: Some(Recount::First),
+            ..Ledger::default()
+        }
+    }
+
+    #[inline]
+    pub(super) fn delivered(&mut self, count: u64) {
+        self.deliveries += count;
+    }
+
+    /// The last delivery was not the first of its message.
+    pub(super) fn delivered_again(&mut self) {
+        self.redeliveries += 1;
+    }
+
+    #[inline]
+    pub(super) fn ended(&mut self, ending: Ending, count: u64) {
+        match ending {
+            Ending::Acknowledged => self.acknowledged += count,
+            Ending::Terminated => self.terminated += count,
+            Ending::GivenUp => self.given_up += count,
+            Ending::Removed(cause) => self.removed.add(cause, count),
+        }
+    }
+}
+
+/// Messages that were not delivered.
+impl Ledger {
+    #[inline]
+    pub(in crate::consumer) fn arrived(&mut self, count: u64) {
+        self.owed += count;
+    }
+
+    #[inline]
+    pub(in crate::consumer) fn removed_undelivered(&mut self, cause: Cause, count: u64) {
+        self.removed.add(cause, count);
+    }
+
+    pub(in crate::consumer) fn recount(&self) -> Option<Recount> {
+        self.recount
+    }
+
+    /// [`Ledger::end_recount`] follows. Before the first count there is nothing to compare with.
+    pub(in crate::consumer) fn begin_recount(&mut self, why: Recount) {
+        if self.recount != Some(Recount::First) {
+            self.recount = Some(why);
+        }
+    }
+
+    /// `open` messages are pending or wait. Returns why they were counted, and how many are
+    /// missing.
+    pub(in crate::consumer) fn end_recount(&mut self, open: u64) -> Option<(Recount, u64)> {
+        let why = self.recount.take()?;
+        let missing = self.owed.saturating_sub(self.ended_count() + open);
+        match why {
+            Recount::First => {}
+            Recount::Removed(cause, _) => self.removed.add(cause, missing),
+            Recount::Ordered => self.skipped += missing,
+        }
+        self.owed = self.ended_count() + open;
+        Some((why, missing))
+    }
+
+    fn ended_count(&self) -> u64 {
+        self.acknowledged + self.terminated + self.given_up + self.removed.total() + self.skipped
+    }
+}
+
+/// Lost work.
+impl Ledger {
+    /// Messages that are counted already were lost.
+    #[cold]
+    pub(in crate::consumer) fn lose(&mut self, cause: Cause, count: u64, time: Moment) {
+        let lost = self.lost.get_or_insert_default();
+        lost.work.add(cause, count, time.wall);
+
+        let earliest = (lost.saved_at).map(|at| at.min(time.now).after(SAVED_EVERY));
+        lost.save_at = lost.save_at.or_else(|| earliest.max(Some(time.now)));
+
+        // Each message that reaches `max_deliver` has an advisory of its own.
+        if cause != Cause::MaxDeliver {
+            let before = lost.untold.map_or(0, |(_, count)| count);
+            lost.untold = Some((cause, before + count));
+        }
+    }
+
+    pub(in crate::consumer) fn restore(&mut self, work: LostWork) {
+        self.lost.get_or_insert_default().work = work;
+    }
+
+    /// The state with its lost work, if it has any.
+    pub(in crate::consumer) fn state(&self) -> Option<Vec<u8>> {
+        self.lost.as_ref().map(|lost| json::write(&lost.work))
+    }
+
+    /// When [`Ledger::take_unsaved_state`] is due.
+    #[inline]
+    pub(in crate::consumer) fn save_due(&self) -> Option<Now> {
+        self.lost.as_ref()?.save_at
+    }
+
+    #[inline]
+    pub(in crate::consumer) fn take_unsaved_state(&mut self) -> Option<Vec<u8>> {
+        let lost = self.lost.as_mut()?;
+        lost.saved_at = Some(lost.save_at.take()?);
+        self.state()
+    }
+
+    /// When [`Ledger::take_event`] has something to tell.
+    #[inline]
+    pub(in crate::consumer) fn next_time(&self) -> Now {
+        let untold = self.lost.as_ref().filter(|lost| lost.untold.is_some());
+        untold.map_or(Now::NEVER, |lost| lost.tell_from)
+    }
+
+    /// The advisory that is due, if any.
+    #[inline]
+    pub(in crate::consumer) fn take_event(&mut self, now: Now) -> Option<Event> {
+        let lost = self.lost.as_mut()?;
+        let (cause, messages) = lost.untold.take_if(|_| lost.tell_from <= now)?;
+        lost.tell_from = now.after(TOLD_EVERY);
+        Some(Event::Lost { cause, messages })
+    }
+}
+
+impl Ledger {
+    pub(in crate::consumer) fn shown(&self, pending: u64, waiting: u64) -> ConsumerLedger {
+        // While it is counted, the number of those that wait follows from the others.
+        let waiting = match self.recount {
+            Some(Recount::Removed(..) | Recount::Ordered) => {
+                self.owed.saturating_sub(self.ended_count() + pending)
+            }
+            Some(Recount::First) | None => waiting,
+        };
+        let messages = match self.recount {
+            Some(_) => self.ended_count() + pending + waiting,
+            None => self.owed,
+        };
+        let lost = self.lost.as_ref().map(|lost| lost.work.clone());
+        ConsumerLedger {
+            since: Time::since_epoch(self.since),
+            messages,
+            acknowledged: self.acknowledged,
+            terminated: self.terminated,
+            given_up: self.given_up,
+            removed: self.removed.clone(),
+            skipped: self.skipped,
+            pending,
+            waiting,
+            deliveries: self.deliveries,
+            redeliveries: self.redeliveries,
+            lost: lost.unwrap_or_default(),
+        }
+    }
+
+    /// `open` messages are pending or wait.
+    pub(in crate::consumer) fn check_invariants(&self, open: u64) {
+        let Ledger {
+            owed,
+            recount,
+            acknowledged,
+            terminated,
+            given_up,
+            removed,
+            skipped,
+            deliveries,
+            redeliveries,
+            // Any time is right, and the lost work is also that of earlier leaders.
+            since: _,
+            lost: _,
+        } = self;
+        assert!(redeliveries <= deliveries);
+
+        let ended = acknowledged + terminated + given_up + removed.total() + skipped;
+        assert!(
+            recount.is_some() || *owed == ended + open,
+            "each message is accounted for: {open} are open, {self:?}"
+        );
+    }
+}

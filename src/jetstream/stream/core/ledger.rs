@@ -1,0 +1,147 @@
+//! Counts what becomes of the messages of a stream. *Hot path* of removals.
+//!
+//! Invariants
+//! - What the stream held at the start, and what it has accepted since, is held or was removed for
+//!   a cause. The log counts the first three by itself, so a removal without a cause shows.
+//! - Lost work is stored in the commit batch of its cause.
+
+use super::{Core, Role};
+use crate::json::{self, Time};
+use trunkline_api::ledger::{ByCause, Cause, LostWork, StreamLedger};
+use trunkline_log::{Log, SavedState};
+
+/// The state with the work that the stream itself has lost.
+pub(in crate::stream) const LOST_WORK: &[u8] = b".ledger";
+
+#[derive(Debug, Default)]
+pub(in crate::stream) struct Ledger {
+    /// In nanoseconds since the Unix epoch.
+    since: u64,
+    held_at_start: u64,
+    /// [`Log::appended`] at the start.
+    appended_before: u64,
+    /// Accepted messages that the log has not seen.
+    passed_over: u64,
+    removed: ByCause,
+    duplicates: u64,
+    skipped: u64,
+    /// Each message of a work queue is a job, whether or not it has a consumer yet.
+    pub(super) is_work_queue: bool,
+    lost: LostWork,
+    is_unsaved: bool,
+}
+
+impl Ledger {
+    #[inline]
+    pub(in crate::stream) fn removed(&mut self, cause: Cause, count: u64, wall: u64) {
+        self.removed.add(cause, count);
+        if self.is_work_queue && cause.loses_work(true) {
+            self.lose(cause, count, wall);
+        }
+    }
+
+    /// No consumer wants a message. `was_appended`: the log has had it for a moment.
+    #[inline]
+    pub(in crate::stream) fn unwanted(&mut self, was_appended: bool) {
+        self.passed_over += u64::from(!was_appended);
+        self.removed.add(Cause::Unwanted, 1);
+    }
+
+    #[inline]
+    pub(in crate::stream) fn duplicate(&mut self) {
+        self.duplicates += 1;
+    }
+
+    /// A mirror or a source will not get so many sequences of its origin.
+    pub(in crate::stream) fn skipped(&mut self, count: u64, is_loss: bool, wall: u64) {
+        self.skipped = self.skipped.saturating_add(count);
+        if is_loss {
+            self.lose(Cause::Origin, count, wall);
+        }
+    }
+
+    #[cold]
+    fn lose(&mut self, cause: Cause, count: u64, wall: u64) {
+        if count > 0 {
+            self.lost.add(cause, count, wall);
+            self.is_unsaved = true;
+        }
+    }
+
+    /// The value of [`LOST_WORK`], if the stream has lost any.
+    pub(super) fn state(&self) -> Option<Vec<u8>> {
+        (!self.lost.is_empty()).then(|| json::write(&self.lost))
+    }
+
+    fn accepted(&self, log: &Log) -> u64 {
+        log.appended() - self.appended_before + self.passed_over
+    }
+
+    pub(in crate::stream) fn check_invariants(&self, log: &Log) {
+        let Ledger {
+            held_at_start,
+            removed,
+            lost,
+            is_unsaved,
+            // These are in `accepted`.
+            appended_before: _,
+            passed_over: _,
+            // Any value of these is right.
+            since: _,
+            duplicates: _,
+            skipped: _,
+            is_work_queue: _,
+        } = self;
+        assert_eq!(
+            held_at_start + self.accepted(log),
+            log.state().messages + removed.total(),
+            "each message is accounted for: {self:?}"
+        );
+        assert!(!is_unsaved || !lost.is_empty());
+    }
+}
+
+impl Core {
+    /// Begins the counts at this time of day. `saved` is the state [`LOST_WORK`].
+    pub(in crate::stream) fn open_ledger(&mut self, saved: Option<&SavedState>, wall: u64) {
+        let lost = saved.and_then(|saved| LostWork::read(&saved.value));
+        self.ledger = Ledger {
+            since: wall,
+            held_at_start: self.state().messages,
+            appended_before: self.log.appended(),
+            is_work_queue: self.ledger.is_work_queue,
+            lost: lost.unwrap_or_default(),
+            ..Ledger::default()
+        };
+    }
+
+    /// A follower, and a stream that is being restored, take removals without their causes.
+    pub(in crate::stream) fn keeps_ledger(&self) -> bool {
+        self.role != Role::Following && !self.is_restoring
+    }
+
+    pub(in crate::stream) fn shown_ledger(&self) -> Option<Box<StreamLedger>> {
+        let ledger = &self.ledger;
+        self.keeps_ledger().then(|| {
+            Box::new(StreamLedger {
+                since: Time::since_epoch(ledger.since),
+                held_at_start: ledger.held_at_start,
+                accepted: ledger.accepted(&self.log),
+                held: self.state().messages,
+                removed: ledger.removed.clone(),
+                duplicates: ledger.duplicates,
+                skipped: ledger.skipped,
+                lost: ledger.lost.clone(),
+            })
+        })
+    }
+
+    /// Writes the lost work, if it has changed.
+    #[inline]
+    pub(in crate::stream) fn note_lost_work(&mut self) {
+        if self.ledger.is_unsaved && self.role != Role::Following {
+            self.ledger.is_unsaved = false;
+            self.save(LOST_WORK);
+        }
+    }
+}
