@@ -26,7 +26,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.server_name }} stalls again and again"
       - alert: TrunklineWorkLost
-        expr: max without (level, about, instance, server_name) (trunkline_trouble{kind=~"dropped|given_up"})
+        expr: max without (level, about, instance, server_name) (trunkline_trouble{kind=~"dropped|given_up|origin_skipped"})
         labels: {level: critical}
         annotations:
           summary: "Messages of {{ or $labels.stream_name $labels.account \"a server\" }} are lost: {{ $labels.failure }}"
@@ -51,7 +51,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.server_name }} differs from those of its cluster"
       - alert: TrunklineMisconfigured
-        expr: trunkline_trouble{kind=~"metadata|shared_domain|filter_unmatched"}
+        expr: trunkline_trouble{kind=~"metadata|shared_domain|filter_unmatched|nothing_kept|reload_refused"}
         for: 5m
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"

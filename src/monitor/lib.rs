@@ -271,6 +271,14 @@ impl Running {
         });
     }
 
+    /// A reload has ended.
+    pub fn tell_reload(&self, is_refused: bool) {
+        self.server_state.send_modify(|server_state| {
+            let server_state = Arc::make_mut(server_state);
+            server_state.reload_refused_at = is_refused.then(|| server_state.clock.now());
+        });
+    }
+
     /// Shows how complete the mesh of the cluster is.
     pub fn tell_mesh(&self, mesh: MeshStatus) {
         self.server_state

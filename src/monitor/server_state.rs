@@ -31,6 +31,8 @@ pub struct ServerState {
     pub unpinned: Option<String>,
     /// When the current options were read.
     pub configured_at: Now,
+    /// When the last reload was refused, unless one has succeeded since.
+    pub reload_refused_at: Option<Now>,
     /// When the configured accounts last changed.
     pub accounts_at: Now,
     pub bells: Doorbells,

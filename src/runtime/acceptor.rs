@@ -14,6 +14,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::limits::DESCRIPTORS_RESERVED;
 use trunkline_base::log::{Level, Record};
@@ -91,6 +92,8 @@ pub(super) struct Acceptor {
     descriptors_max: u64,
     /// When the log last said that there are too few.
     told_at: Option<Now>,
+    /// Connections that were closed for want of descriptors, and are not counted as failures yet.
+    refused: u64,
     back_off: Duration,
     retry_at: Option<Now>,
     /// A descriptor for when there is no other. The acceptor gives it up to accept a connection and
@@ -150,6 +153,7 @@ impl Acceptor {
                     .min(limit.saturating_sub(DESCRIPTORS_LEFT_MIN) / 2)
                     .max(own),
             told_at: None,
+            refused: 0,
             back_off: BACK_OFF,
             retry_at: None,
             reserve: open_reserve(),
@@ -358,8 +362,17 @@ impl Acceptor {
         u64::try_from(socket.as_raw_fd()).is_ok_and(|number| number >= self.descriptors_max)
     }
 
+    /// The connections that it has closed for want of descriptors since the last call.
+    pub(super) fn take_failure(&mut self) -> Option<Failure> {
+        let count = Some(std::mem::take(&mut self.refused)).filter(|count| *count > 0)?;
+        let reason = Reason::new(Outcome::RefusedConnection, "descriptors");
+        let text = format!("it is out of file descriptors; {}", descriptors_remedy());
+        Some(Failure::new(reason, text).times(count))
+    }
+
     /// Logs that a connection was closed for want of descriptors, once a second at most.
     fn tell_of_reserve(&mut self, now: Now, log: &mut Vec<Record>) {
+        self.refused += 1;
         if self.told_at.is_none_or(|at| now.since(at) >= BACK_OFF_MAX) {
             self.told_at = Some(now);
             let text = format!(
@@ -392,7 +405,7 @@ impl Acceptor {
         self.back_off = (self.back_off * 2).min(BACK_OFF_MAX);
     }
 
-    fn close_waiting(&self) {
+    fn close_waiting(&mut self) {
         for socket in self
             .listeners
             .iter()
@@ -402,6 +415,7 @@ impl Acceptor {
                 if !has_waiting(socket) || acceptfrom(socket).is_err() {
                     break;
                 }
+                self.refused += 1;
             }
         }
     }

@@ -7,6 +7,7 @@ use crate::go_json::{Time, nanos, pretty};
 use crate::query::{Page, Query};
 use crate::reply::{JSON, Refusal, Reply};
 use crate::surveyor::{Scan, StreamsOfAccount};
+use crate::troubles::ledger_rules;
 use crate::troubles::rules::Trouble;
 use crate::troubles::stream_rules::{of_consumer, of_stream};
 use serde::Serialize;
@@ -23,6 +24,7 @@ use trunkline_jetstream::api::{
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
 use trunkline_jetstream::host::StreamTotals;
 use trunkline_jetstream::json;
+use trunkline_jetstream::ledger::{ConsumerLedger, StreamLedger};
 use trunkline_log::{Loss, Losses};
 use trunkline_protocols::events::server_hash;
 
@@ -70,6 +72,8 @@ pub(super) struct Wanted {
     stream_leader_only: bool,
     /// Only Trunkline has it: what is wrong with each stream and its consumers.
     troubles: bool,
+    /// Only Trunkline has it: what has become of the messages of each stream and consumer.
+    ledger: bool,
     page: Option<Page>,
 }
 
@@ -94,6 +98,7 @@ impl Wanted {
             raft: query.boolean("raft")?,
             stream_leader_only: query.boolean("stream-leader-only")?,
             troubles: query.boolean("troubles")?,
+            ledger: query.boolean("ledger")?,
             page,
         })
     }
@@ -106,6 +111,7 @@ impl Wanted {
             consumers: true,
             config: true,
             raft: true,
+            ledger: true,
             ..Wanted::default()
         }
     }
@@ -490,6 +496,11 @@ struct StreamDetail {
     troubles: BTreeMap<String, Trouble>,
     #[serde(skip_serializing_if = "Option::is_none")]
     losses: Option<LossesDetail>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ledger: Option<Box<StreamLedger>>,
+    /// By the name of the consumer.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    consumer_ledgers: BTreeMap<String, Box<ConsumerLedger>>,
 }
 
 /// The list of a stream's losses.
@@ -565,14 +576,21 @@ impl StreamDetail {
         let consumer_raft_groups = grouped.collect();
         let mut troubles = BTreeMap::new();
         if wanted.troubles {
-            let own = of_stream(&stream, None, &consumers).into_iter().next();
-            troubles.extend(own.map(|one| (String::new(), one)));
-            troubles.extend(
-                consumers
-                    .iter()
-                    .filter_map(|it| Some((it.name.clone(), of_consumer(&stream, it)?))),
-            );
+            let gravest = |all: Vec<Trouble>| all.into_iter().min_by_key(|one| one.level);
+            let mut own = of_stream(&stream, None, &consumers);
+            own.extend(ledger_rules::of_stream(&stream, &consumers));
+            troubles.extend(gravest(own).map(|one| (String::new(), one)));
+            for consumer in &consumers {
+                let mut own = Vec::from_iter(of_consumer(&stream, consumer));
+                own.extend(ledger_rules::of_consumer(&stream, consumer));
+                troubles.extend(gravest(own).map(|one| (consumer.name.clone(), one)));
+            }
         }
+
+        let with_ledgers = consumers.iter().filter(|_| wanted.ledger);
+        let ledgers = with_ledgers.filter_map(|it| Some((it.name.clone(), it.ledger.clone()?)));
+        let consumer_ledgers = ledgers.collect();
+
         let detail = |consumer| match wanted.config {
             true => ConsumerDetail::Full(Box::new(consumer)),
             false => ConsumerDetail::without_config(&consumer),
@@ -585,6 +603,8 @@ impl StreamDetail {
             consumer_raft_groups,
             troubles,
             losses: LossesDetail::new(&stream.state.losses),
+            ledger: stream.ledger.filter(|_| wanted.ledger),
+            consumer_ledgers,
             cluster,
             config: wanted.config.then_some(stream.config),
             state: stream.state,

@@ -5,6 +5,7 @@
 
 use super::backlog::{self, Room};
 use super::failures;
+use super::ledger_rules::{self, Window};
 use super::letters::{self, Letters};
 use super::rules::{Trouble, some};
 use super::stream_rules::{self, fullness};
@@ -48,7 +49,7 @@ pub struct Census {
     pub streams: Vec<Row<Stream>>,
     pub consumers: Vec<Row<Consumer>>,
     pub letters: Vec<Letters>,
-    /// Of streams that are offline, so that they have no row, and of dead letters.
+    /// Those that no row has: of streams that are offline, of dead letters, and of ledgers.
     pub(super) troubles: Vec<Trouble>,
     /// When the trends got their last point.
     trend_at: Option<Now>,
@@ -91,6 +92,8 @@ pub struct Stream {
     pub lag: u64,
     pub(super) replicas: i64,
     leader: String,
+    #[serde(skip)]
+    window: Window,
     /// Its own, or else the worst of its consumers.
     pub trouble: Option<Trouble>,
 }
@@ -110,6 +113,8 @@ pub struct Consumer {
     trend: VecDeque<[u32; 2]>,
     #[serde(skip)]
     room: Option<Room>,
+    #[serde(skip)]
+    window: Window,
     pub trouble: Option<Trouble>,
 }
 
@@ -184,6 +189,7 @@ impl Stream {
                     .as_ref()
                     .map(|cluster| cluster.leader.clone())
                     .unwrap_or_default(),
+                window: Window::of_stream(info),
                 trouble: None,
             },
         }
@@ -209,6 +215,7 @@ impl Consumer {
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
             room: Room::of(stream, info),
+            window: Window::of_consumer(info),
             trouble: stream_rules::of_consumer(stream, info)
                 .map(|found| found.of(account, &info.stream, &info.name)),
         };
@@ -232,6 +239,8 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
         let (failed, now) = (failures::recent(context).await?, context.clock());
         census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
         let own = &context.server_state.info.server_name;
+        census.show_losses_in_rows();
+        census.judge_shares(&last, now);
         census.show_in_rows(failures::troubles(&failed, own, now));
         *last = Rc::new(census);
     }
@@ -280,6 +289,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             let found = found.into_iter().map(|one| one.of(account, name, ""));
             let found: Vec<Trouble> = found.collect();
             let trouble = found.first().cloned();
+            census.troubles.extend(lost_work(account, info, &own));
             let own = own.iter().filter(|info| !info.config.direct);
             let mut own: Vec<_> = own.map(|one| Consumer::row(account, info, one)).collect();
             if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
@@ -327,6 +337,18 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
     Ok(census)
 }
 
+/// The troubles of the work that a stream and its consumers have lost.
+fn lost_work(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
+    let stream = &info.config.name;
+    let of_stream = ledger_rules::of_stream(info, consumers).into_iter();
+    let mut all: Vec<_> = of_stream.map(|one| one.of(account, stream, "")).collect();
+    for consumer in consumers {
+        let own = ledger_rules::of_consumer(info, consumer).into_iter();
+        all.extend(own.map(|one| one.of(account, stream, &consumer.name)));
+    }
+    all
+}
+
 fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
     let (state, own) = (
         &context.server_state,
@@ -372,6 +394,66 @@ impl Census {
                 );
                 let trouble = Trouble::critical("pulls_refused", text);
                 one.trouble = Some(trouble.of(&one.account, &one.stream, &one.name));
+            }
+        }
+    }
+
+    /// A row shows its lost work, unless it has a trouble that is at least as grave. One that gives
+    /// way stays in the list.
+    fn show_losses_in_rows(&mut self) {
+        let mut losses: HashMap<String, Trouble> = HashMap::new();
+        for one in self.troubles.iter().filter(|one| one.lost.is_some()) {
+            let key = row_key(&one.account, &one.stream, &one.consumer);
+            if losses.get(&key).is_none_or(|other| one.level < other.level) {
+                losses.insert(key, one.clone());
+            }
+        }
+
+        let streams = self
+            .streams
+            .iter_mut()
+            .map(|row| (&row.key, &mut row.shown.trouble));
+        let consumers = self
+            .consumers
+            .iter_mut()
+            .map(|row| (&row.key, &mut row.shown.trouble));
+        for (key, shown) in streams.chain(consumers) {
+            if let Some(loss) = losses.remove(key)
+                && shown.as_ref().is_none_or(|own| loss.level < own.level)
+            {
+                self.troubles.extend(shown.replace(loss));
+            }
+        }
+    }
+
+    /// Compares the ledgers with those of the count before. A consumer that is stuck or has lost
+    /// work needs no further trouble for its redeliveries.
+    fn judge_shares(&mut self, before: &Census, now: Now) {
+        let streams = before
+            .streams
+            .iter()
+            .map(|row| (&*row.key, &row.shown.window));
+        let known: HashMap<&str, &Window> = streams.collect();
+        for Row { key, shown, .. } in &mut self.streams {
+            shown.window.follow(known.get(&**key).copied(), now);
+            let found = shown.window.nothing_kept();
+            let found = found.map(|one| one.of(&shown.account, &shown.name, ""));
+            match shown.trouble {
+                Some(_) => self.troubles.extend(found),
+                None => shown.trouble = found,
+            }
+        }
+
+        let consumers = before
+            .consumers
+            .iter()
+            .map(|row| (&*row.key, &row.shown.window));
+        let known: HashMap<&str, &Window> = consumers.collect();
+        for Row { key, shown, .. } in &mut self.consumers {
+            shown.window.follow(known.get(&**key).copied(), now);
+            if shown.trouble.is_none() {
+                let found = shown.window.mostly_redelivered();
+                shown.trouble = found.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
             }
         }
     }

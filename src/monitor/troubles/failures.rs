@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::failures::{Outcome, Reason, Recent, RowKey};
+use trunkline_base::failures::{Outcome, Reason, Recent, RowKey, Whom};
 
 /// A failure goes on if it has happened so often, or in so many different half minutes. One
 /// mistake at a command line, with the retries of its library, stays below both.
@@ -88,6 +88,35 @@ pub(super) fn troubles(rows: &[Recent], own: &str, now: Now) -> Vec<Trouble> {
     }
     let lasting = groups.values().filter(|sum| goes_on(sum));
     lasting.filter_map(|sum| trouble(sum, own, now)).collect()
+}
+
+/// Most new connections are refused, although each client may have tried only once.
+/// `attempts_since` counts the connections that have begun since a time.
+pub(super) fn of_logins(
+    rows: &[Recent],
+    attempts_since: impl Fn(Now) -> u64,
+    own: &str,
+    now: Now,
+) -> Vec<Trouble> {
+    let mut sums: BTreeMap<Reason, Recent> = BTreeMap::new();
+    for row in rows {
+        let reason = row.failure.reason;
+        if reason.outcome == Outcome::RefusedConnection && !reason.is_expected && !goes_on(row) {
+            let mut row = row.clone();
+            row.failure.whom = Whom::default();
+            match sums.get_mut(&reason) {
+                Some(sum) => add(sum, row),
+                None => _ = sums.insert(reason, row),
+            }
+        }
+    }
+
+    let are_most = |sum: &&Recent| {
+        let count = sum.failure.count;
+        count >= COUNT_TO_GO_ON && count * 2 > attempts_since(sum.first_at)
+    };
+    let most = sums.values().filter(are_most);
+    most.filter_map(|sum| trouble(sum, own, now)).collect()
 }
 
 fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {

@@ -26,6 +26,8 @@ const MISSED_FOR: Duration = Duration::from_secs(3600);
 #[derive(Debug, Default)]
 pub struct History {
     samples: VecDeque<Sample>,
+    /// How many connections had begun at the times of the recent samples.
+    connected: VecDeque<(Now, u64)>,
     pub flushes: Flushes,
     /// The drops that routers count without their subjects, because they happen amid a delivery.
     pub(crate) drops: FailureTable,
@@ -49,6 +51,7 @@ pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
         let mut history = context.trends.history.borrow_mut();
         history.add(Sample::new(context, &shards));
         history.note_drops(&shards, now);
+        history.note_connected(Totals::of(&shards).connected, now);
         if let Some(store) = &context.server_state.store {
             let longest = store.take_longest_commit_batch();
             history.flushes.add(&store.get(), longest, now);
@@ -145,6 +148,18 @@ fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 2] {
 }
 
 impl History {
+    fn note_connected(&mut self, count: u64, now: Now) {
+        if self.connected.len() > RECENT_SAMPLES {
+            self.connected.pop_front();
+        }
+        self.connected.push_back((now, count));
+    }
+
+    /// How many connections had begun shortly before a time of the last minutes.
+    pub(super) fn connected_at(&self, time: Now) -> u64 {
+        let before = self.connected.iter().rfind(|(at, _)| *at <= time);
+        before.map_or(0, |(_, count)| *count)
+    }
     fn note_drops(&mut self, shards: &[ShardCounts], now: Now) {
         let mut sums: BTreeMap<_, u64> = BTreeMap::new();
         for (count, name, text) in shards

@@ -11,7 +11,9 @@ use crate::context::MonitorContext;
 use crate::go_json::Time;
 use crate::reply::Refusal;
 use crate::slow_consumers::newest_slow_consumers;
+use crate::totals::Totals;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
@@ -68,6 +70,9 @@ pub struct Trouble {
     /// The last message of a replica that is behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reached: Option<u64>,
+    /// The messages that a ledger has counted as lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) lost: Option<u64>,
 }
 
 impl Trouble {
@@ -91,6 +96,7 @@ impl Trouble {
             overtaken,
             failure,
             reached: None,
+            lost: None,
         }
     }
 
@@ -155,8 +161,13 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
         failures::recent(context).await?,
         &context.server_state.info.server_name,
     );
-    all.extend(failures::troubles(&failed, own, context.clock()));
-    all.extend(census.troubles.iter().cloned());
+    let now = context.clock();
+    let mut of_failures = failures::troubles(&failed, own, now);
+    let history = &context.trends.history;
+    let attempts = Totals::of(&context.surveyor.counts().await?).connected;
+    let attempts_since = |first| attempts.saturating_sub(history.borrow().connected_at(first));
+    of_failures.extend(failures::of_logins(&failed, attempts_since, own, now));
+    all.extend(prefer_ledgers(&census.troubles, of_failures));
     let of_streams = census
         .streams
         .iter()
@@ -183,6 +194,23 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     Ok(all)
 }
 
+/// Both lists together. Where they tell of the same loss, the ledger has the whole count, and the
+/// failure has a message as an example.
+fn prefer_ledgers(of_census: &[Trouble], of_failures: Vec<Trouble>) -> Vec<Trouble> {
+    let key =
+        |one: &Trouble| [&one.failure, &one.account, &one.stream, &one.consumer].map(String::clone);
+    let mut of_failures: BTreeMap<_, _> = of_failures
+        .into_iter()
+        .map(|one| (key(&one), one))
+        .collect();
+    let mut all = of_census.to_vec();
+    for one in all.iter_mut().filter(|one| one.lost.is_some()) {
+        one.sequence = of_failures.remove(&key(one)).and_then(|same| same.sequence);
+    }
+    all.extend(of_failures.into_values());
+    all
+}
+
 async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
     let (state, mut all) = (&context.server_state, Vec::new());
     let server = format!("Server {}", state.info.server_name);
@@ -202,6 +230,14 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
                 }),
             );
         }
+    }
+    if let Some(at) = state.reload_refused_at {
+        let text =
+            "has refused a reload, and runs with its earlier configuration: its log says why";
+        all.push(Trouble {
+            since: Some(Time(context.time_of_day(at))),
+            ..Trouble::warning("reload_refused", text).about(&server)
+        });
     }
     if let Some((directory, why)) = disk_fault(context) {
         all.push(

@@ -81,6 +81,9 @@ impl Pump {
                     let has_tls = policy.tls.is_some() && accepted.relayed.is_none();
                     let arrival = acceptor.take(accepted, has_tls, self.io.now, &mut self.io.log);
                     self.newcomers.extend(arrival);
+                    if let Some(failure) = acceptor.take_failure() {
+                        shard.count_failure_of_server(failure);
+                    }
                 }
             }
             Directive::Checked(id, result) => shard.checked(id, result),

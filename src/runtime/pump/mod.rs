@@ -307,6 +307,9 @@ impl Pump {
         };
         let has_tls = self.io.handshakes.policy(listener).tls.is_some();
         let arrival = acceptor.accepted(listener, result, has_tls, self.io.now, &mut self.io.log);
+        if let Some(failure) = acceptor.take_failure() {
+            self.io.shard.count_failure_of_server(failure);
+        }
         if is_last {
             acceptor.ended(listener, &mut self.io.driver);
         }

@@ -108,6 +108,7 @@ impl Broker<'_> {
             Err(why) => {
                 let text = format!("Failed to reload server configuration: {why}");
                 self.log(Level::Error, text);
+                self.monitor.iter().for_each(|it| it.tell_reload(true));
                 self.service_manager.reload_refused();
                 answer(askers, &Err(why));
             }
@@ -162,6 +163,7 @@ impl Broker<'_> {
         let digest = file.map(|file| format!("({})", file.digest));
         let digest = digest.unwrap_or_default();
         self.info(format!("Reloaded server configuration {digest}"));
+        self.monitor.iter().for_each(|it| it.tell_reload(false));
         answer(askers, &Ok(()));
         self.service_manager.ready();
     }

@@ -231,6 +231,7 @@ impl<'a> Broker<'a> {
             io: driver_choice.chosen(),
             unpinned,
             configured_at: clock.now(),
+            reload_refused_at: None,
             accounts_at: clock.now(),
             bells: broker.bells.clone(),
             clock,

@@ -359,6 +359,12 @@ impl Shard {
         }
     }
 
+    /// Counts a failure that has hit no known connection.
+    pub fn count_failure_of_server(&mut self, failure: Failure) {
+        let sessions = &mut self.sessions;
+        sessions.requests.failures.add(failure, sessions.now);
+    }
+
     /// Takes in a connection of the server itself, as a client of `account`.
     pub fn host(&mut self, account: AccountId) -> ConnectionId {
         self.sessions.add_internal(account)

@@ -56,6 +56,12 @@ fn only_new_connections_are_refused(shards: u32) {
             .log()
             .contains(&format!("raise `ulimit -n`, which is {limit}"))
     );
+    let metrics = http::get(server.monitor(), "/metrics").expect("an answer arrives");
+    assert!(
+        metrics
+            .text()
+            .contains(r#"outcome="refused_connection",reason="descriptors""#)
+    );
     for page in ["/healthz", "/metrics", "/varz", "/connz"] {
         let reply = http::get(server.monitor(), page).expect("an answer arrives");
         assert_eq!(reply.status, 200, "{page}");

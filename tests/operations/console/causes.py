@@ -87,7 +87,7 @@ async def of_consumers(stage, brokers, places):
     page = await logged_in(stage, brokers[0], "shop")
     await shows(
         page, "billing.* gets no ack for message 42 after", "DEAD.* holds 6 dead letters, the oldest for",
-        r"TICKS.* has removed \d+ messages that consumer chart has not read: its max_age is 2s",
+        r"chart of TICKS.* has lost \d+ unfinished messages to the stream's max_age, which is 2s",
     )
 
     # While the worker is held up, billing has the trouble `redelivering` instead.

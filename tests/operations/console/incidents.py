@@ -124,7 +124,7 @@ async def of_clients(stage):
     await must(client, "STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "GONE"}, "num_replicas": 3})
 
     await shows(
-        page, r"crasher of JOBS.* has given up 126 messages in the last 5 minutes, .*its max_deliver is 2",
+        page, r"crasher of JOBS.* has given up 126 messages, the last .*its max_deliver is 2",
         r"SCANS.* has refused \d\d+ publishes .* a second: maximum bytes exceeded \(its max_bytes is 100000\)",
         r"Server b \(SHOP\) has refused \d+ publishes .*: permissions violation",
         r"Server c \(SHOP\) has refused \d+ requests .*: no responders",

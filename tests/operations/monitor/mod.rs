@@ -11,6 +11,7 @@ mod http2;
 mod http2_client;
 mod http2_floods;
 mod jetstream;
+mod ledger;
 mod lists;
 mod metrics;
 mod parity;

@@ -173,9 +173,12 @@ fn lost_servers_show_in_metrics_dashboard_top_and_health() {
     let [first, second] = [1, 2].map(|step| (leader + step) % 3);
     let (name, lost) = (cluster[leader].name.clone(), cluster[first].name.clone());
     let mut ours = families(&samples(cluster[leader].server()));
-    let of_page = documented(|page| page.split_once(CLUSTER_HEADING).expect("a section").1);
+    let of_page = documented(|page| {
+        let (_, rest) = page.split_once(CLUSTER_HEADING).expect("a section");
+        rest.split_once("\n## ").expect("a further section").0
+    });
     let is_of_replicas = |one: &String| {
-        ["meta", "replica", "follower"]
+        ["meta", "replica", "follower", "scrub"]
             .iter()
             .any(|part| one.starts_with(&format!("trunkline_{part}")))
     };
@@ -224,7 +227,7 @@ fn lost_servers_show_in_metrics_dashboard_top_and_health() {
         .output();
     let text = String::from_utf8(top.expect("top runs").stdout).expect("text");
     assert!(
-        text.contains(&format!(",{name},{},{lost}\n", stream["lag"])),
+        text.contains(&format!(",{name},{},{lost},0\n", stream["lag"])),
         "{text}"
     );
 

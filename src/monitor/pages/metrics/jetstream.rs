@@ -2,6 +2,7 @@
 //! (`collector/jsz.go`).
 
 use super::family::{Families, Labels, Value, figure};
+use super::ledger;
 use serde::Serialize;
 use serde_json::Value as Json;
 use std::cmp::Reverse;
@@ -143,6 +144,13 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
                 value,
             );
         }
+        let names = vec![
+            ("server_name", info.server_name.clone()),
+            ("account", text(account, "/name")),
+            ("stream_name", text(stream, "/name")),
+        ];
+        ledger::add_stream(families, &names, &stream["ledger"]);
+
         let left = CONSUMERS_MAX - consumers;
         for consumer in list(stream, "consumer_detail").take(left) {
             consumers += 1;
@@ -155,6 +163,11 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
                 ("consumer_created", text(consumer, "/created")),
             ]);
             add_all(families, "consumer", OF_CONSUMER, &labels, consumer);
+
+            let (name, mut names) = (text(consumer, "/name"), names.clone());
+            let own = &stream["consumer_ledgers"][&name];
+            names.push(("consumer_name", name));
+            ledger::add_consumer(families, &names, own);
         }
     }
     for (kind, omitted) in [

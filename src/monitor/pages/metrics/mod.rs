@@ -16,6 +16,7 @@ mod edges;
 mod exporter;
 mod family;
 mod jetstream;
+mod ledger;
 mod own;
 mod replica_links;
 mod replicas;

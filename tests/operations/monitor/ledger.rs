@@ -1,0 +1,315 @@
+//! Each message is accounted for, and lost work is a trouble with its count and its cause.
+
+use crate::operations::monitor::metrics::samples;
+use crate::support::actors::TEST_TIMEOUT;
+use crate::support::http::get;
+use crate::support::jetstream::{ApiClient, StoringServer};
+use crate::support::{Launch, RawClient, Server, wait_until};
+use serde_json::{Value, json};
+
+const EXPLICIT: &str = r#""ack_policy":"explicit""#;
+
+fn start() -> (StoringServer, ApiClient) {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let client = server.client();
+    (server, client)
+}
+
+/// A stream on `/jsz`, with its ledger and those of its consumers.
+fn detail(server: &StoringServer, stream: &str) -> Value {
+    let path = "/jsz?accounts=1&streams=1&consumers=1&ledger=1";
+    let page = get(server.server().monitor(), path).expect("the server replies");
+    let page = page.json();
+    let streams = page["account_details"][0]["stream_detail"].as_array();
+    let found = streams.and_then(|all| all.iter().find(|it| it["name"] == stream));
+    found.cloned().unwrap_or_default()
+}
+
+/// Waits until a ledger of a stream has these fields.
+fn assert_ledger(server: &StoringServer, stream: &str, pointer: &str, wanted: &Value) {
+    let shown = || {
+        let detail = detail(server, stream);
+        let ledger = detail.pointer(pointer).unwrap_or(&Value::Null);
+        let fields = wanted.as_object().expect("fields").keys();
+        Value::Object(fields.map(|it| (it.clone(), ledger[it].clone())).collect())
+    };
+    wait_until(TEST_TIMEOUT, || shown() == *wanted);
+    assert_eq!(shown(), *wanted);
+}
+
+/// Each as its kind, its stream, its consumer and its text.
+fn troubles(server: &Server) -> Vec<String> {
+    let page = get(server.monitor(), "/dashboard/list?fresh=1&of=troubles");
+    let page = page.expect("the server replies").json();
+    let line = |row: &Value| {
+        let fields = ["kind", "stream", "consumer", "text"];
+        fields.map(|it| row[it].as_str().expect("a text")).join("|")
+    };
+    page["rows"]
+        .as_array()
+        .expect("rows")
+        .iter()
+        .map(line)
+        .collect()
+}
+
+/// Waits for a trouble that begins with this.
+fn assert_trouble(server: &Server, start: &str) {
+    let is_shown = || troubles(server).iter().any(|it| it.starts_with(start));
+    assert!(
+        wait_until(TEST_TIMEOUT, is_shown),
+        "{:#?}",
+        troubles(server)
+    );
+}
+
+fn store_many(client: &mut ApiClient, subject: &str, count: usize) {
+    for _ in 1..count {
+        client.send(subject, "", &[], b"job");
+    }
+    client.store(subject, b"job");
+}
+
+fn finish(client: &mut ApiClient, stream: &str, consumer: &str, count: usize) {
+    let jobs = client.fetch(stream, consumer, count, TEST_TIMEOUT);
+    assert_eq!(jobs.len(), count);
+    for job in &jobs {
+        client.ack(job, "+ACK");
+    }
+}
+
+#[test]
+fn a_work_queue_tells_of_jobs_that_newer_ones_of_their_subject_have_displaced() {
+    let (mut server, mut client) = start();
+    let config = r#""subjects":["jobs"],"retention":"workqueue","max_msgs_per_subject":5"#;
+    client.add_stream("JOBS", config);
+    client.add_consumer("JOBS", "work", EXPLICIT);
+    store_many(&mut client, "jobs", 234);
+    finish(&mut client, "JOBS", "work", 5);
+
+    let removed = json!({"released": 5, "max_msgs_per_subject": 229});
+    let wanted = json!({"accepted": 234, "held": 0, "removed": removed});
+    assert_ledger(&server, "JOBS", "/ledger", &wanted);
+    let removed = json!({"max_msgs_per_subject": 229});
+    let wanted = json!({"messages": 234, "acknowledged": 5, "removed": removed, "waiting": 0});
+    assert_ledger(&server, "JOBS", "/consumer_ledgers/work", &wanted);
+
+    let lost = "dropped|JOBS|work|has lost 229 unfinished messages to the stream's \
+                max_msgs_per_subject, which is 5";
+    assert_trouble(server.server(), lost);
+    assert_eq!(troubles(server.server()).len(), 1);
+
+    server.restart("TERM");
+    assert_trouble(server.server(), lost);
+    let counted = samples(server.server());
+    let is_lost = |name: &String| name.starts_with("trunkline_consumer_lost_messages_total");
+    let counted = counted.iter().filter(|(name, _)| is_lost(name));
+    assert_eq!(counted.map(|(_, it)| *it).collect::<Vec<_>>(), [229.0]);
+}
+
+#[test]
+fn a_burst_over_max_msgs_is_told_after_the_rest_is_drained_and_after_a_kill() {
+    let (mut server, mut client) = start();
+    let config = r#""subjects":["jobs"],"retention":"workqueue","max_msgs":100"#;
+    client.add_stream("JOBS", config);
+    store_many(&mut client, "jobs", 5000);
+    client.add_consumer("JOBS", "work", EXPLICIT);
+    finish(&mut client, "JOBS", "work", 100);
+
+    server.restart("KILL");
+    let lost = "dropped|JOBS||has lost 4900 unfinished messages to the stream's max_msgs";
+    assert_trouble(server.server(), lost);
+}
+
+#[test]
+fn a_consumer_that_loses_messages_has_one_advisory_for_many() {
+    let (server, mut client) = start();
+    client.add_stream("LOG", r#""subjects":["log"],"max_msgs":10"#);
+    client.add_consumer("LOG", "slow", EXPLICIT);
+    let mut listener = server.client();
+    listener.listen("$JS.EVENT.ADVISORY.CONSUMER.MESSAGES_LOST.LOG.slow");
+    // Its answer comes behind the subscription.
+    listener.state("LOG");
+
+    store_many(&mut client, "log", 11);
+    let first = listener.next().json();
+    assert_eq!(
+        (&first["cause"], &first["messages"]),
+        (&json!("max_msgs"), &json!(1))
+    );
+
+    store_many(&mut client, "log", 500);
+    let rest = listener
+        .next_within(TEST_TIMEOUT * 2)
+        .expect("it comes late");
+    assert_eq!(rest.json()["messages"], 500);
+}
+
+#[test]
+fn overwritten_keys_old_telemetry_purges_and_meant_losses_are_no_trouble() {
+    let (server, mut client) = start();
+    client.add_stream("KV_a", r#""subjects":["key"],"max_msgs_per_subject":1"#);
+    client.add_stream("TICKS", r#""subjects":["ticks"],"max_msgs":3"#);
+    client.add_stream("PURGED", r#""subjects":["purged"],"retention":"workqueue""#);
+    let meant = r#""subjects":["meant"],"retention":"workqueue","max_msgs_per_subject":3,
+                   "metadata":{"trunkline.losses_are_meant":"true"}"#;
+    client.add_stream("MEANT", meant);
+    for stream in ["KV_a", "PURGED", "MEANT"] {
+        client.add_consumer(stream, "c", EXPLICIT);
+    }
+    for subject in ["key", "ticks", "purged", "meant"] {
+        store_many(&mut client, subject, 50);
+    }
+    finish(&mut client, "PURGED", "c", 20);
+    assert_ledger(&server, "PURGED", "/ledger", &json!({"held": 30}));
+    client.must("STREAM.PURGE.PURGED", "");
+
+    let wanted = json!({"messages": 50, "acknowledged": 20, "removed": {"purged": 30}});
+    assert_ledger(&server, "PURGED", "/consumer_ledgers/c", &wanted);
+    let wanted = json!({"removed": {"max_msgs_per_subject": 47}});
+    assert_ledger(&server, "MEANT", "/consumer_ledgers/c", &wanted);
+    finish(&mut client, "KV_a", "c", 1);
+    finish(&mut client, "MEANT", "c", 3);
+    assert_eq!(troubles(server.server()), [""; 0]);
+}
+
+#[test]
+fn a_purge_counts_what_a_consumer_amid_the_messages_had_yet_to_get() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s.*"]"#);
+    client.add_consumer(
+        "S",
+        "c",
+        r#""ack_policy":"explicit","filter_subject":"s.a""#,
+    );
+    store_many(&mut client, "s.a", 300);
+    store_many(&mut client, "s.b", 300);
+    finish(&mut client, "S", "c", 100);
+    assert_eq!(client.fetch("S", "c", 7, TEST_TIMEOUT).len(), 7);
+
+    client.must("CONSUMER.RESET.S.c", r#"{"seq":151}"#);
+    finish(&mut client, "S", "c", 10);
+    assert_ledger(&server, "S", "/consumer_ledgers/c", &json!({"pending": 0}));
+    client.must("STREAM.PURGE.S", "");
+
+    let wanted = json!({
+        "messages": 300, "acknowledged": 110, "skipped": 50, "removed": {"purged": 140}, "lost": [],
+    });
+    assert_ledger(&server, "S", "/consumer_ledgers/c", &wanted);
+}
+
+#[test]
+fn a_source_tells_of_messages_that_its_origin_has_removed_during_an_outage() {
+    let (server, mut client) = start();
+    let origin = r#""subjects":["origin"],"max_msgs":50"#;
+    client.add_stream("ORIGIN", origin);
+    let copy = r#""sources":[{"name":"ORIGIN"}],"discard":"new""#;
+    client.add_stream("COPY", &format!(r#"{copy},"max_msgs":20"#));
+    store_many(&mut client, "origin", 20);
+    assert_ledger(&server, "COPY", "/ledger", &json!({"accepted": 20}));
+
+    // The copy is full, so it takes nothing until its limit is raised.
+    let mut server = server;
+    for _ in 0..20 {
+        store_many(&mut client, "origin", 50);
+    }
+    server.restart("TERM");
+    let update = format!(r#"{{"name":"COPY",{copy},"max_msgs":1000}}"#);
+    server.client().must("STREAM.UPDATE.COPY", &update);
+
+    assert_ledger(
+        &server,
+        "COPY",
+        "/ledger",
+        &json!({"held": 70, "skipped": 950}),
+    );
+    assert_trouble(
+        server.server(),
+        "origin_skipped|COPY||has skipped up to 950 messages",
+    );
+    let log = server.server().log();
+    assert!(log.contains("has skipped the messages 21 to 970"), "{log}");
+}
+
+#[test]
+fn a_stream_that_keeps_none_of_its_messages_says_why() {
+    let (server, mut client) = start();
+    client.add_stream("UNREAD", r#""subjects":["unread"],"retention":"interest""#);
+    client.add_stream("SAME", r#""subjects":["same"]"#);
+    store_many(&mut client, "unread", 40);
+    for _ in 0..40 {
+        client.request("same", &["Nats-Msg-Id: constant"], b"");
+    }
+
+    let server = server.server();
+    assert_trouble(
+        server,
+        "nothing_kept|UNREAD||has not kept 40 of its last 40 messages: its",
+    );
+    assert_trouble(
+        server,
+        "nothing_kept|SAME||has not kept 39 of its last 40 messages: they",
+    );
+}
+
+#[test]
+fn one_payment_that_reaches_max_deliver_is_a_trouble() {
+    let (server, mut client) = start();
+    client.add_stream("PAY", r#""subjects":["pay"]"#);
+    client.add_consumer("PAY", "bank", r#""ack_policy":"explicit","max_deliver":1"#);
+    client.store("pay", b"");
+    let payment = client.fetch("PAY", "bank", 1, TEST_TIMEOUT);
+    client.ack(&payment[0], "-NAK");
+
+    assert_trouble(
+        server.server(),
+        "given_up|PAY|bank|has given up 1 message, ",
+    );
+}
+
+#[test]
+fn jobs_that_outlast_ack_wait_are_a_trouble_although_all_are_acknowledged() {
+    let (server, mut client) = start();
+    client.add_stream("SLOW", r#""subjects":["slow"]"#);
+    client.add_consumer(
+        "SLOW",
+        "work",
+        r#""ack_policy":"explicit","ack_wait":200000000"#,
+    );
+    store_many(&mut client, "slow", 6);
+    for _ in 0..3 {
+        assert_eq!(client.fetch("SLOW", "work", 6, TEST_TIMEOUT).len(), 6);
+    }
+    finish(&mut client, "SLOW", "work", 6);
+
+    let text = "redelivering|SLOW|work|has repeated 18 of its last 24 deliveries";
+    assert_trouble(server.server(), text);
+}
+
+#[test]
+fn logins_that_all_fail_are_a_trouble_although_each_user_tries_once() {
+    let users = "authorization { users: [{user: a, password: p}] }";
+    let server = Launch::trunkline(2).flags(["-m", "-1"]).config_line(users);
+    let server = server.start().expect("the server starts");
+    for user in 0..12 {
+        let mut raw = RawClient::connect(server.address()).expect("it accepts");
+        let connect = format!("CONNECT {{\"user\":\"u{user}\",\"pass\":\"p\"}}\r\n");
+        raw.send(connect.as_bytes()).expect("the server reads");
+        while raw.line().is_ok_and(|line| !line.is_empty()) {}
+    }
+
+    assert_trouble(&server, "refused|||has refused 12 connections");
+}
+
+#[test]
+fn a_refused_reload_is_a_trouble_until_one_succeeds() {
+    let server = Launch::trunkline(2)
+        .flags(["-m", "-1"])
+        .config_line("max_payload: 100");
+    let server = server.start().expect("the server starts");
+    assert!(!server.reload("max_payload: 5x").expect("it answers"));
+    assert_trouble(&server, "reload_refused|||has refused a reload");
+
+    assert!(server.reload("max_payload: 50").expect("it answers"));
+    assert!(wait_until(TEST_TIMEOUT, || troubles(&server).is_empty()));
+}
