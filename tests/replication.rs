@@ -62,6 +62,7 @@ mod cases {
     mod limits;
     mod links;
     mod losses;
+    mod lost_work;
     mod machines;
     mod memory;
     mod mistakes;
