@@ -24,7 +24,7 @@ pub(super) const FILES: &[Route] = files! {
     JAVASCRIPT: "accounts.js" "address.js" "charts.js" "chunks.js" "connections.js" "consumers.js"
         "definitions-export.js" "definitions-file.js" "definitions-import.js" "definitions.js"
         "dialogs.js" "failures.js" "files.js" "find.js" "first-programs.js" "first-steps.js" "flow.js"
-        "format.js" "jetstream.js" "keys.js" "letters.js" "live.js" "login.js" "losses.js"
+        "format.js" "jetstream.js" "keys.js" "ledger.js" "letters.js" "live.js" "login.js" "losses.js"
         "messages.js" "objects.js" "overview.js" "page.js" "pairs.js" "payload.js" "picture.js"
         "polling.js" "scan.js" "server.js" "stores.js" "streams.js" "table.js" "topology.js"
         "topology-details.js" "topology-picture.js" "trace-events.js" "trace-stream.js"

@@ -263,7 +263,7 @@ mod tests {
             lines[9..14],
             [
                 "Streams: 2  Consumers: 1  Messages: 2.0M  Bytes: 2.0K",
-                "STREAM  CONSUMER  MSGS  BYTES  MSGS/S  LAG  UNACKED  REDELIVERED  TROUBLE",
+                "STREAM  CONSUMER  MSGS  BYTES  MSGS/S  LAG  UNACKED  REDELIVERED  TROUBLE  LOST",
                 "EVENTS               0      0       0",
                 "ORDERS            2.0M   2.0K    1.0M",
                 "ORDERS  billing                  1.0M    2        3            1",

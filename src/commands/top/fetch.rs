@@ -139,7 +139,7 @@ impl Reader {
         if *with_edges {
             edges = Edges::new(self.page("/leafz")?, self.page("/gatewayz")?);
         } else if *with_streams {
-            streams = self.page("/jsz?accounts=1&streams=1&consumers=1&troubles=1")?;
+            streams = self.page("/jsz?accounts=1&streams=1&consumers=1&troubles=1&ledger=1")?;
         } else {
             connections = self.page(&format!(
                 "/connz?limit={limit}&sort={sort}&subs={subscriptions}&auth=1"

@@ -53,6 +53,26 @@ struct Stream {
     consumers: Vec<Consumer>,
     /// By consumer. The stream's own has an empty name. nats-server tells none.
     troubles: HashMap<String, Trouble>,
+    ledger: Option<Ledger>,
+    consumer_ledgers: HashMap<String, Ledger>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Ledger {
+    lost: Vec<Lost>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Lost {
+    messages: u64,
+}
+
+impl Ledger {
+    fn lost(&self) -> u64 {
+        self.lost.iter().map(|lost| lost.messages).sum()
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -102,6 +122,7 @@ pub(super) struct StreamRow {
     unacked: Option<u64>,
     redelivered: Option<u64>,
     waiting: Option<u64>,
+    lost: Option<u64>,
     replica_lag: Option<u64>,
     group: Option<Group>,
     trouble: Option<Trouble>,
@@ -110,8 +131,8 @@ pub(super) struct StreamRow {
 impl Streams {
     pub(super) fn columns(&self) -> Vec<Column<StreamRow>> {
         match self.catalog {
-            Some(_) => [COLUMNS, IN_CLUSTER].concat(),
-            None => COLUMNS.to_vec(),
+            Some(_) => [COLUMNS, IN_CLUSTER, OF_LEDGER].concat(),
+            None => [COLUMNS, OF_LEDGER].concat(),
         }
     }
 
@@ -129,17 +150,24 @@ impl Streams {
                     replica_lag: stream.cluster.as_ref().and_then(|group| group.lag(server)),
                     group: stream.cluster,
                     trouble: stream.troubles.remove(""),
+                    lost: stream.ledger.as_ref().map(Ledger::lost),
                     ..StreamRow::default()
                 });
-                rows.extend(stream.consumers.into_iter().map(|consumer| StreamRow {
-                    trouble: stream.troubles.remove(&consumer.name),
-                    key: [account.name.clone(), stream.name.clone(), consumer.name],
-                    moved: consumer.delivered.consumer_seq,
-                    lag: Some(consumer.num_pending),
-                    unacked: Some(consumer.num_ack_pending),
-                    redelivered: Some(consumer.num_redelivered),
-                    waiting: Some(consumer.num_waiting),
-                    ..StreamRow::default()
+                rows.extend(stream.consumers.into_iter().map(|consumer| {
+                    StreamRow {
+                        trouble: stream.troubles.remove(&consumer.name),
+                        lost: stream
+                            .consumer_ledgers
+                            .get(&consumer.name)
+                            .map(Ledger::lost),
+                        key: [account.name.clone(), stream.name.clone(), consumer.name],
+                        moved: consumer.delivered.consumer_seq,
+                        lag: Some(consumer.num_pending),
+                        unacked: Some(consumer.num_ack_pending),
+                        redelivered: Some(consumer.num_redelivered),
+                        waiting: Some(consumer.num_waiting),
+                        ..StreamRow::default()
+                    }
                 }));
             }
         }
@@ -221,7 +249,6 @@ const COLUMNS: &[Column<StreamRow>] = &[
         count(row.redelivered, options)
     }),
     number("WAITING", 9, |row, options| count(row.waiting, options)),
-    // Last, because programs read the other columns by their places.
     text("TROUBLE", 16, 1, |row, _| {
         row.trouble
             .as_ref()
@@ -241,6 +268,10 @@ const IN_CLUSTER: &[Column<StreamRow>] = &[
         row.group.as_ref().map(Group::missing).unwrap_or_default()
     }),
 ];
+
+/// New columns come last, because programs read the others by their places.
+const OF_LEDGER: &[Column<StreamRow>] =
+    &[number("LOST", 5, |row, options| count(row.lost, options))];
 
 #[cfg(test)]
 pub(super) mod tests {
@@ -299,7 +330,7 @@ pub(super) mod tests {
         let added: Vec<_> = table
             .lines
             .iter()
-            .map(|cells| &cells[COLUMNS.len()..])
+            .map(|cells| &cells[COLUMNS.len()..][..IN_CLUSTER.len()])
             .collect();
         assert_eq!(
             added,

@@ -20,6 +20,7 @@ use trunkline_monitor::troubles::census::{self, Census, Urgency};
 use trunkline_monitor::troubles::history::{self, Sample};
 use trunkline_monitor::troubles::link_rules::{of_stalled, of_stranded};
 use trunkline_monitor::troubles::rules::{self, Level, Trouble};
+use trunkline_os::machine::usage;
 use trunkline_shards::shard::survey::Inboxes;
 
 pub(super) async fn own(
@@ -283,11 +284,18 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
     let scan = context.surveyor.scan().await?;
     Ok(match (scan.stream(account, stream).await?, consumer) {
         (None, _) => Value::Null,
-        (Some((_, info)), "") => json!(info),
+        (Some((_, info)), "") => {
+            let mut detail = json!(info);
+            detail["ledger"] = json!(info.ledger);
+            detail["durability"] = json!(info.durability);
+            detail
+        }
         (Some((shard, _)), _) => {
             let all = scan.consumers(shard, account, stream).await?;
-            let mut detail = json!(all.iter().find(|info| info.name == consumer));
-            if detail.is_object() {
+            let info = all.iter().find(|info| info.name == consumer);
+            let mut detail = json!(info);
+            if let Some(info) = info {
+                detail["ledger"] = json!(info.ledger);
                 detail["in_flight"] =
                     json!(scan.in_flight(shard, account, [stream, consumer]).await?);
             }
@@ -380,14 +388,17 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal
     let stores = state.options.jetstream.as_ref().map(|options| {
         json!({"file": [totals.storage, options.file_store()], "memory": [totals.memory, options.memory_store()]})
     });
+    let catalog = context.catalog().await?;
     let row = json!({
         "name": state.info.server_name,
+        "leads_catalog": catalog.is_some_and(|it| it.cluster.leader == state.info.server_name),
         "id": state.info.server_id,
         "cluster": state.info.topology.cluster,
         "version": state.info.trunkline,
         "uptime": uptime(context.clock().since(Now::ZERO)),
         "streams": totals.streams,
         "stores": stores,
+        "descriptors": [usage::open_descriptors() as u64, usage::descriptors_max()],
         "flushes": context.trends.history.borrow().flushes.times(),
         "samples": samples,
     });

@@ -7,6 +7,7 @@ import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
+import { ConsumerLedger, Rates } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { hintsFor } from "./losses.js";
 import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
@@ -248,5 +249,6 @@ export function Consumer({ place: { acc, stream, consumer } }) {
     ${info.in_flight && config.ack_policy !== "none" && html`<${PendingMessages} session=${session} stream=${parent} acc=${acc} info=${info} />`}
     ${info.in_flight && html`<${Clients} acc=${acc} inboxes=${info.in_flight.inboxes} />`}
     ${info.order_by && html`<${BlockedKeys} acc=${acc} stream=${stream} order=${info.order_by} />`}
+    ${info.ledger && html`<${ConsumerLedger} ledger=${info.ledger} /><${Rates} ledger=${info.ledger} at=${info.ts} />`}
     <${Chart} title="Lag" lines=${["messages"]} show=${count} data=${[lags.map(([at]) => at), lags.map(([, lag]) => lag)]} />`;
 }

@@ -16,6 +16,8 @@ import { Facts, keyOf, List, Pending, Unanswered } from "./table.js";
 export const FIGURES = { in_msgs: 1, out_msgs: 2, in_bytes: 3, out_bytes: 4, cpu: 5, connections: 6, memory: 7 };
 const STEP_SECONDS = 5;
 const CONSEQUENCES_SHOWN = 100;
+/** So many troubles that are alike share one line. */
+const GROUPED_FROM = 4;
 const PASTS = [["300", "5 minutes"], ["900", "15 minutes"], ["3600", "hour"]];
 
 /** A figure of a server so many seconds ago; of a counter, its rate. @type {(server: Row, figure: number, ago?: number) => number | null} */
@@ -58,6 +60,7 @@ function Progress({ trouble: { account, stream, reached } }) {
 function leadOf(trouble) {
   const { kind, account, stream, consumer, sequence, server, cid, overtaken, failure } = trouble;
   if (trouble.reached !== undefined) return html`<${Progress} trouble=${trouble} />`;
+  if (trouble.lost && !sequence) return link("Show what became of its messages", consumer ? "consumer" : "stream", { acc: account, stream, consumer });
   if (failure && !sequence) return link("Show whom it hits", "failures", { acc: account, stream, consumer, failure });
   if (sequence) return link(`Show message #${sequence}`, "stream", { acc: account, stream, from: sequence });
   if (cid) return link(`Show connection ${cid}`, "connection", { server, cid });
@@ -98,6 +101,26 @@ export const TroubleLine = ({ trouble }) =>
 export const TroubleList = ({ troubles }) => troubles.length > 0 &&
   html`<ul class="troubles">${troubles.map(trouble => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`;
 
+/** Troubles of one kind, level and cause, as one line that opens. @type {(props: {troubles: Row[]}) => View} */
+function TroubleGroup({ troubles: [first, ...others] }) {
+  return html`<li><span class="badge ${first.level}">${first.level}</span><div>${subjectOf(first)} ${textOf(first)}
+    <details><summary>And ${count(others.length)} more like it</summary><${TroubleList} troubles=${others} /></details></div></li>`;
+}
+
+/** The first lines of a list, in its order. @type {(props: {troubles: Row[]}) => View} */
+function GroupedTroubles({ troubles }) {
+  /** @type {Map<string, Row[]>} */
+  const groups = new Map();
+  for (const trouble of troubles) {
+    const key = [trouble.level, trouble.kind, trouble.failure].join(" ");
+    groups.set(key, [...groups.get(key) ?? [], trouble]);
+  }
+  const lines = [...groups].flatMap(([key, alike]) => alike.length >= GROUPED_FROM
+    ? html`<${TroubleGroup} key=${key} troubles=${alike} />`
+    : alike.map(trouble => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`));
+  return lines.length > 0 && html`<ul class="troubles">${lines}</ul>`;
+}
+
 /** The column with the account of a row. @type {import("./table.js").Column} */
 export const ACCOUNT = { title: "Account", cell: row => accountName(row.account) || null };
 
@@ -134,6 +157,8 @@ export function Overview({ place, troubles }) {
     return value === null ? "–" : show(value) + unit;
   };
   const stored = servers.reduce((sum, { stores }) => sum + (stores ? stores.file[0] + stores.memory[0] : 0), 0);
+  // Each server has a limit of its own, so the one that is nearest to it counts.
+  const [fullest] = servers.map(server => server.descriptors).filter(Boolean).sort((one, other) => other[0] / other[1] - one[0] / one[1]);
   /** @type {(event: {target: HTMLSelectElement}) => void} */
   const look = ({ target }) => change({ past: target.value });
   return html`
@@ -141,7 +166,7 @@ export function Overview({ place, troubles }) {
       ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
       <${Pending} answer=${troubles} />
       <${Unanswered} answer=${troubles} missing="troubles" />
-      <${TroubleList} troubles=${rows} />
+      <${GroupedTroubles} troubles=${rows} />
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>
     <${FirstSteps} servers=${servers} />
@@ -158,6 +183,7 @@ export function Overview({ place, troubles }) {
         ["Bytes in", shown(FIGURES.in_bytes, bytes, "/s")],
         ["Bytes out", shown(FIGURES.out_bytes, bytes, "/s")],
         ["Connections", shown(FIGURES.connections, count)],
+        ["Descriptors", fullest && `${count(fullest[0])} of ${count(fullest[1])}`],
         ["Stored", bytes(stored)],
         ["CPU", shown(FIGURES.cpu, percent)],
         ["Memory", shown(FIGURES.memory, bytes)],

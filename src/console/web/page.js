@@ -1,6 +1,6 @@
 // The frame of the console: its heading, which says whether anything is wrong, and its pages.
 
-import { html, render, useEffect } from "./vendor/views.js";
+import { html, render, useEffect, useRef } from "./vendor/views.js";
 import { Account, Accounts } from "./accounts.js";
 import { href, query, useAddress } from "./address.js";
 import { Connection, Connections } from "./connections.js";
@@ -36,7 +36,7 @@ const PAGES = [
   ["server", Server, "This server"],
 ];
 /** Troubles on the first page. */
-const TROUBLES_SHOWN = 12;
+const TROUBLES_SHOWN = 100;
 
 const root = /** @type {HTMLElement} */ (document.getElementById("console"));
 const heading = plain(root.querySelector("h1")?.textContent);
@@ -84,6 +84,12 @@ function Console() {
   // A page is made anew for another stream or connection, but not for another order or search.
   const { acc, stream, consumer, server, cid, failure } = place;
   const key = query({ page, acc, stream, consumer, server, cid, failure });
+  const shownKey = useRef(key);
+  useEffect(() => {
+    // The link that has led here is gone, and has taken the focus with it.
+    if (shownKey.current !== key && document.activeElement === document.body) main().focus({ preventScroll: true });
+    shownKey.current = key;
+  }, [key]);
   return html`
     <header>
       <button type="button" class="skip" onClick=${() => main().focus()}>To the content</button>

@@ -8,6 +8,7 @@ import { Ask, Editor, Field } from "./dialogs.js";
 import { Flow } from "./flow.js";
 import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
+import { StreamLedger } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { hintsFor, lossOf } from "./losses.js";
 import { Messages } from "./messages.js";
@@ -35,6 +36,7 @@ const COLUMNS = [
     number("Consumers", "consumers"),
     number("Lag", "lag"),
     { title: "Retention", kind: "short", cell: row => `${row.retention}, ${row.storage}, R${row.replicas}` },
+    { title: "Leader", kind: "short", cell: row => plain(row.leader) || null },
   ]),
 ];
 
@@ -152,6 +154,7 @@ export function Stream({ place }) {
         ["Duplicate window", config.duplicate_window ? span(config.duplicate_window / 1e9) : undefined],
         ["Retention", config.retention],
         ["Storage", `${config.storage}${config.sealed ? ", sealed" : ""}`],
+        ["Durability", plain(row.detail.durability) || undefined],
         ["Replicas", row.replicas],
         ["Sequences", `#${state.first_seq} to #${state.last_seq}`],
         ["First message", state.messages ? time(state.first_ts) : undefined],
@@ -165,6 +168,7 @@ export function Stream({ place }) {
       <${Table} columns=${REPLICAS} rows=${replicas} />
     </section>
     <${Flow} stream=${row} />
+    ${row.detail.ledger && html`<${StreamLedger} ledger=${row.detail.ledger} />`}
     ${session && !isFilling && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
     <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}

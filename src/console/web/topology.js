@@ -33,10 +33,10 @@ const store = (title, kind) => ({
 });
 
 /** @type {(server: Row) => View} */
-function stateOf({ missing, isSilent, isDuplicate }) {
+function stateOf({ missing, isSilent, isDuplicate, leads_catalog: leads }) {
   if (missing) return html`<span class="critical">down${missing.since && ` since ${time(missing.since)}: ${plain(missing.reason)}`}</span>`;
   if (isSilent) return html`<span class="warning">does not answer in time</span>`;
-  return isDuplicate ? html`<span class="critical">duplicate name</span>` : html`<span class="good">up</span>`;
+  return isDuplicate ? html`<span class="critical">duplicate name</span>` : html`<span class="good">up</span>${leads && html` <span class="quiet">(leads the catalog)</span>`}`;
 }
 
 /** @type {Column[]} */

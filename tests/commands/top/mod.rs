@@ -267,10 +267,15 @@ fn streams_and_consumers_are_listed() {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],
-            "ROUND,STREAM,CONSUMER,ACCOUNT,MSGS,BYTES,MSGS/S,LAG,UNACKED,REDELIVERED,WAITING,TROUBLE"
+            "ROUND,STREAM,CONSUMER,ACCOUNT,MSGS,BYTES,MSGS/S,LAG,UNACKED,REDELIVERED,WAITING,TROUBLE,LOST"
         );
         assert!(lines[1].starts_with("1,ORDERS,,$G,3,"), "{text}");
-        assert_eq!(lines[2..], ["1,ORDERS,billing,$G,,,0.0,2,1,0,0,"]);
+        // nats-server has no ledger.
+        let consumers: Vec<_> = lines[2..]
+            .iter()
+            .map(|it| it.trim_end_matches('0'))
+            .collect();
+        assert_eq!(consumers, ["1,ORDERS,billing,$G,,,0.0,2,1,0,0,,"]);
         let text = written(&[&url(&server), "-o", "-", "-d", "0.1", "-streams"]);
         assert!(
             text.contains("\nStreams: 1  Consumers: 1  Messages: 3  Bytes: "),
