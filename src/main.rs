@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
-use trunkline::commands::output::{exit_status, show, show_line};
+use trunkline::commands::output::{exit_status, show, show_error, show_line};
 use trunkline::commands::{command_line, doctor, migrate, signal};
 use trunkline::config::help::tls_help_text;
 use trunkline::config::{
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     let action = match parse_command_line(&identity, arguments, &ProcessSurroundings) {
         Ok(action) => action,
         Err(error) => {
-            eprintln!("{error}");
+            show_error(error);
             return ExitCode::from(CommandLineError::EXIT_CODE);
         }
     };
@@ -73,7 +73,7 @@ fn main() -> ExitCode {
         Action::Signal(request) => match signal::send_signal(&identity, &request) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                eprintln!("{}: {error}", identity.program);
+                show_error(format_args!("{}: {error}", identity.program));
                 ExitCode::FAILURE
             }
         },
@@ -89,31 +89,31 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
     let configured = match request.configure(&ProcessSurroundings) {
         Ok(configured) => configured,
         Err(faults) => {
-            eprintln!("{program}: {}", config_file::lines(&faults));
+            show_error(format_args!("{program}: {}", config_file::lines(&faults)));
             return ExitCode::FAILURE;
         }
     };
     let Some(inbox) = inbox else {
         if let Err(error) = supervisor::check(&configured.options) {
-            eprintln!("{program}: {error}");
+            show_error(format_args!("{program}: {error}"));
             return ExitCode::FAILURE;
         }
         if let Some(warning) = migrate::warning(&configured.options) {
-            eprintln!("{program}: warning: {warning}");
+            show_error(format_args!("{program}: warning: {warning}"));
         }
         let file = configured.options.config_file;
         for note in file.iter().flat_map(|file| &file.notes) {
-            eprintln!("{program}: warning: {note}");
+            show_error(format_args!("{program}: warning: {note}"));
         }
         let digest = file.map(|file| file.digest).unwrap_or_default();
-        eprintln!(
+        show_error(format_args!(
             "{program}: configuration file {} is valid ({digest})",
             request.path
-        );
+        ));
         return ExitCode::SUCCESS;
     };
     for warning in &configured.warnings {
-        eprintln!("{warning}");
+        show_error(warning);
     }
     run(&configured.options, Some(request), identity, inbox)
 }
@@ -127,7 +127,10 @@ fn run(
     match inbox {
         Ok(inbox) => ExitCode::from(supervisor::run(options, request, identity, inbox)),
         Err(error) => {
-            eprintln!("{}: could not listen to signals: {error}", identity.program);
+            show_error(format_args!(
+                "{}: could not listen to signals: {error}",
+                identity.program
+            ));
             ExitCode::FAILURE
         }
     }

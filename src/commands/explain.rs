@@ -1,7 +1,7 @@
 //! `trunkline explain`: why a user may publish or subscribe, or may not. *Control path*, in a
 //! process that is no broker.
 
-use super::output::show;
+use super::output::{show, show_error};
 use crate::description::{Description, config, option};
 use crate::jwt;
 use clap::{Arg, ArgMatches};
@@ -58,7 +58,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
             u8::from(!explanation.allowed)
         }
         Err(why) => {
-            eprintln!("{}: {why}", identity.program);
+            show_error(format_args!("{}: {why}", identity.program));
             2
         }
     }

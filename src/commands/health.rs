@@ -10,7 +10,7 @@
 //! In a JetStream cluster it checks the server alone. Docker Swarm publishes the name of a task
 //! only when that is healthy, so servers that needed each other for their health would never meet.
 
-use super::output::show_line;
+use super::output::{show_error, show_line};
 use crate::description::{Description, operand, switch};
 use crate::running_servers::{self, ServerSurroundings};
 use std::io::{self, Read};
@@ -73,7 +73,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
             0
         }
         Err(why) => {
-            eprintln!("{}: {why}", identity.program);
+            show_error(format_args!("{}: {why}", identity.program));
             1
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! Of a file with a secret key, such as a `.creds` file, only the token is shown.
 
-use super::output::show;
+use super::output::{show, show_error};
 use crate::description::{Description, operand};
 use trunkline_configuration::claims::{TOKEN_PREFIX, report, token_in};
 use trunkline_configuration::config::Identity;
@@ -39,14 +39,17 @@ pub(crate) const DESCRIPTION: Description = Description {
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let program = &identity.program;
     if words.is_empty() || words.iter().any(|word| word.starts_with('-')) {
-        eprintln!("{program}: {}", DESCRIPTION.refusal(program, words));
+        show_error(format_args!(
+            "{program}: {}",
+            DESCRIPTION.refusal(program, words)
+        ));
         return 1;
     }
     let texts: Result<Vec<String>, String> = words.iter().map(|word| text(word)).collect();
     let texts = match texts {
         Ok(texts) => texts,
         Err(why) => {
-            eprintln!("{program}: {why}");
+            show_error(format_args!("{program}: {why}"));
             return 1;
         }
     };

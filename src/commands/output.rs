@@ -1,4 +1,4 @@
-//! The standard output of a command.
+//! The standard output and the standard error of a command.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
@@ -23,6 +23,12 @@ pub fn show(text: impl Display) {
 /// Prints a text and a line end, as [`show`] does.
 pub fn show_line(text: impl Display) {
     show(format_args!("{text}\n"));
+}
+
+/// Prints a line on the standard error. Unlike `eprintln!`, it does not panic if the reader has
+/// left.
+pub fn show_error(text: impl Display) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// The status of a command that has ended with `own`. It is no success if output was lost.

@@ -19,7 +19,7 @@ mod progress;
 mod restore;
 
 use crate::migrate::configure;
-use crate::output::show_line;
+use crate::output::{show_error, show_line};
 use crate::store::exit_code;
 use arguments::{Arguments, Command};
 use progress::Progress;
@@ -46,7 +46,9 @@ const DOWNLOADS: usize = 4;
 /// could not do its work.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let result = Arguments::read(&identity.program, words).and_then(|it| run_with(identity, &it));
-    exit_code(result, &mut |why| eprintln!("{}: {why}", identity.program))
+    exit_code(result, &mut |why| {
+        show_error(format_args!("{}: {why}", identity.program))
+    })
 }
 
 fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> {

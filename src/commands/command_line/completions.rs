@@ -6,7 +6,7 @@
 
 use super::{descriptions, help};
 use crate::description::{Description, server_flag};
-use crate::output::show;
+use crate::output::{show, show_error};
 use clap::{Arg, Command};
 use clap_complete::Shell;
 use trunkline_configuration::config::Identity;
@@ -101,7 +101,10 @@ pub(super) fn run(identity: &Identity, words: &[String]) -> u8 {
         ["fish"] => (Shell::Fish, FISH_ENDING),
         _ => {
             let program = &identity.program;
-            eprintln!("{program}: {}", DESCRIPTION.refusal(program, words));
+            show_error(format_args!(
+                "{program}: {}",
+                DESCRIPTION.refusal(program, words)
+            ));
             return 1;
         }
     };

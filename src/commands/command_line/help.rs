@@ -5,7 +5,7 @@
 
 use super::{descriptions, find, suggestion};
 use crate::description::{Example, examples};
-use crate::output::show;
+use crate::output::{show, show_error};
 use std::fmt::Write;
 use trunkline_configuration::config::Identity;
 use trunkline_configuration::config::help::flags_help_text;
@@ -36,7 +36,9 @@ pub fn show_help(identity: &Identity, topic: &[String]) {
     }
     show(general_help(program));
     if let Some(command) = suggestion::similar_command(name).filter(|it| it != "help") {
-        eprintln!("\n{program}: did you mean `{program} help {command}`?");
+        show_error(format_args!(
+            "\n{program}: did you mean `{program} help {command}`?"
+        ));
     }
 }
 

@@ -15,7 +15,7 @@ mod help;
 mod suggestion;
 
 use crate::description::Description;
-use crate::output::{show, show_line};
+use crate::output::{show, show_error, show_line};
 use crate::{archive, doctor, explain, health, jwt, migrate, store, top};
 use trunkline_configuration::config::{CommandLineError, Identity};
 use trunkline_server::supervisor::config_file::ProcessSurroundings;
@@ -53,7 +53,7 @@ const VERSION: Description = Description {
 /// Runs the command `name`, or shows its help if `words` ask for that. Returns the exit code.
 pub fn run(identity: &Identity, name: &str, words: &[String]) -> u8 {
     let Some((description, Some(run))) = find(name) else {
-        eprintln!("{}", suggestion::refusal(identity, name));
+        show_error(format_args!("{}", suggestion::refusal(identity, name)));
         return CommandLineError::EXIT_CODE;
     };
     if asks_for_help(description, words) {

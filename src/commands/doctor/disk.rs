@@ -33,8 +33,16 @@ const PIECE_BYTES: usize = 1 << 20;
 pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     let directory = Path::new(directory);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let path = directory.canonicalize();
-    let path = path.unwrap_or_else(|_| directory.to_owned());
+    let path = match directory.canonicalize() {
+        Ok(path) => path,
+        Err(error) => {
+            return diagnosis.findings.push(Finding {
+                what: "store",
+                found: format!("{}: {error}", directory.display()),
+                remedy: Some("create the directory, or name another one".to_owned()),
+            });
+        }
+    };
     let mount = Mount::of(&mounts, &path).unwrap_or_default();
     let Mount { kind, source, .. } = &mount;
     let place = Finding {

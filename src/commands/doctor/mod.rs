@@ -6,10 +6,14 @@ mod disk;
 use super::output::{show, show_line};
 use crate::description::{Description, config, option, server_flag};
 use clap::Arg;
+use rustix::process::{Resource, getrlimit};
 use std::process::ExitCode;
 use trunkline_configuration::config::table::find_flag;
 use trunkline_configuration::config::{Identity, Io, Pin};
-use trunkline_runtime::probe;
+use trunkline_runtime::probe::{self, Finding};
+
+/// The store and the routes take some hundreds.
+const DESCRIPTORS_MIN: u64 = 1024;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "doctor",
@@ -40,6 +44,19 @@ fn arguments() -> Vec<Arg> {
     flags
 }
 
+/// The server raises its own limit to the hard one.
+fn too_few_descriptors() -> Option<Finding> {
+    let limit = getrlimit(Resource::Nofile).maximum;
+    let limit = limit.filter(|limit| *limit < DESCRIPTORS_MIN)?;
+    Some(Finding {
+        what: "descriptors",
+        found: format!("the server may open {limit} files, and each connection takes one"),
+        remedy: Some(format!(
+            "raise `ulimit -Hn` or LimitNOFILE to {DESCRIPTORS_MIN} or more"
+        )),
+    })
+}
+
 /// Checks the machine, the disk of the directory `store`, and the bucket of the file `config`.
 pub fn run(
     identity: &Identity,
@@ -51,6 +68,7 @@ pub fn run(
     config: Option<&str>,
 ) -> ExitCode {
     let mut diagnosis = probe::examine(shards, memory_limit, pin, io);
+    diagnosis.findings.extend(too_few_descriptors());
     if let Some(store) = store {
         disk::examine(store, &mut diagnosis);
     }

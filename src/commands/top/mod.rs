@@ -37,7 +37,7 @@ mod summary;
 mod table;
 mod troubles;
 
-use super::output::show;
+use super::output::{show, show_error};
 use fetch::Fetcher;
 use names::Names;
 use request::{Output, Refusal, Request};
@@ -59,7 +59,7 @@ pub fn run(words: &[String]) -> u8 {
     match outcome {
         Ok(()) => 0,
         Err(why) => {
-            eprintln!("{why}");
+            show_error(why);
             1
         }
     }
