@@ -131,12 +131,15 @@ class Stream:
         """The sequences that the stream has skipped after this cut. Checks how it reports them."""
         known = self.gaps[-1].stop if self.gaps else 1
         logged = {it for it in cut.take_reports(self.name) if it >= known}
-        latest = ((info["state"].get("lost") or {}).get("msgs") or [0])[0]
-        if latest < known and not logged:
+        # The info has the first sequences of each loss, also of those from earlier cuts.
+        shown = set((info["state"].get("lost") or {}).get("msgs") or [])
+        listed = {it for it in shown if it >= known and it - 1 not in shown}
+        if not listed and not logged:
             return range(0)
-        if latest not in logged:
-            self.ledger.report(f"{self.name} has a loss from {latest} in its info, and from {sorted(logged)} in logs")
+        if not listed or not listed <= logged:
+            self.ledger.report(f"{self.name} has losses from {sorted(listed)} in its info, and from {sorted(logged)} in logs")
             return range(0)
+        latest = max(logged)
         if not cut.is_total and (self.replicas > 1 or info["cluster"]["leader"] not in cut.victims):
             self.ledger.report(f"{self.name} reports a loss from {latest}, though only {cut.victims} lost power")
         if probe < latest + SKIP:
