@@ -166,6 +166,34 @@ async def of_clients(stage):
     await expect(page.locator("article").first).to_contain_text("message ")
 
 
+async def of_lost_jobs(stage):
+    """Forty abandoned consumers share a line, and the lost jobs lead to the ledger."""
+    broker = await stage.broker("east-1", STORE)
+    client = await stage.client(broker)
+    await add_stream(client, "LOG", "log", 1)
+    for number in range(40):
+        await add_consumer(client, "LOG", f"old{number}")
+    await add_stream(client, "JOBS", "jobs", retention="workqueue", max_msgs_per_subject=5)
+    await add_consumer(client, "JOBS", "worker")
+    for _ in range(65):
+        await client.request("jobs", b"job")
+    await work(client, "JOBS", "worker", lambda _: b"+ACK")
+
+    page = await stage.page(broker.console)
+    await shows(page, "worker of JOBS.* has lost 60 unfinished messages", "41 things are wrong", "And 39 more like it")
+    await expect(page.locator("section > .troubles > li")).to_have_count(2)
+    await inspect_both(stage, page, "lost-jobs")
+
+    await page.get_by_role("link", name="Show what became of its messages").click()
+    await expect(region(page, "Ledger")).to_contain_text(re.compile(r"Acknowledged\s*5.*max_msgs_per_subject\s*60", re.DOTALL))
+    await expect(page.locator("main")).to_be_focused()
+    await inspect_both(stage, page, "ledger-of-a-consumer")
+    await region(page, "Consumer").get_by_role("link", name="JOBS").click()
+    await expect(region(page, "Ledger")).to_contain_text("has accepted 65 messages")
+    await expect(region(page, "Stream")).to_contain_text("flushed")
+    await inspect_both(stage, page, "ledger-of-a-stream")
+
+
 async def of_a_disk(stage):
     """The disk of server c stalls again and again, and so its replica falls behind."""
     if os.geteuid() != 0:

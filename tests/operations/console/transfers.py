@@ -424,7 +424,7 @@ async def of_an_offline_stream(stage):
     page = await stage.page(broker.console)
     await page.route(lambda url: "of=streams" in url, lambda route: route.fulfill(json={"rows": rows, "total": 1}))
     await page.goto(f"{broker.console}#/streams")
-    await expect(page.locator("tbody td")).to_have_text(["S", "SHOP", trouble["text"], *[""] * 7])
+    await expect(page.locator("tbody td")).to_have_text(["S", "SHOP", trouble["text"], *[""] * 8])
     await page.get_by_role("link", name="S", exact=True).click()
     await expect(region(page, "Stream")).to_contain_text(trouble["text"])
     await stage.inspect(page, "offline-stream")
