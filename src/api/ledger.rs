@@ -1,4 +1,4 @@
-//! What has become of the messages of a stream, and of those that a consumer was to get.
+//! The ledgers of streams and consumers: counts of their messages, by the way each has ended.
 //!
 //! The counts begin when a server begins to run the stream. Those in [`LostWork`] are stored, so
 //! they outlast a restart and a failover.
@@ -102,7 +102,7 @@ impl Serialize for ByCause {
 pub struct LostTo {
     pub cause: Cause,
     pub messages: u64,
-    /// Those of them since the last whole day without such a loss.
+    /// The messages lost since the last whole day without such a loss.
     pub recent: u64,
     /// In nanoseconds since the Unix epoch.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
@@ -188,7 +188,7 @@ pub struct StreamLedger {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ConsumerLedger {
     pub since: Time,
-    /// Those that the consumer was to get.
+    /// The messages that the consumer was to get.
     pub messages: u64,
     /// Or delivered, if the consumer wants no acks.
     pub acknowledged: u64,

@@ -16,13 +16,13 @@ struct Contact {
     member: u64,
     server: Peer,
     heard_at: Now,
-    /// It has asked to join, and has said that it replaces no files.
+    /// The server has asked to join, and has said that it replaces no files.
     has_joined_empty: bool,
 }
 
 /// Senders that are remembered beside the members.
 const STRANGERS_MAX: usize = 8;
-/// The same for those that ask to join.
+/// The further limit for servers that ask to join.
 const FURTHER_JOINING_MAX: usize = 64;
 
 impl Contacts {

@@ -38,9 +38,9 @@ use trunkline_base::clock::Now;
 /// Whether a member may go on under its id, and which leaders it does not follow.
 #[derive(Debug, Default)]
 pub(super) struct Integrity {
-    /// It has lost entries that it had acknowledged, or has got some that make no sense.
+    /// The member has lost entries that it had acknowledged, or has got some that make no sense.
     is_broken: bool,
-    /// It has committed entries that its leader does not have.
+    /// The member has committed entries that its leader does not have.
     has_forked: bool,
     rejected: Vec<Rejected>,
 }

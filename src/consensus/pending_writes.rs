@@ -39,7 +39,7 @@ pub(super) struct WrittenEntries {
 impl PendingWrites {
     #[inline]
     pub(super) fn push(&mut self, mut write: PendingWrite) {
-        // What needs no write waits only for those before it.
+        // An update without a write of its own waits only for the writes before it.
         write.position = write.position.or_else(|| self.queue.back()?.position);
         if write.has_snapshot {
             self.snapshot = Some(write.number);
@@ -59,7 +59,7 @@ impl PendingWrites {
         Some(write)
     }
 
-    /// What the kernel has got since the last call, when it has the updates up to `written`.
+    /// The entries that have reached the kernel since the last call, up to the update `written`.
     #[inline]
     pub(super) fn take_written(&mut self, written: u64) -> Option<WrittenEntries> {
         let end = self

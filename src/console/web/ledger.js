@@ -1,4 +1,4 @@
-// What has become of the messages of a stream or a consumer, as its ledger counts them.
+// The bars of the ledger of a stream or a consumer, and the charts of a consumer's rates.
 
 import { html, useRef } from "./vendor/views.js";
 import { Chart } from "./charts.js";

@@ -255,7 +255,7 @@ impl Progress {
         self.pending.deliver_first_again(max);
     }
 
-    /// The same for a delivery that has reached no client, and so does not count. That needs a
+    /// Takes back a delivery that has reached no client, so that it does not count. That needs a
     /// record: if the delivery was the last one allowed, another leader would give the message up.
     pub(super) fn take_back_delivery(&mut self, sequence: Sequence, now: Now) {
         self.pending.undelivered(sequence);

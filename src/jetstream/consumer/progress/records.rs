@@ -157,7 +157,7 @@ impl Progress {
         self.recorder.origin = Origin::of(time);
     }
 
-    /// The same time on both clocks.
+    /// Adds the time of day to a time of the shard's clock.
     pub(in crate::consumer) fn moment(&self, now: Now) -> Moment {
         let wall = self.recorder.origin.0 + i128::from(now.nanos());
         let wall = u64::try_from(wall).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! What a consumer knows after a crash.
+//! Tests of a consumer's stored progress across a crash.
 
 use super::*;
 
