@@ -16,6 +16,8 @@ mod command_line;
 mod completions;
 #[path = "commands/config_files/mod.rs"]
 mod config_files;
+#[path = "commands/doctor.rs"]
+mod doctor;
 #[path = "commands/help.rs"]
 mod help;
 #[path = "commands/packaging.rs"]

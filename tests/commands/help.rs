@@ -106,6 +106,23 @@ fn an_unknown_topic_gets_the_general_help() {
     );
 }
 
+/// As in `trunkline help archve 2>&1 | head`. Each of these lines writes to the standard error.
+#[test]
+fn a_closed_pipe_does_not_change_the_exit_code() {
+    for line in ["help archve", "archve", "--no-such-flag", "completions"] {
+        let (code, _, errors) = run(line);
+        assert!(!errors.is_empty(), "{line}");
+
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let mut command = Command::new(BROKER);
+        command.args(line.split_whitespace());
+        command.stdout(writer.try_clone().expect("a descriptor"));
+        let status = command.stderr(writer).status().expect("the program runs");
+        assert_eq!(status.code(), Some(code), "{line}");
+    }
+}
+
 /// `store`, `archive` and `migrate` read their words without clap, so their help could name a flag
 /// that they refuse. Each gets as far as a file or a directory that is missing.
 #[test]
