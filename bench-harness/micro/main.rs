@@ -9,6 +9,7 @@
 //! | `mesh` | a message into a parcel, over a lane, and out again |
 //! | `shard` | all of it: bytes of publishers in, batches for subscribers out |
 //! | `scaling` | the same with up to 64 shards; an idle turn; subscriptions |
+//! | `streams` | a publish into a full stream; a delivery with its ack |
 //! | `traffic` | what clients send, as bytes |
 //!
 //! - Every benchmark repeats its operation `OPERATIONS` times.
@@ -25,6 +26,7 @@ mod parser;
 mod router;
 mod scaling;
 mod shard;
+mod streams;
 mod traffic;
 
 use gungraun::{Callgrind, LibraryBenchmarkConfig, main};
@@ -34,6 +36,7 @@ use parser::parse;
 use router::delivery;
 use scaling::shards;
 use shard::publish;
+use streams::stream;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -41,5 +44,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 main!(
     // Simulated caches would double the time, and only instructions are compared.
     config = LibraryBenchmarkConfig::default().tool(Callgrind::with_args(["--cache-sim=no"])),
-    library_benchmark_groups = [parse, lookup, subscription, delivery, lane, publish, shards]
+    library_benchmark_groups = [
+        parse,
+        lookup,
+        subscription,
+        delivery,
+        lane,
+        publish,
+        shards,
+        stream
+    ]
 );
