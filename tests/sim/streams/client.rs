@@ -292,6 +292,8 @@ impl World {
         });
         let message = &mut self.ledger.messages[number];
         message.attempts += 1;
+        self.ledger.tally.sent += 1;
+        self.ledger.tally.silent += u64::from(reply.is_none() && message.batch.is_empty());
         let (subject, payload) = (message.subject(), message.payload.clone());
         let mut headers = message.headers.clone();
         if self.mutant == Mutant::ForgetIds && message.attempts > 1 {
@@ -584,7 +586,7 @@ impl World {
                 reply = self.await_answer(client, Request::Ack { consumer, sequence });
             }
             50..75 => {
-                consumer.ack(*sequence, life);
+                consumer.terminate(*sequence, life);
                 body = b"+TERM no use";
             }
             75..80 if !consumer.plan.is_push => {
@@ -665,6 +667,10 @@ impl World {
                 let removal = &mut ledger.removals[removal];
                 removal.over = Some(ledger.step);
                 removal.has_succeeded = !has_failed;
+                match removal.what {
+                    Removed::One(_) => ledger.tally.deleted += u64::from(!has_failed),
+                    _ => ledger.tally.purged += answer["purged"].as_u64().unwrap_or(0),
+                }
             }
             Request::CreateConsumer(consumer) => {
                 let consumer = &mut ledger.consumers[consumer];

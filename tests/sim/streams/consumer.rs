@@ -1,5 +1,6 @@
 //! What clients know of a consumer: what it has delivered, and what they have acknowledged.
 
+use super::accounting::{ConsumerTally, Losses};
 use super::ledger::{Life, Message};
 use super::plan::{ConsumerPlan, Policy};
 use super::rules::{Checked, Rule, broken};
@@ -17,6 +18,8 @@ pub(super) struct Consumer {
     pub(super) created: Option<u64>,
     pub(super) is_refused: bool,
     pub(super) deletion: Deletion,
+    pub(super) tally: ConsumerTally,
+    pub(super) losses: Losses,
     delivered: BTreeMap<u64, Delivered>,
     /// Naks for deliveries of an earlier life: how many, and since when. The server may take them
     /// for a delivery that is on its way.
@@ -97,6 +100,8 @@ impl Consumer {
             created: None,
             is_refused: false,
             deletion: Deletion::No,
+            tally: ConsumerTally::default(),
+            losses: Losses::default(),
             delivered: BTreeMap::new(),
             late_naks: BTreeMap::new(),
             lasts: BTreeMap::new(),
@@ -215,19 +220,33 @@ impl Consumer {
             asked_for,
         };
         self.delivered.insert(sequence, delivered);
+        self.tally.deliveries += 1;
+        self.tally.redeliveries += u64::from(times > 1);
         if self.plan.policy == Policy::None {
             self.acked.add(sequence, Policy::None);
+            self.tally.finished.insert(sequence);
         }
         Ok(())
     }
 
-    /// A client says that a message is done.
     pub(super) fn ack(&mut self, sequence: u64, life: u32) {
+        self.tally.acked.insert(sequence);
+        self.finish(sequence, life);
+    }
+
+    pub(super) fn terminate(&mut self, sequence: u64, life: u32) {
+        self.tally.terminated.insert(sequence);
+        self.finish(sequence, life);
+    }
+
+    /// A client says that a message is done.
+    fn finish(&mut self, sequence: u64, life: u32) {
         let policy = self.plan.policy;
         self.acked.add(sequence, policy);
         // The server may have forgotten deliveries of an earlier life.
         if self.has_delivered(sequence, life) && self.deletion == Deletion::No {
             self.heard.add(sequence, policy);
+            self.tally.finished.insert(sequence);
         }
     }
 
@@ -274,6 +293,7 @@ impl Consumer {
     pub(super) fn restarted(&mut self) {
         self.heard = Acks::default();
         self.settled.append(&mut self.confirmed);
+        self.tally = ConsumerTally::default();
         self.lasts.clear();
         self.late_naks.clear();
     }

@@ -5,6 +5,7 @@
 //! done without telling. So it says of each message whether it *may* be gone, and whether it
 //! *must* be.
 
+use super::accounting::{Losses, StreamTally};
 use super::consumer::Consumer;
 use super::neighbours::Neighbour;
 use super::plan::{Plan, Policy, Retention};
@@ -26,6 +27,10 @@ pub(super) struct Ledger {
     /// What clients have seen at each sequence.
     pub(super) seen: BTreeMap<u64, Seen>,
     pub(super) removals: Vec<Removal>,
+    /// The place of the last removal, if that stands for a maximum age.
+    pub(super) expiry: Option<usize>,
+    pub(super) tally: StreamTally,
+    pub(super) losses: Losses,
     pub(super) consumers: Vec<Consumer>,
     pub(super) neighbours: Vec<Neighbour>,
     /// Messages that were stored because another one was the last: both sequences.
@@ -130,6 +135,9 @@ impl Ledger {
             messages: Vec::new(),
             seen: BTreeMap::new(),
             removals: Vec::new(),
+            expiry: None,
+            tally: StreamTally::default(),
+            losses: Losses::default(),
             consumers: Vec::new(),
             neighbours: Vec::new(),
             winners: Vec::new(),
@@ -221,6 +229,9 @@ impl Ledger {
         }
         if is_new {
             self.messages[number].stored = Some((life, sequence));
+            self.tally.accepted += self.messages[number].batch.len().max(1) as u64;
+        } else {
+            self.tally.duplicates += 1;
         }
         self.see(sequence, number, true)
     }
@@ -231,6 +242,7 @@ impl Ledger {
             number: self.life.number + 1,
             began: self.now,
         };
+        self.tally = StreamTally::default();
         for removal in &mut self.removals {
             removal.over.get_or_insert(self.step);
         }
@@ -243,17 +255,20 @@ impl Ledger {
     pub(super) fn may_be_gone(&self, sequence: u64, last: u64) -> bool {
         let message = &self.messages[self.seen[&sequence].message];
         let mut removals = self.removals.iter();
-        let is_rolled_up = |later: &Message| {
-            let stored = later.stored.map_or(u64::MAX, |(_, stored)| stored);
-            later.is_rollup && later.subject == message.subject && stored > sequence
-        };
         removals.any(|removal| removal.may_hit(sequence, message))
-            || self.messages.iter().any(is_rolled_up)
+            || self.may_be_rolled_up(sequence, message)
             || self.is_beyond_limits(sequence, message, last)
             || self.may_be_released(sequence, message)
     }
 
-    fn is_beyond_limits(&self, sequence: u64, message: &Message, last: u64) -> bool {
+    pub(super) fn may_be_rolled_up(&self, sequence: u64, message: &Message) -> bool {
+        self.messages.iter().any(|later| {
+            let stored = later.stored.map_or(u64::MAX, |(_, stored)| stored);
+            later.is_rollup && later.subject == message.subject && stored > sequence
+        })
+    }
+
+    pub(super) fn is_beyond_limits(&self, sequence: u64, message: &Message, last: u64) -> bool {
         let plan = &self.plan;
         if (plan.max_messages, plan.max_bytes, plan.max_per_subject) == (None, None, None) {
             return false;
@@ -341,7 +356,7 @@ impl Removal {
                 .is_none_or(|subject| subject == message.subject)
     }
 
-    fn may_hit(&self, sequence: u64, message: &Message) -> bool {
+    pub(super) fn may_hit(&self, sequence: u64, message: &Message) -> bool {
         let is_later = self.over.is_some_and(|over| message.step > over);
         self.hits(sequence, message) && !is_later
     }

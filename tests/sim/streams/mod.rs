@@ -17,10 +17,12 @@
 //! | `flood` | publishers that are faster than the disk |
 //! | `key_order` | workers of a consumer that keeps each key in order, in runs of their own |
 //! | `picture` | what the server shows at rest, compared with that |
+//! | `shown`, `accounting` | the server's own ledgers, compared with that after each step |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
 //! | `replicas` | the same disks in a cluster, with a simulator of its own |
 //! | `devices` | the same server with MQTT clients, with a simulator of its own |
 
+mod accounting;
 mod client;
 mod consumer;
 mod devices;
@@ -39,6 +41,7 @@ mod plan;
 mod replicas;
 mod rules;
 mod server;
+mod shown;
 mod work;
 mod world;
 
@@ -113,6 +116,19 @@ fn a_moving_stream_says_that_a_consumer_is_missing() {
         failures: 0,
         lies: 0,
         flips: 0,
+        ..plan
+    });
+}
+
+/// Few random plans lose work, and then restart.
+#[test]
+fn lost_work_is_counted_across_restarts() {
+    run_focused(|plan| Plan {
+        max_messages: Some(5),
+        discards_new: false,
+        rounds: 4,
+        failures: 0,
+        lies: 0,
         ..plan
     });
 }

@@ -44,4 +44,8 @@ pub(super) enum Mutant {
     DropInFlood,
     /// All streams of an account wait for the slowest one.
     OneQueue,
+    /// A terminated message counts as acknowledged, so the ledger's own sum still holds.
+    TermAsAck,
+    /// A restart forgets the lost work of consumers.
+    ForgetLosses,
 }

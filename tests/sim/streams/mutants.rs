@@ -5,7 +5,9 @@ use super::mutant::Mutant;
 use super::neighbours::bytes_of;
 use super::plan::{Plan, Retention};
 use super::rules::Rule;
+use super::shown::Shown;
 use super::world::World;
+use trunkline::jetstream::ledger::LostWork;
 
 impl Mutant {
     /// Makes the mistake probable.
@@ -50,11 +52,27 @@ impl Mutant {
             plan.retention = Retention::Limits;
             (plan.max_messages, plan.max_bytes, plan.max_per_subject) = (None, None, None);
         }
+        if self == Mutant::ForgetLosses {
+            (plan.max_messages, plan.discards_new, plan.has_clock_steps) = (Some(5), false, false);
+        }
         plan
     }
 }
 
 impl World {
+    /// Changes the ledgers of the consumers.
+    pub(super) fn distort_ledgers(&self, shown: &mut Shown) {
+        for counts in shown.consumers.values_mut() {
+            match self.mutant {
+                Mutant::TermAsAck => counts.acknowledged += std::mem::take(&mut counts.terminated),
+                Mutant::ForgetLosses if counts.removed.total() + counts.given_up == 0 => {
+                    counts.lost = LostWork::default()
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// Changes the picture of the stream.
     pub(super) fn distort_picture(&mut self) {
         let mut removals = self.ledger.removals.iter();
@@ -150,6 +168,16 @@ fn a_second_answer_is_caught() {
 #[test]
 fn a_wrong_number_after_a_purge_is_caught() {
     assert_caught(Mutant::ForgetPurge, &[Rule::Counts]);
+}
+
+#[test]
+fn a_terminated_message_that_counts_as_acknowledged_is_caught() {
+    assert_caught(Mutant::TermAsAck, &[Rule::Accounted]);
+}
+
+#[test]
+fn lost_work_that_a_restart_forgets_is_caught() {
+    assert_caught(Mutant::ForgetLosses, &[Rule::Accounted]);
 }
 
 #[test]

@@ -145,6 +145,11 @@ impl Picture {
         Ok(true)
     }
 
+    /// The last sequence of the stream.
+    pub(super) fn last(&self) -> u64 {
+        self.info.as_ref().map_or(0, |info| info.last)
+    }
+
     /// Whether a client can see that damage has cost this message, or the whole stream.
     pub(super) fn shows_loss_of(&self, sequence: u64) -> bool {
         self.info.is_none() || self.lost.contains(&sequence)
@@ -396,7 +401,8 @@ impl World {
         }
         self.distort_picture();
         self.picture.check(&self.ledger)?;
-        self.picture.check_changes(self)
+        self.picture.check_changes(self)?;
+        self.check_ledgers_at_rest()
     }
 
     fn take_picture(&mut self) -> Checked {

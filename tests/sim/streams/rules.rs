@@ -26,6 +26,8 @@ pub(super) enum Rule {
     Limits,
     /// The numbers that the server shows are exact.
     Counts,
+    /// The server's ledgers agree with what clients know, and stored lost work stays.
+    Accounted,
     /// Of messages that expect the same last one, only one is stored.
     OneWinner,
     /// A change that was answered holds, also after a crash.

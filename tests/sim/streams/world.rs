@@ -205,7 +205,7 @@ impl World {
             50..80 => self.listen(client)?,
             _ => self.act(client),
         }
-        Ok(())
+        self.check_ledgers()
     }
 
     /// The disks are ill, slow or well for a while.
@@ -299,6 +299,11 @@ impl World {
     fn restart_at_rest(&mut self) -> Checked {
         let before = self.picture.clone();
         let how = *pick(&mut self.rngs.faults, &[End::PowerCut, End::Stopped]);
+        if how == End::Stopped {
+            for consumer in &mut self.ledger.consumers {
+                consumer.losses.mark_stored();
+            }
+        }
         self.restart(how)?;
         self.look()?;
         // The wait for an ack outlasts a restart as a date. If the clock was set forward since, it
@@ -328,6 +333,7 @@ impl World {
             for client in 0..self.clients.len() {
                 self.listen(client)?;
             }
+            self.check_ledgers()?;
             let is_quiet = self.server.is_quiet();
             if !is_quiet || self.server.host.is_due(self.ledger.now) {
                 idle = if is_quiet { idle } else { 0 };
@@ -369,6 +375,7 @@ impl World {
         self.come_to_rest()?;
         self.described += 1;
         let body = self.plan().stream_with_age(self.described, AGE_MAX);
+        self.ledger.expiry = Some(self.ledger.removals.len());
         self.remove(0, "UPDATE", &body, None, Removed::Before(end));
         self.look()?;
         match self.plan().is_file {

@@ -155,6 +155,7 @@ impl Clients {
             _ => None,
         };
         self.answers.expect(number, subject, value);
+        self.ledger.publishes += u64::from(value.is_some());
         let (size, head) = (body.len(), format!("NATS/1.0\r\n{header}\r\n\r\n"));
         let text = match request {
             Request::Pull => {
@@ -449,12 +450,16 @@ impl Clients {
             let rng = &mut cluster.rngs.workload;
             if self.plan.has_dead_letters && chance(rng, 75) {
                 match rng.below(3) {
-                    0 => self.send(cluster, Request::Ack(sequence), &reply, "", "+TERM"),
+                    0 => {
+                        self.ledger.terminated.insert(sequence);
+                        self.send(cluster, Request::Ack(sequence), &reply, "", "+TERM");
+                    }
                     1 => self.send(cluster, Request::Change, &reply, "", "-NAK"),
                     _ => {}
                 }
             } else if self.is_draining || chance(rng, 85) {
                 self.ledger.acked.insert(sequence);
+                self.ledger.acks += 1;
                 self.send(cluster, Request::Ack(sequence), &reply, "", "+ACK");
             }
             return Ok(());

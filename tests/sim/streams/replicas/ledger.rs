@@ -21,9 +21,26 @@ pub(super) struct Ledger {
     pub(super) delivered: BTreeSet<u64>,
     /// A `+ACK` was sent for these, so they may leave without a dead letter.
     pub(super) acked: BTreeSet<u64>,
+    pub(super) terminated: BTreeSet<u64>,
+    /// The traffic of `S` and its consumer, with all repetitions.
+    pub(super) publishes: u64,
+    pub(super) acks: u64,
+    deliveries: u64,
     /// By key: its newest sequence, and the sequence that has followed each one.
     pub(super) newest: [u64; KEYS],
     successors: BTreeMap<(usize, u64), u64>,
+}
+
+/// What clients know of `S` at one moment.
+#[derive(Debug)]
+pub(super) struct Tally {
+    pub(super) seen: u64,
+    /// A client may have deleted so many messages that no client has seen.
+    pub(super) doomed_unseen: u64,
+    pub(super) deliveries: u64,
+    pub(super) acks: u64,
+    /// The sequences with a confirmed ack that no removal can have overtaken.
+    pub(super) confirmed: BTreeSet<u64>,
 }
 
 pub(super) const KEYS: usize = 2;
@@ -39,6 +56,18 @@ impl Ledger {
         Rule::OneHistory.check(known == value, || {
             format!("{stream} has {known:?} and {value:?} at {sequence}")
         })
+    }
+
+    pub(super) fn tally(&self) -> Tally {
+        let is_unseen = |at: &&u64| !self.values.contains_key(&('S', **at));
+        let confirmed = self.confirmed.keys().copied();
+        Tally {
+            seen: self.values.range(('S', 0)..).count() as u64,
+            doomed_unseen: self.doomed.iter().filter(is_unseen).count() as u64,
+            deliveries: self.deliveries,
+            acks: self.acks,
+            confirmed: confirmed.filter(|at| !self.doomed.contains(at)).collect(),
+        }
     }
 
     pub(super) fn last_of_s(&self) -> u64 {
@@ -90,6 +119,7 @@ impl Ledger {
     /// The pull with this number has got a message.
     pub(super) fn deliver(&mut self, request: u64, sequence: u64, value: &str) -> Checked {
         self.delivered.insert(sequence);
+        self.deliveries += 1;
         let is_open = self
             .confirmed
             .get(&sequence)

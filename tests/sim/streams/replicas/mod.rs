@@ -15,6 +15,7 @@
 //! | `moves` | streams that move between the shards of a server |
 //! | `cluster` | all of these, and the time |
 //! | `clients`, `ledger` | what clients ask; what they know, and what follows from it |
+//! | `accounting` | the leaders' own ledgers, compared with that after each step |
 //! | `answers` | whether each request has got an answer |
 //! | `faults`, `slowness` | the storm |
 //! | `world` | the run, and what is compared at its end |
@@ -23,6 +24,7 @@
 //! | `damage` | runs in which any file of any server is damaged |
 //! | `key_order` | runs with the workers of a consumer that keeps each key in order |
 
+mod accounting;
 mod answers;
 mod clients;
 mod cluster;
@@ -91,6 +93,7 @@ fn replicas_keep_their_promises() {
             "copies",
             "scalings",
             "dead letters",
+            "lost jobs",
             "slow processes",
             "slow disks",
             "narrow links",
@@ -124,6 +127,11 @@ fn an_ack_before_the_flush_is_noticed() {
 #[test]
 fn a_lost_dead_letter_is_noticed() {
     is_noticed(Mutant::LostLetters, &[Rule::DeadLetters]);
+}
+
+#[test]
+fn lost_work_that_a_new_leader_forgets_is_noticed() {
+    is_noticed(Mutant::ForgetLosses, &[Rule::Accounted]);
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub(super) struct Plan {
     pub(super) erases: bool,
     /// The consumer has `max_deliver`, and the stream `D` stores its dead letters.
     pub(super) has_dead_letters: bool,
+    /// Clients overfill the work queue `L`.
+    pub(super) loses_jobs: bool,
     /// The direct gets of `S` and `K` must return all that was known when they began.
     pub(super) has_consistent_reads: bool,
     /// All streams have `durability: written`. To keep all rules, only a minority may lose power.
@@ -92,6 +94,8 @@ pub(super) enum Mutant {
     AckInMemory,
     /// A start takes a damaged last write for one that was never finished.
     NoDoubt,
+    /// A new leader forgets the lost work of consumers.
+    ForgetLosses,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,6 +137,8 @@ pub(super) enum Rule {
     Budget,
     /// A stream takes only what a majority has room for.
     Room,
+    /// The leaders' ledgers agree with what clients know, and stored lost work stays.
+    Accounted,
 }
 
 #[derive(Debug)]
@@ -175,6 +181,7 @@ impl Plan {
             reshapes,
             erases: !is_plain && chance(rng, 40),
             has_dead_letters: mutant == Mutant::LostLetters,
+            loses_jobs: mutant == Mutant::ForgetLosses,
             has_consistent_reads: matches!(mutant, Mutant::OrdinaryGets | Mutant::OwnReadIndex),
             is_written: false,
             payload_max: if is_large { 30_000 } else { 300 },
@@ -183,6 +190,11 @@ impl Plan {
             weather: Weather::Breakdowns,
             mutant,
         }
+    }
+
+    /// Whether ledgers are compared. The other mutants must reach the rules that they are for.
+    pub(super) fn is_accounted(&self) -> bool {
+        matches!(self.mutant, Mutant::None | Mutant::ForgetLosses)
     }
 
     /// The only server that may lose power, if there is such a limit.

@@ -1,5 +1,6 @@
 //! One run: the founding of a cluster, rounds of storm and calm, and a comparison of all replicas.
 
+use super::accounting::{Accounting, JOBS_MAX};
 use super::clients::{Clients, Request, config_of_s, data_of, origin_of};
 use super::cluster::Cluster;
 use super::faults::Faults;
@@ -20,6 +21,7 @@ pub(super) struct World {
     cluster: Cluster,
     clients: Clients,
     faults: Faults,
+    accounting: Accounting,
 }
 
 /// How long anything may take in a calm.
@@ -37,11 +39,15 @@ impl World {
         // Half of the seeds of each weather.
         plan.has_consistent_reads |= mutant == Mutant::None && (seed + seed / 10) % 2 == 1;
         plan.is_written = mutant == Mutant::None && seed % 7 < 3;
+        // Jobs are counted by their sequences, and a stream skips some if it may have lost writes.
+        let may_skip = plan.is_written && plan.victim.is_some();
+        plan.loses_jobs |= mutant == Mutant::None && seed % 5 == 1 && !may_skip;
         let plan = plan.with_weather(seed);
         World {
             cluster: Cluster::new(&plan, rngs),
             clients: Clients::new(&plan),
             faults: Faults::default(),
+            accounting: Accounting::default(),
             plan,
         }
     }
@@ -69,7 +75,13 @@ impl World {
 
     fn step(&mut self) -> Checked {
         self.cluster.step()?;
-        self.clients.step(&mut self.cluster)
+        self.clients.step(&mut self.cluster)?;
+        match self.plan.is_accounted() {
+            true => self
+                .accounting
+                .check(&self.plan, &self.cluster, &self.clients.ledger),
+            false => Ok(()),
+        }
     }
 
     fn wait(&mut self, time: Duration) -> Checked {
@@ -169,11 +181,57 @@ impl World {
         for _ in 0..self.cluster.rngs.workload.below(30) {
             self.clients.publish(&mut self.cluster);
         }
+        if plan.loses_jobs {
+            self.create_job_queue()?;
+        }
         self.settle()?;
+        self.account_for_jobs()?;
         for server in &mut self.cluster.servers {
             (server.store.is_watched, server.store.mutant) = (true, plan.mutant);
         }
         Ok(())
+    }
+
+    fn create_job_queue(&mut self) -> Checked {
+        let queue = json!({"name": "L", "subjects": ["l"], "num_replicas": 3,
+            "retention": "workqueue", "max_msgs": JOBS_MAX});
+        self.insist("STREAM.CREATE.L", &queue)?;
+        let consumer = json!({"durable_name": "C", "ack_policy": "explicit"});
+        self.insist(
+            "CONSUMER.CREATE.L.C",
+            &json!({"stream_name": "L", "config": consumer}),
+        )?;
+        (0..3 * JOBS_MAX).for_each(|_| self.publish_job());
+        Ok(())
+    }
+
+    fn publish_job(&mut self) {
+        self.accounting.jobs_sent += 1;
+        self.clients
+            .send(&mut self.cluster, Request::Change, "l", "", "job");
+    }
+
+    fn account_for_jobs(&mut self) -> Checked {
+        if !self.plan.loses_jobs {
+            return Ok(());
+        }
+        let info = self.insist("STREAM.INFO.L", &Value::Null)?;
+        let jobs = info["state"]["last_seq"].as_u64().expect("a sequence");
+        if jobs > JOBS_MAX {
+            self.clients.seen.count("lost jobs");
+        }
+        self.accounting.check_jobs(&self.plan, &self.cluster, jobs)
+    }
+
+    /// Compares all messages of `S`, and the ledgers, with what clients know.
+    fn judge_at_rest(&mut self, messages: &BTreeMap<u64, String>) -> Checked {
+        let (plan, ledger) = (&self.plan, &mut self.clients.ledger);
+        ledger.judge(plan, messages)?;
+        if plan.is_accounted() {
+            self.accounting
+                .check_at_rest(plan, &self.cluster, ledger, messages.len() as u64)?;
+        }
+        self.account_for_jobs()
     }
 
     fn storm(&mut self) -> Checked {
@@ -200,6 +258,9 @@ impl World {
             if act_at <= self.cluster.now {
                 (0..range(&mut self.cluster.rngs.workload, 1, 5))
                     .for_each(|_| self.clients.act(&mut self.cluster));
+                if self.plan.loses_jobs && chance(&mut self.cluster.rngs.workload, 30) {
+                    self.publish_job();
+                }
                 act_at = after(&mut self.cluster, 0, 100);
             }
             self.step()?;
@@ -265,7 +326,7 @@ impl World {
         self.settle()?;
         let messages = self.messages()?;
         self.judge_letters(|sequence| messages.contains_key(&sequence))?;
-        self.clients.ledger.judge(&self.plan, &messages)?;
+        self.judge_at_rest(&messages)?;
         (0..KEYS).for_each(|key| self.clients.get(&mut self.cluster, key));
         self.wait_for_answers()?;
         match self.plan.has_consistent_reads {
@@ -298,6 +359,7 @@ impl World {
         for stream in ["S", "K"]
             .into_iter()
             .chain(self.plan.has_dead_letters.then_some("D"))
+            .chain(self.plan.loses_jobs.then_some("L"))
         {
             self.ask(&format!("STREAM.INFO.{stream}"), &Value::Null, |info| {
                 let others = info["cluster"]["replicas"]
@@ -386,7 +448,7 @@ impl World {
         }
         self.settle()?;
         let messages = self.messages()?;
-        self.clients.ledger.judge(&self.plan, &messages)?;
+        self.judge_at_rest(&messages)?;
         let info = self.insist("STREAM.INFO.S", &Value::Null)?;
         let others = info["cluster"]["replicas"]
             .as_array()

@@ -1,0 +1,383 @@
+//! Compares the server's ledgers with what the clients have sent and heard.
+//!
+//! Each step has bounds. At rest the bounds meet, except where no client can know the outcome: for
+//! a publish without a reply subject, and for an ack that races with a removal.
+
+use super::consumer::Consumer;
+use super::ledger::{Ledger, Message};
+use super::mutant::Mutant;
+use super::picture::Picture;
+use super::plan::{Policy, Retention};
+use super::rules::{Checked, Rule, broken};
+use super::shown::{Compared, Shown, exactly, total, within};
+use super::world::World;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline::base::clock::Now;
+use trunkline::jetstream::ledger::{Cause, ConsumerLedger, LostWork, StreamLedger};
+
+/// A consumer's lost work is on a healthy disk after a second, and one more pause of the run.
+const STORED_AFTER: Duration = Duration::from_millis(1_100);
+
+/// What clients have sent to the stream, and heard from it, in this life of the server.
+#[derive(Debug, Default)]
+pub(super) struct StreamTally {
+    pub(super) sent: u64,
+    /// Single publishes without a reply subject.
+    pub(super) silent: u64,
+    pub(super) accepted: u64,
+    pub(super) duplicates: u64,
+    pub(super) purged: u64,
+    pub(super) deleted: u64,
+}
+
+/// The same for a consumer. The sets have sequences.
+#[derive(Debug, Default)]
+pub(super) struct ConsumerTally {
+    pub(super) deliveries: u64,
+    pub(super) redeliveries: u64,
+    pub(super) acked: BTreeSet<u64>,
+    pub(super) terminated: BTreeSet<u64>,
+    /// Acknowledged or terminated after a delivery of this life, so the server cannot ignore it.
+    pub(super) finished: BTreeSet<u64>,
+}
+
+/// The lost work that the stream or one consumer has shown.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    shown: u64,
+    changed_at: Now,
+    /// No later server may show less.
+    stored: u64,
+    /// The clock was set back, so a loss is dated before the creation of its consumer. A start
+    /// takes such a loss for that of a deleted consumer.
+    is_backdated: bool,
+}
+
+impl Losses {
+    pub(super) fn mark_stored(&mut self) {
+        self.stored = self.shown;
+    }
+
+    fn follow(&mut self, lost: &LostWork, now: Now) -> Compared {
+        if total(lost) != self.shown {
+            (self.shown, self.changed_at) = (total(lost), now);
+        }
+        let least = if self.is_backdated { 0 } else { self.stored };
+        within("stored lost work", self.shown, least..)
+    }
+}
+
+/// What may have removed a message, apart from its consumers.
+struct Gone<'a> {
+    message: &'a Message,
+    by_order: bool,
+    by_limit: bool,
+}
+
+impl World {
+    /// Checks what holds after each step.
+    pub(super) fn check_ledgers(&mut self) -> Checked {
+        match self.shown() {
+            Some(shown) => verdict(self.ledger.compare_bounds(&shown), &shown),
+            None => Ok(()),
+        }
+    }
+
+    /// The picture is current, and has passed its own checks.
+    pub(super) fn check_ledgers_at_rest(&mut self) -> Checked {
+        match self.shown() {
+            Some(shown) => verdict(self.ledger.compare_at_rest(&shown, &self.picture), &shown),
+            None if self.is_accounted() => broken(Rule::Accounted, "the stream has no ledger"),
+            None => Ok(()),
+        }
+    }
+
+    /// The other mutants must reach the rules that they are for.
+    fn is_accounted(&self) -> bool {
+        let mutants = [Mutant::None, Mutant::TermAsAck, Mutant::ForgetLosses];
+        mutants.contains(&self.mutant) && self.workers.is_none() && !self.ledger.is_damaged
+    }
+
+    fn shown(&self) -> Option<Shown> {
+        let mut shown = Shown::of(&self.server.host, "S").filter(|_| self.is_accounted())?;
+        self.distort_ledgers(&mut shown);
+        Some(shown)
+    }
+}
+
+fn verdict(compared: Compared, shown: &Shown) -> Checked {
+    compared.or_else(|text| broken(Rule::Accounted, format!("{text}: {shown:?}")))
+}
+
+impl Ledger {
+    /// After a failure of its disk, a stream is loaded again and begins new counts.
+    fn counts_whole_life(&self) -> bool {
+        self.plan.failures == 0
+    }
+
+    fn may_remove(&self, cause: Cause) -> bool {
+        let plan = &self.plan;
+        match cause {
+            Cause::Released => plan.retention != Retention::Limits,
+            Cause::Unwanted => plan.retention == Retention::Interest,
+            Cause::MaxMsgs => plan.max_messages.is_some() && !plan.discards_new,
+            Cause::MaxBytes => plan.max_bytes.is_some(),
+            Cause::MaxMsgsPerSubject => plan.max_per_subject.is_some(),
+            Cause::MaxAge => self.expiry.is_some(),
+            Cause::Rollup | Cause::Purged | Cause::Deleted => plan.changes > 0,
+            Cause::Ttl | Cause::Damaged | Cause::MaxDeliver | Cause::Origin => false,
+        }
+    }
+
+    fn may_lose(&self, cause: Cause) -> bool {
+        let is_loss = match cause {
+            Cause::MaxMsgs | Cause::MaxBytes | Cause::MaxAge => true,
+            Cause::MaxMsgsPerSubject => self.plan.retention != Retention::Limits,
+            _ => false,
+        };
+        is_loss && self.may_remove(cause)
+    }
+
+    fn compare_bounds(&mut self, shown: &Shown) -> Compared {
+        self.bound_stream(&shown.stream)?;
+        self.losses.follow(&shown.stream.lost, self.now)?;
+
+        for index in 0..self.consumers.len() {
+            let Some((name, counts)) = shown.consumers.get_key_value(&self.consumers[index].name)
+            else {
+                continue;
+            };
+            self.consumers[index].losses.is_backdated |= shown.backdated.contains(name);
+            self.bound_consumer(&self.consumers[index], counts)
+                .and_then(|()| self.consumers[index].losses.follow(&counts.lost, self.now))
+                .map_err(|text| format!("{name}: {text}"))?;
+        }
+        Ok(())
+    }
+
+    fn bound_stream(&self, shown: &StreamLedger) -> Compared {
+        let tally = &self.tally;
+        within(
+            "publishes",
+            shown.accepted + shown.duplicates,
+            ..=tally.sent,
+        )?;
+        exactly("skipped", shown.skipped, 0)?;
+        if self.counts_whole_life() {
+            within("accepted", shown.accepted, tally.accepted..)?;
+            within("duplicates", shown.duplicates, tally.duplicates..)?;
+        }
+
+        for cause in Cause::ALL.into_iter().filter(|it| !self.may_remove(*it)) {
+            exactly(cause, shown.removed.of(cause), 0)?;
+        }
+        for lost in shown.lost.all() {
+            if self.plan.retention != Retention::WorkQueue || !self.may_lose(lost.cause) {
+                return Err(format!("the model has no {lost:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn bound_consumer(&self, consumer: &Consumer, shown: &ConsumerLedger) -> Compared {
+        let Consumer { plan, tally, .. } = consumer;
+        exactly("skipped", shown.skipped, 0)?;
+        within(
+            "terminated",
+            shown.terminated,
+            ..=tally.terminated.len() as u64,
+        )?;
+        if plan.policy == Policy::Explicit {
+            within(
+                "acknowledged",
+                shown.acknowledged,
+                ..=tally.acked.len() as u64,
+            )?;
+        }
+        if plan.max_deliver == 0 {
+            exactly("given_up", shown.given_up, 0)?;
+        }
+        if self.counts_whole_life() {
+            within("deliveries", shown.deliveries, tally.deliveries..)?;
+        }
+
+        for cause in Cause::ALL.into_iter().filter(|it| !self.may_remove(*it)) {
+            exactly(cause, shown.removed.of(cause), 0)?;
+        }
+        for lost in shown.lost.all() {
+            let is_given_up = lost.cause == Cause::MaxDeliver && plan.max_deliver > 0;
+            if plan.policy == Policy::None || !(is_given_up || self.may_lose(lost.cause)) {
+                return Err(format!("the model has no {lost:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_at_rest(&mut self, shown: &Shown, picture: &Picture) -> Compared {
+        let gone = self.gone(picture);
+        self.compare_stream(&shown.stream, picture, &gone)?;
+        for (index, counts) in &picture.consumers {
+            let consumer = &self.consumers[*index];
+            let name = &consumer.name;
+            let own = shown
+                .consumers
+                .get(name)
+                .ok_or("a consumer has no ledger")?;
+            exactly("waiting", own.waiting, counts.pending)
+                .and_then(|()| self.compare_consumer(consumer, own, &gone))
+                .and_then(|()| self.compare_losses(consumer, own, picture, &gone))
+                .map_err(|text| format!("{name}: {text}"))?;
+        }
+
+        self.losses.mark_stored();
+        for Consumer { losses, .. } in &mut self.consumers {
+            if self.now.since(losses.changed_at) >= STORED_AFTER {
+                losses.mark_stored();
+            }
+        }
+        Ok(())
+    }
+
+    /// By sequence, the messages that a client has seen and the stream no longer has.
+    fn gone(&self, picture: &Picture) -> BTreeMap<u64, Gone<'_>> {
+        let (orders, expiry) = self
+            .removals
+            .split_at(self.expiry.unwrap_or(self.removals.len()));
+        let missing = self
+            .seen
+            .iter()
+            .filter(|(at, _)| !picture.messages.contains_key(at));
+        let gone = missing.map(|(&sequence, seen)| {
+            let message = &self.messages[seen.message];
+            let by_order = orders.iter().any(|it| it.may_hit(sequence, message))
+                || self.may_be_rolled_up(sequence, message);
+            let by_limit = expiry.iter().any(|it| it.may_hit(sequence, message))
+                || self.is_beyond_limits(sequence, message, picture.last());
+            (
+                sequence,
+                Gone {
+                    message,
+                    by_order,
+                    by_limit,
+                },
+            )
+        });
+        gone.collect()
+    }
+
+    /// The messages that were stored and removed before any client saw them.
+    fn unseen(&self, picture: &Picture) -> u64 {
+        picture.last() - self.seen.len() as u64
+    }
+
+    fn compare_stream(
+        &self,
+        shown: &StreamLedger,
+        picture: &Picture,
+        gone: &BTreeMap<u64, Gone<'_>>,
+    ) -> Compared {
+        let tally = &self.tally;
+        exactly("held", shown.held, picture.messages.len() as u64)?;
+        if self.counts_whole_life() {
+            within(
+                "accepted",
+                shown.accepted,
+                tally.accepted..=tally.accepted + tally.silent,
+            )?;
+            exactly("duplicates", shown.duplicates, tally.duplicates)?;
+            exactly("purged", shown.removed.of(Cause::Purged), tally.purged)?;
+            exactly("deleted", shown.removed.of(Cause::Deleted), tally.deleted)?;
+        }
+        if self.plan.retention != Retention::WorkQueue {
+            return Ok(());
+        }
+
+        let (mut least, mut most) = (0, self.unseen(picture));
+        for (sequence, gone) in gone.iter().filter(|(_, it)| it.by_limit) {
+            let is_acked = self.consumers.iter().any(|it| it.has_acked(*sequence));
+            least += u64::from(!gone.by_order && !is_acked);
+            most += 1;
+        }
+        within("lost", total(&shown.lost), least..=most)
+    }
+
+    fn compare_consumer(
+        &self,
+        consumer: &Consumer,
+        shown: &ConsumerLedger,
+        gone: &BTreeMap<u64, Gone<'_>>,
+    ) -> Compared {
+        let Consumer { plan, tally, .. } = consumer;
+        if !self.counts_whole_life() {
+            return Ok(());
+        }
+        within("redeliveries", shown.redeliveries, tally.redeliveries..)?;
+        // A delivery may be counted and not sent, if its message is removed meanwhile.
+        if gone.is_empty() && shown.removed.total() == 0 {
+            exactly("deliveries", shown.deliveries, tally.deliveries)?;
+            exactly("redeliveries", shown.redeliveries, tally.redeliveries)?;
+        }
+        if plan.max_deliver > 0 {
+            return Ok(());
+        }
+
+        let is_spared = |at: &&u64| gone.get(at).is_none_or(|it| !it.by_order && !it.by_limit);
+        let finished = || tally.finished.iter().filter(is_spared);
+        let without =
+            |other: &BTreeSet<u64>| finished().filter(|at| !other.contains(at)).count() as u64;
+        within(
+            "finished",
+            shown.acknowledged + shown.terminated,
+            finished().count() as u64..,
+        )?;
+        within(
+            "acknowledged",
+            shown.acknowledged,
+            without(&tally.terminated)..,
+        )?;
+        match plan.policy {
+            Policy::Explicit => within("terminated", shown.terminated, without(&tally.acked)..),
+            // The ack of a later message may have come first.
+            Policy::All | Policy::None => Ok(()),
+        }
+    }
+
+    fn compare_losses(
+        &self,
+        consumer: &Consumer,
+        shown: &ConsumerLedger,
+        picture: &Picture,
+        gone: &BTreeMap<u64, Gone<'_>>,
+    ) -> Compared {
+        let may_overwrite =
+            self.plan.retention == Retention::Limits && self.plan.max_per_subject.is_some();
+        let counts_all =
+            self.counts_whole_life() && consumer.plan.policy != Policy::None && !may_overwrite;
+        let (mut least, mut most) = (0, self.unseen(picture));
+        for (sequence, gone) in gone
+            .iter()
+            .filter(|(_, it)| it.by_limit && consumer.wants(it.message))
+        {
+            // A crash may have taken the losses of an earlier life from the count.
+            let was_owed =
+                gone.message.life == self.life.number && consumer.has_existed(gone.message.step);
+            least += u64::from(
+                counts_all && was_owed && !gone.by_order && !consumer.has_acked(*sequence),
+            );
+            most += 1;
+        }
+
+        within("lost", total(&shown.lost), least..)?;
+        let removed = shown
+            .lost
+            .all()
+            .iter()
+            .filter(|it| it.cause != Cause::MaxDeliver);
+        within(
+            "lost to limits",
+            removed.map(|it| it.messages).sum(),
+            ..=most,
+        )
+    }
+}
