@@ -115,6 +115,8 @@ pub enum Stall {
     Redelivering {
         /// Of the first pending message.
         deliveries: u32,
+        /// The clients ask for delays, or `max_deliver` will end the retries.
+        is_planned: bool,
     },
     /// Its dead letters are not stored, for this reason.
     DeadLetters(String),

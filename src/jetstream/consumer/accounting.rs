@@ -20,6 +20,10 @@ impl Consumer {
         self.progress.ledger().shown(pending, self.left())
     }
 
+    pub fn has_lost_work(&self) -> bool {
+        self.progress.ledger().has_lost_work()
+    }
+
     /// The value of the state with its lost work, if it has lost any.
     pub fn lost_work_state(&self) -> Option<Vec<u8>> {
         self.progress.ledger().state()
@@ -47,8 +51,7 @@ impl Consumer {
     pub(super) fn count_if_lost(&mut self, cause: Cause, count: u64, time: Moment) {
         let is_queue = self.terms.releases;
         if cause.loses_work(is_queue)
-            && self.awaits_acks()
-            && (is_queue || self.config.is_durable())
+            && (self.config.is_durable() || is_queue && self.awaits_acks())
             && count > 0
         {
             self.progress.ledger_mut().lose(cause, count, time);

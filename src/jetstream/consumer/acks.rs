@@ -4,6 +4,7 @@
 //! from the client. Only the count of deliveries matters, which shows an answer that has come late.
 
 use super::ack::Ack;
+use super::activity::Retry;
 use super::bulk::Bulk;
 use super::config::AckPolicy;
 use super::dead_letters::Cause;
@@ -67,7 +68,8 @@ impl Consumer {
                         }),
                     );
                     let delay = delay.or_else(|| self.backoff_after_nak(sequence));
-                    (self.activity).delayed(time.now.after(delay.unwrap_or_default()));
+                    let retry = delay.map_or(Retry::Nak, |_| Retry::DelayedNak);
+                    self.activity.retried(retry, time.now);
                     match delay {
                         Some(delay) => {
                             self.progress
@@ -152,8 +154,15 @@ impl Consumer {
             return;
         }
         if self.config.ack_policy != AckPolicy::Explicit {
+            let is_terminated = ending == Ending::Terminated
+                && self.progress.pending().get(sequence).is_some()
+                && sequence > self.progress.floor().stream_sequence;
             // The ack may be that of a later delivery than the first one.
-            return self.settle_through(sequence, numbers.consumer_sequence, now, outputs);
+            self.settle_through(sequence, numbers.consumer_sequence, now, outputs);
+            if is_terminated {
+                self.progress.ledger_mut().terminated_among_acknowledged();
+            }
+            return;
         }
         let worker = match self.orders_keys() && self.is_superseded(numbers) {
             true => Worker::MayGoOn,

@@ -22,10 +22,20 @@ pub(super) struct Activity {
     last_ack: Option<Now>,
     /// When a client last said that it works on a message. At first, when the consumer began.
     last_progress: Now,
-    /// When the longest delay that a nak has asked for ends.
-    delayed_until: Now,
+    /// Why a message was last due again.
+    last_retry: Option<Retry>,
+    /// When a client last sent a nak.
+    last_nak: Now,
     /// What earlier leaders of the stream have done.
     pub(super) earlier: LastActive,
+}
+
+/// Why a message is to be delivered again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retry {
+    Nak,
+    DelayedNak,
+    AckWait,
 }
 
 /// The last delivery and the last ack, in nanoseconds since the epoch.
@@ -45,7 +55,8 @@ impl Activity {
             has_delivered: false,
             last_ack: None,
             last_progress: created.now,
-            delayed_until: Now::ZERO,
+            last_retry: None,
+            last_nak: Now::ZERO,
             earlier: [None; 2],
         }
     }
@@ -96,13 +107,19 @@ impl Activity {
         self.last_progress = now;
     }
 
-    /// A client wants a message again, but not before this time.
-    pub(super) fn delayed(&mut self, until: Now) {
-        self.delayed_until = self.delayed_until.max(until);
+    pub(super) fn retried(&mut self, retry: Retry, now: Now) {
+        self.last_retry = Some(retry);
+        if retry != Retry::AckWait {
+            self.last_nak = now;
+        }
     }
 
-    pub(super) fn delayed_until(&self) -> Now {
-        self.delayed_until
+    pub(super) fn last_retry(&self) -> Option<Retry> {
+        self.last_retry
+    }
+
+    pub(super) fn last_nak(&self) -> Now {
+        self.last_nak
     }
 
     /// Since when there has been no delivery, and no ack or sign of progress.

@@ -1,6 +1,7 @@
 //! What a consumer does because of the time: messages whose wait is over, heartbeats, requests that
 //! expire, and its own end. *Off the hot path.*
 
+use super::activity::Retry;
 use super::delivery::ReplySubject;
 use super::output::Output;
 use super::{
@@ -90,6 +91,10 @@ impl Consumer {
                 .seen(last_due.map_or(now, |last| last.min(now)));
         }
         for sequence in &due {
+            let entry = self.progress.pending().get(*sequence);
+            if entry.is_some_and(|it| it.ack_deadline(self.progress.waits()).is_some()) {
+                self.activity.retried(Retry::AckWait, now);
+            }
             self.deliver_again(*sequence, now, outputs);
         }
         self.do_due_of_clients(now, interest, outputs);

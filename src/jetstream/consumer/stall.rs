@@ -1,5 +1,6 @@
 //! Why a consumer with work to do makes no progress. *Control path*, for operators.
 
+use super::activity::Retry;
 use super::pending::Unacked;
 use super::{Consumer, Moment, Side};
 use serde::Serialize;
@@ -8,7 +9,8 @@ use trunkline_api::requests::Stall;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence};
 
-/// A consumer that is short of clients or of acks for less than this is only busy.
+/// A consumer that is short of clients or of acks for less than this is only busy, however short
+/// its own times are.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A message holds the ack floor back from this delivery on. One retry is usual.
 const DELIVERIES_TO_STALL: u32 = 3;
@@ -49,26 +51,39 @@ impl Consumer {
             .pending()
             .first()
             .map_or(0, |first| first.deliveries);
-        // A client has the whole wait for its ack, also after the delay that it has asked for.
-        let silent = acked.min(now.since(self.activity.delayed_until()));
-        let ack_wait = self.progress.waits().after(deliveries);
-        let is_overdue = deliveries > 1 && silent >= PATIENCE.max(ack_wait.unwrap_or_default());
+        // A job may take the whole wait for its ack, and its worker is silent meanwhile.
+        let ack_wait = self.progress.waits().after(deliveries.max(1));
+        let patience = PATIENCE.max(ack_wait.unwrap_or_default());
+        let silent = acked.min(now.since(self.activity.last_nak()));
+        let last_retry = self.activity.last_retry();
+        let is_overdue = last_retry == Some(Retry::AckWait)
+            && self.progress.pending().redelivered() > 0
+            && silent >= patience;
         let has_work = self.cursor.left() + self.deliverable_deferred() > 0
             || self.progress.pending().has_again();
         // Clients that work on their messages do not pull meanwhile.
         let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
-        if has_work && !has_client && !is_worked_on && delivered.min(acked) >= PATIENCE {
+        if has_work && !has_client && !is_worked_on && delivered.min(acked) >= patience {
             Some(Stall::NoClient)
         } else if has_work && self.is_full() && is_overdue {
             Some(Stall::AckPending)
         } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()
-            && deliveries >= DELIVERIES_TO_STALL
+            && self.is_beyond_retries(deliveries)
             && acked >= PATIENCE
         {
-            Some(Stall::Redelivering { deliveries })
+            let is_planned = last_retry == Some(Retry::DelayedNak) || self.config.max_deliver > 0;
+            Some(Stall::Redelivering {
+                deliveries,
+                is_planned,
+            })
         } else {
             floor_stall
         }
+    }
+
+    /// Whether a message has had more deliveries than are usual, and than `backoff` plans.
+    fn is_beyond_retries(&self, deliveries: u32) -> bool {
+        deliveries >= DELIVERIES_TO_STALL && deliveries as usize > self.progress.waits().steps.len()
     }
 
     /// Acks must not pay for a clock of the floor. So its time counts from the first look that has
@@ -79,7 +94,7 @@ impl Consumer {
             self.first_pending_seen.set((first.sequence, now));
         }
         let deliveries = first.deliveries;
-        let is_failing = deliveries >= DELIVERIES_TO_STALL
+        let is_failing = self.is_beyond_retries(deliveries)
             && now.since(self.first_pending_seen.get().1) >= PATIENCE;
         (is_failing && !self.is_dead(first.sequence)).then_some(Stall::AckFloor { deliveries })
     }

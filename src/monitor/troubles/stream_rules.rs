@@ -17,7 +17,7 @@ use trunkline_log::{Loss, LossCause};
 
 /// From here on, the next message hardly fits.
 const FULL_PERCENT: u64 = 99;
-/// So many deliveries without an ack are no retries any more, unless `max_deliver` plans for them.
+/// So many deliveries without an ack are no retries any more, unless the user plans for them.
 const DELIVERIES_CRITICAL: u32 = 5;
 
 /// A replica that lacks so many entries is behind. A busy one has some dozens on their way.
@@ -297,10 +297,13 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
                 messages(unacked as u64)
             ),
         ),
-        Stall::Redelivering { deliveries } => {
+        Stall::Redelivering {
+            deliveries,
+            is_planned,
+        } => {
             let count = messages(info.num_redelivered);
             let text = format!("delivers {count} again and again, and gets no ack");
-            match *deliveries >= DELIVERIES_CRITICAL && info.config.max_deliver <= 0 {
+            match *deliveries >= DELIVERIES_CRITICAL && !is_planned {
                 true => Trouble::critical("redelivering", text),
                 false => Trouble::warning("redelivering", text),
             }

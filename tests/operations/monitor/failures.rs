@@ -107,7 +107,7 @@ fn a_consumer_that_refuses_all_pulls_says_so_and_an_abandoned_ephemeral_one_is_q
     client.add_stream("S", r#""subjects":["s"]"#);
     let ephemeral = r#"{"stream_name":"S","config":{"inactive_threshold":300000000000}}"#;
     client.must("CONSUMER.CREATE.S", ephemeral);
-    client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
+    client.add_consumer("S", "C", r#""ack_policy":"explicit","ack_wait":1000000000"#);
     client.store("s", &[0; 1000]);
     let mut troubles = Vec::new();
     wait_until(TEST_TIMEOUT * 2, || {

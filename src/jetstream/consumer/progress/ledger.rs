@@ -96,8 +96,13 @@ impl Ledger {
     }
 }
 
-/// Messages that were not delivered.
 impl Ledger {
+    /// Under the ack policy `all`, one of the messages that have just ended was terminated.
+    pub(in crate::consumer) fn terminated_among_acknowledged(&mut self) {
+        self.acknowledged -= 1;
+        self.terminated += 1;
+    }
+
     #[inline]
     pub(in crate::consumer) fn arrived(&mut self, count: u64) {
         self.owed += count;
@@ -158,6 +163,10 @@ impl Ledger {
 
     pub(in crate::consumer) fn restore(&mut self, work: LostWork) {
         self.lost.get_or_insert_default().work = work;
+    }
+
+    pub(in crate::consumer) fn has_lost_work(&self) -> bool {
+        self.lost.is_some()
     }
 
     /// The state with its lost work, if it has any.

@@ -109,3 +109,47 @@ fn the_ack_wait_of_a_stall_begins_after_the_delay_of_a_nak() {
     assert_eq!(silent_stall_at(&mut world, 4199), None);
     assert_eq!(silent_stall_at(&mut world, 4201), Some(Stall::AckPending));
 }
+
+#[test]
+fn the_long_delay_of_one_message_does_not_hide_a_worker_that_hangs() {
+    let config = ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        ack_wait: Nanos::from_secs(30),
+        max_ack_pending: 2,
+        max_waiting: 10,
+        ..ConsumerConfig::default()
+    };
+    let mut world = World::new(config, &['a'; 3]);
+    (world.consumer).request(
+        b"1000",
+        b"r1",
+        moment(0),
+        &mut world.gone,
+        &mut world.outputs,
+    );
+    world.run();
+    let numbers = world.deliveries[0];
+    (world.consumer).ack(
+        &numbers,
+        b"-NAK 24h",
+        b"",
+        moment(0),
+        &mut world.gone,
+        &mut world.outputs,
+    );
+
+    assert_eq!(silent_stall_at(&mut world, 29), None);
+    assert_eq!(silent_stall_at(&mut world, 31), Some(Stall::AckPending));
+}
+
+#[test]
+fn a_client_is_missed_only_after_the_ack_wait() {
+    let config = ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        ack_wait: Nanos::from_secs(600),
+        ..ConsumerConfig::default()
+    };
+    let mut world = World::new(config, &['a']);
+    assert_eq!(silent_stall_at(&mut world, 599), None);
+    assert_eq!(silent_stall_at(&mut world, 601), Some(Stall::NoClient));
+}

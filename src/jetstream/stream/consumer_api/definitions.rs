@@ -157,7 +157,7 @@ impl Definitions<'_> {
         let Some(consumer) = self.core.consumers.get(name) else {
             return self.forget_offline_consumer(name);
         };
-        if consumer.lost_work_state().is_some() {
+        if consumer.has_lost_work() {
             self.core.log.remove_state(&lost_work_of(name));
         }
         self.core.log.remove_state(&config_of(name));

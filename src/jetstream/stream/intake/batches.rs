@@ -113,6 +113,9 @@ impl Intake<'_> {
             Some(next) => next,
             None => {
                 let stored = checked.map(|checked| self.store(&checked));
+                if stored == Err(crate::errors::ATOMIC_PUBLISH_DUPLICATE) {
+                    self.count_duplicate(message);
+                }
                 let (replies, log) = (&mut self.core.replies, &self.core.log);
                 let client = &mut Notifier { replies, log, to };
                 let batches = &self.admission.fast;

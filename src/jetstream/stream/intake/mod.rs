@@ -85,6 +85,12 @@ impl Intake<'_> {
     }
 
     #[cold]
+    fn count_duplicate(&mut self, message: &Publication<'_>) {
+        self.core.ledger.duplicate();
+        self.count_failure(message, failures::duplicate());
+    }
+
+    #[cold]
     fn count_failure(&mut self, message: &Publication<'_>, failure: Failure) {
         let failure = failure.of_message(message.subject.as_bytes(), message.reply);
         self.core.replies.failures.add(failure);
@@ -166,10 +172,7 @@ impl Intake<'_> {
         self.admission.counters.forget_values();
         match result {
             Err(error) => self.count_refusal(message, error),
-            Ok(Accepted::Duplicate(_)) => {
-                self.core.ledger.duplicate();
-                self.count_failure(message, failures::duplicate());
-            }
+            Ok(Accepted::Duplicate(_)) => self.count_duplicate(message),
             Ok(_) => {}
         }
         let reply = message.reply;
