@@ -80,7 +80,7 @@ groups:
       - alert: TrunklineConsumerStuck
         expr: >
           max without (level, kind, instance, server_name) (max_over_time(
-          trunkline_trouble{kind=~"no_client|pulls_refused|max_ack_pending|redelivering|ack_floor|dead_letters"}[30s]))
+          trunkline_trouble{kind=~"no_client|pulls_refused|max_ack_pending|redelivering|terminating|ack_floor|dead_letters"}[30s]))
         for: 5m
         labels: {level: warning}
         annotations:

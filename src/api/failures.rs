@@ -5,6 +5,7 @@
 
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
+use crate::ledger::Attempt;
 use crate::requests::Call;
 use serde::Deserialize;
 use trunkline_base::failures::{Failure, Outcome, Reason};
@@ -48,6 +49,42 @@ pub fn unwanted() -> Failure {
         reason,
         "the stream has interest retention, and no consumer wants the subject",
     )
+}
+
+/// The kind of a stream's work in which applications expect this failure.
+pub fn attempt_of(reason: Reason) -> Option<Attempt> {
+    match reason.outcome {
+        _ if !reason.is_expected => None,
+        Outcome::RefusedPublish => Some(Attempt::Publish),
+        _ if is_for(reason, &[errors::NO_MESSAGE_FOUND]) => Some(Attempt::Get),
+        _ if reason.name.starts_with("CONSUMER_") => Some(Attempt::ConsumerRequest),
+        _ => None,
+    }
+}
+
+/// Whether the same request fails each time, until a user creates or changes its stream.
+pub fn is_about_existence(reason: Reason) -> bool {
+    is_for(
+        reason,
+        &[errors::STREAM_NOT_FOUND, errors::STREAM_NAME_IN_USE],
+    )
+}
+
+/// Whether clients get this failure while a stream has no server or no leader.
+pub fn is_unavailability(reason: Reason) -> bool {
+    let errors = [
+        errors::CLUSTER_NOT_AVAILABLE,
+        errors::STREAM_IS_OFFLINE,
+        errors::CONSUMER_IS_OFFLINE,
+    ];
+    reason == NO_RESPONDERS || reason.name == "unavailable" || is_for(reason, &errors)
+}
+
+/// A status may have the name of an error, in lower case.
+fn is_for(reason: Reason, errors: &[ApiError]) -> bool {
+    errors
+        .iter()
+        .any(|error| reason.name.eq_ignore_ascii_case(error.name()))
 }
 
 /// Work that has ended with an error of the API.

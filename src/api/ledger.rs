@@ -169,6 +169,33 @@ impl LostWork {
     }
 }
 
+/// The kinds of work whose failures applications expect, as long as other attempts succeed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attempt {
+    Publish,
+    Get,
+    /// A request that shows, creates or changes a consumer.
+    ConsumerRequest,
+}
+
+/// The successes and the expected failures of a stream, for each kind of [`Attempt`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Attempts {
+    pub succeeded: [u64; 3],
+    pub failed: [u64; 3],
+}
+
+impl Attempts {
+    #[inline]
+    pub fn succeed(&mut self, attempt: Attempt, count: u64) {
+        self.succeeded[attempt as usize] += count;
+    }
+
+    pub fn fail(&mut self, attempt: Attempt, count: u64) {
+        self.failed[attempt as usize] += count;
+    }
+}
+
 /// `held_at_start + accepted` is `held` and all that is `removed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StreamLedger {
@@ -182,6 +209,8 @@ pub struct StreamLedger {
     /// Sequences of an origin that a mirror or a source without a filter has not got.
     pub skipped: u64,
     pub lost: LostWork,
+    #[serde(skip)]
+    pub attempts: Attempts,
 }
 
 /// `messages` is the sum of the counts from `acknowledged` to `waiting`.

@@ -47,7 +47,8 @@ impl Outcome {
 pub struct Reason {
     pub outcome: Outcome,
     pub name: &'static str,
-    /// Healthy applications cause it, as with a lost compare-and-set. It never becomes a trouble.
+    /// Healthy applications cause it, as with a lost compare-and-set. It becomes a trouble only
+    /// if hardly any such attempt succeeds.
     pub is_expected: bool,
 }
 

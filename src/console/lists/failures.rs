@@ -1,7 +1,7 @@
 //! This server's part of the list of failures.
 //!
 //! `acc`, `stream`, `consumer` and `failure` choose rows by their exact names. Failures that
-//! applications expect are listed only with `expected`.
+//! applications expect are listed only with `expected`, or by their name.
 
 use super::listing::{Part, Wanted, largest_first};
 use super::parts::chooses;
@@ -25,7 +25,7 @@ pub(super) async fn part(
             ("consumer", one.consumer),
             ("failure", &one.failure),
         ];
-        (with_expected || !one.expected)
+        (with_expected || !one.expected || !query.text("failure").is_empty())
             && names
                 .iter()
                 .all(|(argument, name)| chooses(query, argument, name))

@@ -21,8 +21,12 @@ impl Stream {
     fn drain_answers(&mut self, outlet: &mut impl Outlet) {
         let (durable, replies) = (self.core.log.durable(), &mut self.core.replies);
         if !replies.failures.is_empty() {
-            let failures = replies.failures.take();
-            failures.into_iter().for_each(|one| outlet.count(one));
+            for failure in replies.failures.take() {
+                if let Some(attempt) = crate::failures::attempt_of(failure.reason) {
+                    self.core.ledger.attempts.fail(attempt, failure.count);
+                }
+                outlet.count(failure);
+            }
         }
         while let Some((answer, reply, is_of_service)) =
             replies.next_queue(durable).pop_with_reply(durable)

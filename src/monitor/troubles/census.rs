@@ -5,9 +5,10 @@
 
 use super::backlog::{self, Room};
 use super::failures;
-use super::ledger_rules::{self, Window};
+use super::ledger_rules;
 use super::letters::{self, Letters};
 use super::rules::{Trouble, some};
+use super::shares::{ConsumerShares, StreamShares};
 use super::stream_rules::{self, fullness};
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
@@ -18,10 +19,12 @@ use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
+use trunkline_base::failures::Whom;
 use trunkline_jetstream::api::{ConsumerInfo, SourceInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;
 use trunkline_jetstream::json::Time;
+use trunkline_jetstream::ledger::Attempt;
 
 /// The time between two counts for a console: this, and so much for each stream and consumer.
 const KEPT: Duration = Duration::from_secs(1);
@@ -93,7 +96,7 @@ pub struct Stream {
     pub(super) replicas: i64,
     leader: String,
     #[serde(skip)]
-    window: Window,
+    shares: StreamShares,
     /// Its own, or else the worst of its consumers.
     pub trouble: Option<Trouble>,
 }
@@ -114,7 +117,7 @@ pub struct Consumer {
     #[serde(skip)]
     room: Option<Room>,
     #[serde(skip)]
-    window: Window,
+    shares: ConsumerShares,
     pub trouble: Option<Trouble>,
 }
 
@@ -124,6 +127,10 @@ fn row_key(account: &str, stream: &str, consumer: &str) -> String {
         "" => format!("{stream} {account}"),
         _ => format!("{consumer} {stream} {account}"),
     }
+}
+
+fn by_key<T>(rows: &[Row<T>]) -> HashMap<&str, &T> {
+    rows.iter().map(|row| (&*row.key, &row.shown)).collect()
 }
 
 /// Whether a stream of this name is a bucket or an object store.
@@ -189,7 +196,7 @@ impl Stream {
                     .as_ref()
                     .map(|cluster| cluster.leader.clone())
                     .unwrap_or_default(),
-                window: Window::of_stream(info),
+                shares: StreamShares::new(info),
                 trouble: None,
             },
         }
@@ -215,7 +222,7 @@ impl Consumer {
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
             room: Room::of(stream, info),
-            window: Window::of_consumer(info),
+            shares: ConsumerShares::new(info),
             trouble: stream_rules::of_consumer(stream, info)
                 .map(|found| found.of(account, &info.stream, &info.name)),
         };
@@ -240,8 +247,9 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
         census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
         let own = &context.server_state.info.server_name;
         census.show_losses_in_rows();
-        census.judge_shares(&last, now);
-        census.show_in_rows(failures::troubles(&failed, own, now));
+        census.judge_shares();
+        let is_failing = |whom: &Whom, attempt| census.is_failing(whom, attempt);
+        census.show_in_rows(failures::troubles(&failed, is_failing, own, now));
         *last = Rc::new(census);
     }
     Ok(Rc::clone(&last))
@@ -426,17 +434,17 @@ impl Census {
         }
     }
 
-    /// Compares the ledgers with those of the count before. A consumer that is stuck or has lost
-    /// work needs no further trouble for its redeliveries.
-    fn judge_shares(&mut self, before: &Census, now: Now) {
-        let streams = before
-            .streams
-            .iter()
-            .map(|row| (&*row.key, &row.shown.window));
-        let known: HashMap<&str, &Window> = streams.collect();
-        for Row { key, shown, .. } in &mut self.streams {
-            shown.window.follow(known.get(&**key).copied(), now);
-            let found = shown.window.nothing_kept();
+    /// Whether nearly all attempts of a kind fail in the stream that a failure has hit.
+    pub(super) fn is_failing(&self, whom: &Whom, attempt: Attempt) -> bool {
+        let mut streams = self.streams.iter().map(|row| &row.shown);
+        let stream = streams.find(|one| one.name == whom.stream && one.account == whom.account);
+        stream.is_some_and(|one| one.shares.is_failing(attempt))
+    }
+
+    /// A consumer that is stuck or has lost work needs no further trouble for its redeliveries.
+    fn judge_shares(&mut self) {
+        for Row { shown, .. } in &mut self.streams {
+            let found = shown.shares.nothing_kept();
             let found = found.map(|one| one.of(&shown.account, &shown.name, ""));
             match shown.trouble {
                 Some(_) => self.troubles.extend(found),
@@ -444,15 +452,9 @@ impl Census {
             }
         }
 
-        let consumers = before
-            .consumers
-            .iter()
-            .map(|row| (&*row.key, &row.shown.window));
-        let known: HashMap<&str, &Window> = consumers.collect();
-        for Row { key, shown, .. } in &mut self.consumers {
-            shown.window.follow(known.get(&**key).copied(), now);
+        for Row { shown, .. } in &mut self.consumers {
             if shown.trouble.is_none() {
-                let found = shown.window.mostly_redelivered();
+                let found = shown.shares.trouble();
                 shown.trouble = found.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
             }
         }
@@ -500,15 +502,11 @@ impl Census {
     fn follow(&mut self, before: &Census, context: &MonitorContext) {
         let now = context.clock();
         let millis = before.at.map_or(0, |at| now.since(at).as_millis());
-        let known: HashMap<&str, u64> = before
-            .streams
-            .iter()
-            .map(|row| (&*row.key, row.shown.last_seq))
-            .collect();
+        let known = by_key(&before.streams);
         for Row { key, shown, .. } in &mut self.streams {
-            let new = known
-                .get(&**key)
-                .and_then(|last| shown.last_seq.checked_sub(*last));
+            let last = known.get(&**key);
+            shown.shares.follow(last.map(|it| &it.shares), now);
+            let new = last.and_then(|last| shown.last_seq.checked_sub(last.last_seq));
             let rate = new
                 .filter(|_| millis > 0)
                 .map(|new| (u128::from(new) * 1000).div_ceil(millis));
@@ -518,13 +516,11 @@ impl Census {
         self.trend_at = if is_step { Some(now) } else { before.trend_at };
         let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
         let time = narrow(context.unix_seconds());
-        let known: HashMap<&str, _> = before
-            .consumers
-            .iter()
-            .map(|row| (&*row.key, &row.shown.trend))
-            .collect();
+        let known = by_key(&before.consumers);
         for Row { key, shown, .. } in &mut self.consumers {
-            let old = known.get(&**key).into_iter().copied().flatten().copied();
+            let last = known.get(&**key);
+            shown.shares.follow(last.map(|it| &it.shares), now);
+            let old = last.into_iter().flat_map(|it| &it.trend).copied();
             let surplus = (old.clone().count() + usize::from(is_step)).saturating_sub(TREND_POINTS);
             let new = is_step.then_some([time, narrow(shown.lag())]);
             shown.trend = old.skip(surplus).chain(new).collect();

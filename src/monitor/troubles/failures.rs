@@ -3,7 +3,8 @@
 //! `troubles` judges a failure by its outcome and its count, so a new reason needs no rule.
 
 use super::history::RECENT_MINUTES;
-use super::rules::Trouble;
+use super::rules::{Level, Trouble};
+use super::shares::{is_most, is_nearly_all};
 use crate::context::MonitorContext;
 use crate::go_json::{Time, uptime};
 use crate::reply::Refusal;
@@ -12,6 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::failures::{Outcome, Reason, Recent, RowKey, Whom};
+use trunkline_jetstream::failures::{attempt_of, is_about_existence};
+use trunkline_jetstream::ledger::Attempt;
 
 /// A failure goes on if it has happened so often, or in so many different half minutes. One
 /// mistake at a command line, with the retries of its library, stays below both.
@@ -73,12 +76,17 @@ fn is_judged_by_client(outcome: Outcome) -> bool {
 }
 
 /// The troubles of the server called `own`. They name no client and no subject, because they are
-/// shown without a login.
-pub(super) fn troubles(rows: &[Recent], own: &str, now: Now) -> Vec<Trouble> {
+/// shown without a login. `is_failing` says whether nearly all attempts of a kind fail in a stream.
+pub(super) fn troubles(
+    rows: &[Recent],
+    is_failing: impl Fn(&Whom, Attempt) -> bool,
+    own: &str,
+    now: Now,
+) -> Vec<Trouble> {
     let mut groups: BTreeMap<(Reason, [&str; 3]), Recent> = BTreeMap::new();
     for row in rows {
         let (reason, whom) = (row.failure.reason, &row.failure.whom);
-        if reason.is_expected || is_judged_by_client(reason.outcome) && !goes_on(row) {
+        if is_judged_by_client(reason.outcome) && !goes_on(row) {
             continue;
         }
         groups
@@ -86,34 +94,51 @@ pub(super) fn troubles(rows: &[Recent], own: &str, now: Now) -> Vec<Trouble> {
             .and_modify(|sum| add(sum, row.clone()))
             .or_insert_with(|| row.clone());
     }
-    let lasting = groups.values().filter(|sum| goes_on(sum));
+
+    let lasting = groups.values().filter(|sum| {
+        let failure = &sum.failure;
+        match attempt_of(failure.reason) {
+            _ if !failure.reason.is_expected => goes_on(sum),
+            Some(attempt) => goes_on(sum) && is_failing(&failure.whom, attempt),
+            None => is_asked_in_vain(sum),
+        }
+    });
     lasting.filter_map(|sum| trouble(sum, own, now)).collect()
 }
 
-/// Most new connections are refused, although each client may have tried only once.
-/// `attempts_since` counts the connections that have begun since a time.
+/// Whether clients keep asking for one stream that is absent, or is not as they want it. A fleet
+/// that starts does so too, but only for a moment.
+fn is_asked_in_vain(sum: &Recent) -> bool {
+    let failure = &sum.failure;
+    is_about_existence(failure.reason)
+        && !failure.whom.stream.is_empty()
+        && failure.count >= COUNT_TO_GO_ON
+        && sum.busy_steps >= STEPS_TO_GO_ON
+}
+
+/// Most new connections are refused, although each client may have tried only once. For a reason
+/// that is expected, it must be nearly all. `attempts_since` counts the connections that have begun
+/// since a time.
 pub(super) fn of_logins(
     rows: &[Recent],
     attempts_since: impl Fn(Now) -> u64,
     own: &str,
     now: Now,
 ) -> Vec<Trouble> {
-    let mut sums: BTreeMap<Reason, Recent> = BTreeMap::new();
+    let mut sums: BTreeMap<(Reason, &str), Recent> = BTreeMap::new();
     for row in rows {
         let reason = row.failure.reason;
-        if reason.outcome == Outcome::RefusedConnection && !reason.is_expected && !goes_on(row) {
-            let mut row = row.clone();
-            row.failure.whom = Whom::default();
-            match sums.get_mut(&reason) {
-                Some(sum) => add(sum, row),
-                None => _ = sums.insert(reason, row),
-            }
+        if reason.outcome == Outcome::RefusedConnection {
+            let account = &row.failure.whom.account;
+            sums.entry((reason, account))
+                .and_modify(|sum| add(sum, row.clone()))
+                .or_insert_with(|| row.clone());
         }
     }
 
-    let are_most = |sum: &&Recent| {
-        let count = sum.failure.count;
-        count >= COUNT_TO_GO_ON && count * 2 > attempts_since(sum.first_at)
+    let are_most = |sum: &&Recent| match sum.failure.reason.is_expected {
+        true => is_nearly_all(sum.failure.count, attempts_since(sum.first_at)),
+        false => is_most(sum.failure.count, attempts_since(sum.first_at)),
     };
     let most = sums.values().filter(are_most);
     most.filter_map(|sum| trouble(sum, own, now)).collect()
@@ -151,6 +176,10 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         _ => Trouble::warning("refused", text),
     };
     let trouble = Trouble {
+        level: match failure.reason.is_expected {
+            true => Level::Warning,
+            false => trouble.level,
+        },
         failure: name_of(failure.reason),
         server: own.to_owned(),
         sequence: failure.example.sequence,
@@ -260,7 +289,6 @@ impl<'a> Listed<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::troubles::rules::Level;
     use trunkline_base::failures::{Failure, FailureTable};
 
     fn at(seconds: u64) -> Now {
@@ -276,7 +304,7 @@ mod tests {
             table.add(failure, at(*second));
         }
         let rows: Vec<Recent> = table.recent(None, at(now)).map(|(_, row)| row).collect();
-        let found = troubles(&rows, "n1", at(now)).into_iter();
+        let found = troubles(&rows, |_, _| false, "n1", at(now)).into_iter();
         found.map(|one| (one.level, one.text)).collect()
     }
 

@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
 //! | `stream_rules`, `archive_rules` | the same for a stream, a consumer or the archive |
-//! | `ledger_rules` | work that a stream or a consumer has lost, and shares of its counts |
+//! | `ledger_rules` | work that a stream or a consumer has lost |
+//! | `shares` | work of which most, or nearly all, fails |
 //! | `failures` | work that is refused, dropped or given up, whatever the reason |
 //! | `account_limits` | how much of each limit an account uses |
 //! | `backlog`, `flushes` | a backlog that grows, and a disk that stalls |
@@ -26,6 +27,7 @@ pub(crate) mod ledger_rules;
 pub(crate) mod letters;
 pub mod link_rules;
 pub mod rules;
+mod shares;
 pub(super) mod stream_rules;
 
 use super::context::MonitorContext;

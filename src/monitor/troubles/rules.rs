@@ -11,10 +11,12 @@ use crate::context::MonitorContext;
 use crate::go_json::Time;
 use crate::reply::Refusal;
 use crate::slow_consumers::newest_slow_consumers;
+use crate::surveyor::ShardCounts;
 use crate::totals::Totals;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
+use trunkline_base::failures::Whom;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 
@@ -152,20 +154,22 @@ pub(super) fn percent(used: u64, limit: impl TryInto<u64>) -> Option<u64> {
 
 /// All troubles, the worst first, and each once.
 pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Trouble>, Refusal> {
-    let mut all = of_server(context).await?;
+    let shards = context.surveyor.counts().await?;
+    let mut all = of_server(context, &shards).await?;
     all.extend(of_links(context).await?);
     all.extend(of_ends(context));
     all.extend(of_archive(context));
     all.extend(account_limits::troubles(context, census));
-    let (failed, own) = (
-        failures::recent(context).await?,
-        &context.server_state.info.server_name,
-    );
+
+    let failed = failures::recent(context).await?;
+    let own = &context.server_state.info.server_name;
     let now = context.clock();
-    let mut of_failures = failures::troubles(&failed, own, now);
+    let is_failing = |whom: &Whom, attempt| census.is_failing(whom, attempt);
+    let mut of_failures = failures::troubles(&failed, is_failing, own, now);
     let history = &context.trends.history;
-    let attempts = Totals::of(&context.surveyor.counts().await?).connected;
+    let attempts = Totals::of(&shards).connected;
     let attempts_since = |first| attempts.saturating_sub(history.borrow().connected_at(first));
+    // These have the refusals of all clients, and so replace those of single ones.
     of_failures.extend(failures::of_logins(&failed, attempts_since, own, now));
     all.extend(prefer_ledgers(&census.troubles, of_failures));
     let of_streams = census
@@ -211,7 +215,10 @@ fn prefer_ledgers(of_census: &[Trouble], of_failures: Vec<Trouble>) -> Vec<Troub
     all
 }
 
-async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
+async fn of_server(
+    context: &MonitorContext,
+    shards: &[ShardCounts],
+) -> Result<Vec<Trouble>, Refusal> {
     let (state, mut all) = (&context.server_state, Vec::new());
     let server = format!("Server {}", state.info.server_name);
     if let Some(options) = &state.options.jetstream {
@@ -248,7 +255,6 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
     }
     let stalls = context.trends.history.borrow().flushes.trouble();
     all.extend(stalls.map(|one| one.about(&server)));
-    let shards = context.surveyor.counts().await?;
     if shards.iter().any(|shard| shard.counts.in_lame_duck) {
         all.push(
             Trouble::warning(
@@ -267,7 +273,7 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
         near("max_connections", used)
             .map(|one| one.about(format!("max_connections of {}", state.info.server_name))),
     );
-    let [closed, dropped] = context.trends.history.borrow().slow_lately(&shards);
+    let [closed, dropped] = context.trends.history.borrow().slow_lately(shards);
     let lately = format!("in the last {RECENT_MINUTES} minutes");
     let of_clients = |trouble: Trouble| Trouble {
         server: state.info.server_name.clone(),

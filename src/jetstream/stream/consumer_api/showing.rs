@@ -13,6 +13,7 @@ use crate::stream::admission::Declined;
 use crate::stream::core::Core;
 use crate::stream::{Request, Rest};
 use std::fmt::Debug;
+use trunkline_api::ledger::Attempt;
 use trunkline_log::Sequence;
 
 /// The answer to a request that has created, changed or asked for a consumer.
@@ -76,6 +77,10 @@ impl ShowConsumer {
             }
             rest => return rest,
         };
+        stream
+            .ledger
+            .attempts
+            .succeed(Attempt::ConsumerRequest, info.is_ok().into());
         let payload = match self.change {
             Change::Reset(reset_seq) => {
                 api::answer(self.answer, info.map(|info| Reset { info, reset_seq }))

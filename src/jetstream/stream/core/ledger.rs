@@ -7,7 +7,7 @@
 
 use super::{Core, Role};
 use crate::json::{self, Time};
-use trunkline_api::ledger::{ByCause, Cause, LostWork, StreamLedger};
+use trunkline_api::ledger::{Attempt, Attempts, ByCause, Cause, LostWork, StreamLedger};
 use trunkline_log::{Log, SavedState};
 
 /// The state with the work that the stream itself has lost.
@@ -25,6 +25,8 @@ pub(in crate::stream) struct Ledger {
     removed: ByCause,
     duplicates: u64,
     skipped: u64,
+    /// Without the accepted publishes, which the log counts.
+    pub(in crate::stream) attempts: Attempts,
     /// Each message of a work queue is a job, whether or not it has a consumer yet.
     pub(super) is_work_queue: bool,
     lost: LostWork,
@@ -90,6 +92,7 @@ impl Ledger {
             since: _,
             duplicates: _,
             skipped: _,
+            attempts: _,
             is_work_queue: _,
         } = self;
         assert_eq!(
@@ -123,6 +126,8 @@ impl Core {
     pub(in crate::stream) fn shown_ledger(&self) -> Option<Box<StreamLedger>> {
         let ledger = &self.ledger;
         self.keeps_ledger().then(|| {
+            let mut attempts = ledger.attempts;
+            attempts.succeed(Attempt::Publish, ledger.accepted(&self.log));
             Box::new(StreamLedger {
                 since: Time::since_epoch(ledger.since),
                 held_at_start: ledger.held_at_start,
@@ -132,6 +137,7 @@ impl Core {
                 duplicates: ledger.duplicates,
                 skipped: ledger.skipped,
                 lost: ledger.lost.clone(),
+                attempts,
             })
         })
     }

@@ -10,6 +10,7 @@ use super::core::Core;
 use super::replies::Replies;
 use expiry::Expiry;
 use std::fmt::Debug;
+use trunkline_api::ledger::Attempts;
 use trunkline_log::Log;
 
 pub(super) use direct::DirectGet;
@@ -23,6 +24,7 @@ pub(super) struct Reader<'a> {
     name: &'a str,
     log: &'a mut Log,
     replies: &'a mut Replies,
+    attempts: &'a mut Attempts,
     expiry: Expiry,
     /// It leads a stream with consistent reads. A removal that is never committed may hide a
     /// message, so no direct get is answered before all changes so far are committed.
@@ -38,6 +40,7 @@ impl<'a> Reader<'a> {
             name: &core.config.name,
             log: &mut core.log,
             replies: &mut core.replies,
+            attempts: &mut core.ledger.attempts,
         }
     }
 
@@ -51,6 +54,9 @@ impl<'a> Reader<'a> {
     }
 
     fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        if let Some(failure) = crate::failures::of_answer(to, headers, payload) {
+            self.replies.failures.add(failure);
+        }
         self.replies.answer(self.log, to, headers, payload);
     }
 

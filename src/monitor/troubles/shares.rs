@@ -1,0 +1,186 @@
+//! Compares what has failed with what has succeeded, by the growth of a ledger. Pure.
+
+use super::rules::Trouble;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
+use trunkline_jetstream::json::Time;
+use trunkline_jetstream::ledger::{Attempt, Cause};
+
+/// A share is that of the last one to two steps of this length.
+const STEP: Duration = Duration::from_secs(150);
+
+/// A share says nothing about fewer cases.
+const COUNT_MIN: u64 = 10;
+const NEARLY_ALL_PERCENT: u64 = 95;
+
+pub(super) fn is_nearly_all(part: u64, whole: u64) -> bool {
+    part >= COUNT_MIN && part * 100 >= whole * NEARLY_ALL_PERCENT
+}
+
+pub(super) fn is_most(part: u64, whole: u64) -> bool {
+    part >= COUNT_MIN && part * 2 > whole
+}
+
+/// Some counts of a ledger, with what they were a few minutes ago.
+#[derive(Clone, Copy, Debug, Default)]
+struct Window {
+    /// When the ledger has begun.
+    since: Time,
+    counts: [u64; 3],
+    /// At the start of the last step, and of this one.
+    earlier: [[u64; 3]; 2],
+    step_began: Option<Now>,
+}
+
+impl Window {
+    fn new(since: Time, counts: [u64; 3]) -> Window {
+        Window {
+            since,
+            counts,
+            ..Window::default()
+        }
+    }
+
+    /// Takes over the earlier counts from the census before.
+    fn follow(&mut self, before: Option<&Window>, now: Now) {
+        if let Some(before) = before.filter(|before| before.since == self.since) {
+            self.earlier = before.earlier;
+            self.step_began = before.step_began;
+        }
+        if now.since(*self.step_began.get_or_insert(now)) >= STEP {
+            self.earlier = [self.earlier[1], self.counts];
+            self.step_began = Some(now);
+        }
+    }
+
+    fn growth(&self) -> [u64; 3] {
+        std::array::from_fn(|place| self.counts[place].saturating_sub(self.earlier[0][place]))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct StreamShares {
+    /// All publishes that were acknowledged, the unwanted ones, and the duplicates.
+    published: Window,
+    succeeded: Window,
+    failed: Window,
+    are_losses_meant: bool,
+}
+
+impl StreamShares {
+    pub(super) fn new(info: &StreamInfo) -> StreamShares {
+        let Some(ledger) = &info.ledger else {
+            return StreamShares::default();
+        };
+        let published = [
+            ledger.accepted + ledger.duplicates,
+            ledger.removed.of(Cause::Unwanted),
+            ledger.duplicates,
+        ];
+        StreamShares {
+            published: Window::new(ledger.since, published),
+            succeeded: Window::new(ledger.since, ledger.attempts.succeeded),
+            failed: Window::new(ledger.since, ledger.attempts.failed),
+            are_losses_meant: is_on(&info.config.metadata, MEANT_LOSSES_KEY),
+        }
+    }
+
+    pub(super) fn follow(&mut self, before: Option<&StreamShares>, now: Now) {
+        self.published.follow(before.map(|it| &it.published), now);
+        self.succeeded.follow(before.map(|it| &it.succeeded), now);
+        self.failed.follow(before.map(|it| &it.failed), now);
+    }
+
+    /// Whether nearly all attempts of a kind fail. A get that finds nothing is often the check
+    /// before a write, so the writes count as its successes too.
+    pub(super) fn is_failing(&self, attempt: Attempt) -> bool {
+        let succeeded = |attempt| self.succeeded.growth()[attempt as usize];
+        let successes = match attempt {
+            Attempt::Get => succeeded(Attempt::Get) + succeeded(Attempt::Publish),
+            Attempt::Publish | Attempt::ConsumerRequest => succeeded(attempt),
+        };
+        let failures = self.failed.growth()[attempt as usize];
+        is_nearly_all(failures, failures + successes)
+    }
+
+    /// The stream acknowledges nearly all its publishes without keeping them.
+    pub(super) fn nothing_kept(&self) -> Option<Trouble> {
+        let [published, unwanted, duplicates] = self.published.growth();
+        let unkept = unwanted + duplicates;
+        if self.are_losses_meant || !is_nearly_all(unkept, published) {
+            return None;
+        }
+
+        let why = match unwanted >= duplicates {
+            true => "its retention is interest, and no consumer wants them",
+            false => "they repeat the Nats-Msg-Id of an earlier message",
+        };
+        let text = format!("has not kept {unkept} of its last {published} messages: {why}");
+        Some(Trouble::warning("nothing_kept", text))
+    }
+}
+
+/// The deliveries of a consumer, its redeliveries, and its terminated messages.
+#[derive(Debug, Default)]
+pub(super) struct ConsumerShares(Window);
+
+impl ConsumerShares {
+    pub(super) fn new(info: &ConsumerInfo) -> ConsumerShares {
+        let Some(ledger) = &info.ledger else {
+            return ConsumerShares::default();
+        };
+        let counts = [ledger.deliveries, ledger.redeliveries, ledger.terminated];
+        ConsumerShares(Window::new(ledger.since, counts))
+    }
+
+    pub(super) fn follow(&mut self, before: Option<&ConsumerShares>, now: Now) {
+        self.0.follow(before.map(|it| &it.0), now);
+    }
+
+    pub(super) fn trouble(&self) -> Option<Trouble> {
+        let [deliveries, again, terminated] = self.0.growth();
+        let messages = deliveries.saturating_sub(again).max(terminated);
+        if is_nearly_all(terminated, messages) {
+            let text = format!(
+                "has had {terminated} of its last {messages} messages terminated by its clients"
+            );
+            return Some(Trouble::warning("terminating", text));
+        }
+
+        is_most(again, deliveries).then(|| {
+            let text = format!(
+                "has repeated {again} of its last {deliveries} deliveries: its clients nak the \
+                 messages, or need longer than its ack_wait"
+            );
+            Trouble::warning("redelivering", text)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_is_that_of_the_last_minutes() {
+        let mut shares = StreamShares::default();
+        let mut count = |second, published, unwanted| {
+            let before = std::mem::take(&mut shares);
+            shares.published = Window::new(Time::default(), [published, unwanted, 0]);
+            shares.follow(
+                Some(&before),
+                Now::from_duration(Duration::from_secs(second)),
+            );
+            shares.nothing_kept().map(|trouble| trouble.text)
+        };
+        assert_eq!(count(0, 1_000_000, 0), None);
+        assert_eq!(count(150, 1_000_000, 0), None);
+
+        let text = count(300, 1_000_020, 20).expect("the earlier messages hide nothing");
+        assert!(text.starts_with("has not kept 20 of its last 20"), "{text}");
+
+        assert!(count(450, 1_000_020, 20).is_none());
+    }
+}
