@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
       - alert: TrunklineDiskFails
-        expr: trunkline_trouble{kind=~"disk|stream_offline"}
+        expr: trunkline_trouble{kind=~"disk|stream_offline", level!="notice"}
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
       - alert: TrunklineDiskStalls
@@ -32,7 +32,7 @@ groups:
           summary: "Messages of {{ or $labels.stream_name $labels.account \"a server\" }} are lost: {{ $labels.failure }}"
       # A refusal stays a trouble for a minute, so a failover alone does not raise this.
       - alert: TrunklineWorkRefused
-        expr: max without (about, instance, server_name) (trunkline_trouble{kind=~"refused|disconnected"})
+        expr: max without (about, instance, server_name) (trunkline_trouble{kind=~"refused|disconnected", level!="notice"})
         for: 3m
         annotations:
           summary: "Clients of {{ or $labels.stream_name $labels.account \"a server\" }} fail: {{ $labels.failure }}"
@@ -136,8 +136,8 @@ groups:
           summary: "{{ or $labels.about $labels.stream_name }} has no leader"
       - alert: TrunklinePeerMissing
         expr: >
-          max without (instance, server_name) (trunkline_trouble{kind=~"replica_missing|origin_down"})
-          or trunkline_trouble{kind=~"server_missing|replica_behind|route_down|leaf_down|gateway_down"}
+          max without (instance, server_name) (trunkline_trouble{kind=~"replica_missing|origin_down", level!="notice"})
+          or trunkline_trouble{kind=~"server_missing|replica_behind|route_down|leaf_down|gateway_down", level!="notice"}
         for: 5m
         annotations:
           summary: "{{ or $labels.stream_name $labels.about }}: {{ $labels.kind }}"

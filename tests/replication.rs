@@ -68,6 +68,7 @@ mod cases {
     mod mistakes;
     mod moves;
     mod no_quorum;
+    mod notices;
     mod operators;
     mod own_subjects;
     mod placement;

@@ -11,6 +11,9 @@ macro_rules! files {
             ("/dashboard/index.css", |_, _| {
                 done(Ok(Reply::page(CSS, STYLE)))
             }),
+            ("/dashboard/troubles.md", |_, _| {
+                done(Ok(Reply::page(TEXT, include_str!("../../docs/reference/troubles.md"))))
+            }),
             $($((concat!("/dashboard/", $name), |_, _| {
                 done(Ok(Reply::page($kind, include_str!(concat!("web/", $name)))))
             }),)*)*
@@ -28,8 +31,8 @@ pub(super) const FILES: &[Route] = files! {
         "messages.js" "objects.js" "overview.js" "page.js" "pairs.js" "payload.js" "picture.js"
         "polling.js" "scan.js" "server.js" "stores.js" "streams.js" "table.js" "topology.js"
         "topology-details.js" "topology-picture.js" "trace-events.js" "trace-stream.js"
-        "trace.js" "units.js" "vendor/charts.js" "vendor/nats.js" "vendor/sha256.js"
-        "vendor/views.js";
+        "trace.js" "trouble-actions.js" "units.js" "vendor/charts.js" "vendor/nats.js"
+        "vendor/sha256.js" "vendor/views.js";
     TEXT: "vendor/LICENSES.txt";
 };
 

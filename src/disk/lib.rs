@@ -25,7 +25,7 @@
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
 //! | `raft_logs` | the catalog of a server in a cluster, and the Raft logs of earlier formats |
-//! | `server_name` | the server to which such a store belongs |
+//! | `server_name`, `silences_file` | the server to which such a store belongs |
 //! | [`archive_files`] | what the store keeps for the archive |
 //! | [`streaming_files`] | recognises the directory of nats-streaming-server |
 //! | [`offline`] | checks, repairs, detaches and downgrades the store of a stopped server |
@@ -54,6 +54,7 @@ mod removal;
 pub mod replay;
 mod reserve;
 mod server_name;
+pub mod silences_file;
 pub mod streaming_files;
 mod unsynced;
 pub mod wal;

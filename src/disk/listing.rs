@@ -46,6 +46,7 @@ impl StoreDirectory {
                 || super::wal::directory::is_entry(&name)
                 || server_name::is_file(&name)
                 || archive_files::is_file(&name)
+                || super::silences_file::is_file(&name)
                 || keys::is_file(&name)
             {
                 continue;

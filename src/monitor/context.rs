@@ -5,6 +5,7 @@ use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
 use super::surveyor::Surveyor;
 use super::troubles::Trends;
+use super::troubles::rules::Trouble;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -117,8 +118,16 @@ impl MonitorContext {
         self.wall().at(self.server_state.clock.now())
     }
 
-    pub(super) fn unix_seconds(&self) -> u64 {
+    pub fn unix_seconds(&self) -> u64 {
         self.since_epoch().as_secs()
+    }
+
+    /// Whether a user has dismissed the loss that a trouble tells of.
+    pub(super) fn is_dismissed(&self, trouble: &Trouble) -> bool {
+        self.trends
+            .silences
+            .borrow()
+            .is_dismissed(trouble, self.unix_seconds())
     }
 
     /// The routes to other servers. Outside a cluster no shard is asked.

@@ -9,7 +9,7 @@ use super::request::Source;
 use super::sample::{Connections, Sample, Server};
 use super::state::Options;
 use super::streams::Streams;
-use super::troubles::Listed;
+use super::troubles::{Listed, Trouble};
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};
 use std::path::Path;
@@ -148,6 +148,7 @@ impl Reader {
         let server: Server = self.page("/varz")?;
         if *with_streams && !*with_edges && !streams.disabled && !server.trunkline.is_empty() {
             streams.troubles = self.console_list("troubles");
+            streams.troubles.retain(Trouble::is_shown);
             streams.disks = self.console_list("servers");
         }
         Ok(Sample {

@@ -51,6 +51,11 @@ struct Flushes {
 }
 
 impl Trouble {
+    /// Other notices are silenced troubles, or follow from a planned restart.
+    pub(super) fn is_shown(&self) -> bool {
+        self.level != "notice" || ["restart", "lame_duck"].contains(&&*self.kind)
+    }
+
     /// The account, the stream and the consumer that it is about.
     pub(super) fn key(&self) -> [String; 3] {
         [&self.account, &self.stream, &self.consumer].map(String::clone)

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::cold::SortCold;
 use trunkline_base::subject::{Pattern, intersection, matches};
 use trunkline_monitor::query::Query;
@@ -238,6 +238,11 @@ impl Wanted {
             }
             key == kept_key
         });
+        if self.list == List::Troubles {
+            // They may also differ in its level, or in its place among others like it.
+            let mut names = BTreeSet::new();
+            rows.retain(|((_, name), _)| names.insert(name.clone()));
+        }
         let total = total.saturating_sub(sent - rows.len());
         let page = rows.into_iter().skip(self.offset).take(self.limit);
         let rows: Vec<Value> = page.map(|(_, row)| row).collect();

@@ -23,6 +23,9 @@ use trunkline_monitor::troubles::rules::{self, Level, Trouble};
 use trunkline_os::machine::usage;
 use trunkline_shards::shard::survey::Inboxes;
 
+/// So many troubles of one kind make a row that opens.
+const ALIKE_FIRST: usize = 4;
+
 pub(super) async fn own(
     context: &MonitorContext,
     wanted: &Wanted,
@@ -140,13 +143,14 @@ pub(super) fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
     let rank = match trouble.map(|trouble| trouble.level) {
         Some(Level::Critical) => 2,
         Some(Level::Warning) => 1,
-        None => 0,
+        Some(Level::Notice) | None => 0,
     };
     rank << 62 | size.min((1 << 62) - 1)
 }
 
 /// With `of_servers`, those of streams and consumers are left out. With `grouped`, so are those
-/// that follow from a missing server, and `cause` asks for these by the server's name.
+/// that follow from a missing server, and `cause` asks for these by the server's name. With
+/// `varied`, the first few of each kind come first, so that many of one kind hide no other.
 fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
     if query.boolean("of_servers")? {
         all.retain(|one| one.stream.is_empty());
@@ -159,10 +163,15 @@ fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Par
         .iter()
         .zip(&keys)
         .filter(|(_, key)| wanted.finds(&key.to_lowercase()));
-    Ok(wanted.part(
-        found.map(|(one, key)| (one.level as u64, &**key, one)),
-        |one| json!(one),
-    ))
+    let is_varied = query.boolean("varied")?;
+    let mut alike: HashMap<_, usize> = HashMap::new();
+    let rows = found.map(|(one, key)| {
+        let count = alike.entry(one.group()).or_default();
+        *count += 1;
+        let is_further = is_varied && *count > ALIKE_FIRST;
+        (u64::from(is_further) << 8 | one.level as u64, &**key, one)
+    });
+    Ok(wanted.part(rows, |one| json!(one)))
 }
 
 /// A disk that stands still is one trouble of its server, but shows in the row of each stream that

@@ -7,6 +7,7 @@ import { FirstSteps } from "./first-steps.js";
 import { bytes, count, percent, plain, time } from "./format.js";
 import { accountName, useList } from "./polling.js";
 import { Facts, keyOf, List, Pending, Unanswered } from "./table.js";
+import { Silencing } from "./trouble-actions.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -68,9 +69,9 @@ function leadOf(trouble) {
   return kind === "letters_waiting" && link("Show the letters", "letters", { acc: account });
 }
 
-/** @type {(props: {server: string}) => View} */
-function ConsequenceList({ server }) {
-  const answer = useList("troubles", { cause: server, limit: CONSEQUENCES_SHOWN });
+/** @type {(props: {cause: string}) => View} */
+function ConsequenceList({ cause }) {
+  const answer = useList("troubles", { cause, limit: CONSEQUENCES_SHOWN });
   const { rows = [], total = 0 } = answer.data ?? {};
   return html`<${Pending} answer=${answer} />
     ${answer.data && !total && html`<p class="quiet">No stream or route is affected.</p>`}
@@ -78,37 +79,51 @@ function ConsequenceList({ server }) {
     ${total > rows.length && html`<p class="quiet">There are more. The list of streams begins with those in trouble.</p>`}`;
 }
 
-/** The troubles that follow from a missing server. They are asked for only while they show. @type {(props: {server: string}) => View} */
-function Consequences({ server }) {
+/** The troubles that follow from a missing server or a restart. They are asked for only while they show. @type {(props: {cause: string}) => View} */
+function Consequences({ cause }) {
   const [isOpen, setOpen] = useState(false);
   return html`<details onToggle=${(/** @type {{target: HTMLDetailsElement}} */ { target }) => setOpen(target.open)}>
-    <summary>What follows from it</summary>${isOpen && html`<${ConsequenceList} server=${server} />`}
+    <summary>What follows from it</summary>${isOpen && html`<${ConsequenceList} cause=${cause} />`}
   </details>`;
 }
 
 /** What a trouble says, and where it leads. @type {(trouble: Row) => View} */
 function textOf(trouble) {
+  const { kind, text, since, server, cause, silenced_until: until } = trouble;
   const lead = leadOf(trouble);
-  return html`${plain(trouble.text)}${trouble.since && html` <span class="quiet">(since ${time(trouble.since)})</span>`}${lead && html`. ${lead}`}
-    ${trouble.kind === "server_missing" && trouble.server && html`<${Consequences} server=${trouble.server} />`}`;
+  const causes = kind === "restart" ? kind : kind === "server_missing" && !cause && server;
+  return html`${plain(text)}${since && html` <span class="quiet">(since ${time(since)})</span>`}${lead && html`. ${lead}`}.${" "}
+    <span class="actions">${link("What to do", "remedy", { kind })}
+      ${until && html`<span class="quiet">Silenced until ${time(until)}</span>`}<${Silencing} troubles=${[trouble]} /></span>
+    ${causes && html`<${Consequences} cause=${causes} />`}`;
 }
+
+/** @type {(trouble: Row) => View} */
+const badgeOf = ({ level, silenced_until }) => html`<span class="badge ${level}">${silenced_until ? "silenced" : level}</span>`;
+
+/** How many troubles of a list are more than a notice. @type {(list: Row) => number} */
+export const countWrong = ({ rows = [], total = 0 }) =>
+  rows[0]?.level === "notice" ? 0 : total - rows.filter((/** @type {Row} */ row) => row.level === "notice").length;
 
 /** @type {(props: {trouble: Row}) => View} */
 export const TroubleLine = ({ trouble }) =>
-  html`<li><span class="badge ${trouble.level}">${trouble.level}</span><div>${subjectOf(trouble)} ${textOf(trouble)}</div></li>`;
+  html`<li>${badgeOf(trouble)}<div>${subjectOf(trouble)} ${textOf(trouble)}</div></li>`;
 
 /** @type {(props: {troubles: Row[]}) => View} */
 export const TroubleList = ({ troubles }) => troubles.length > 0 &&
   html`<ul class="troubles">${troubles.map(trouble => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`;
 
-/** Troubles of one kind, level and cause, as one line that opens. @type {(props: {troubles: Row[]}) => View} */
-function TroubleGroup({ troubles: [first, ...others] }) {
-  return html`<li><span class="badge ${first.level}">${first.level}</span><div>${subjectOf(first)} ${textOf(first)}
-    <details><summary>And ${count(others.length)} more like it</summary><${TroubleList} troubles=${others} /></details></div></li>`;
+/** Troubles of one kind, level and cause, as one line that opens. @type {(props: {troubles: Row[], isCut: boolean}) => View} */
+function TroubleGroup({ troubles, isCut }) {
+  const [first, ...others] = troubles;
+  return html`<li>${badgeOf(first)}<div>${subjectOf(first)} ${textOf(first)}
+    <details><summary>And ${isCut && "at least "}${count(others.length)} more like it</summary>
+      <div class="actions"><${Silencing} troubles=${troubles} /></div><${TroubleList} troubles=${others} />
+    </details></div></li>`;
 }
 
-/** The first lines of a list, in its order. @type {(props: {troubles: Row[]}) => View} */
-function GroupedTroubles({ troubles }) {
+/** The first lines of a list, in its order. With `isCut`, the list has more. @type {(props: {troubles: Row[], isCut: boolean}) => View} */
+function GroupedTroubles({ troubles, isCut }) {
   /** @type {Map<string, Row[]>} */
   const groups = new Map();
   for (const trouble of troubles) {
@@ -116,7 +131,7 @@ function GroupedTroubles({ troubles }) {
     groups.set(key, [...groups.get(key) ?? [], trouble]);
   }
   const lines = [...groups].flatMap(([key, alike]) => alike.length >= GROUPED_FROM
-    ? html`<${TroubleGroup} key=${key} troubles=${alike} />`
+    ? html`<${TroubleGroup} key=${key} troubles=${alike} isCut=${isCut} />`
     : alike.map(trouble => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`));
   return lines.length > 0 && html`<ul class="troubles">${lines}</ul>`;
 }
@@ -146,6 +161,8 @@ export function Overview({ place, troubles }) {
   /** @type {Row[]} */
   const servers = useList("servers", { history: past, limit: 1000 }).data?.rows ?? [];
   const { rows = [], total = 0, silent = 0 } = troubles.data ?? {};
+  const wrong = countWrong({ rows, total });
+  const calm = total ? "Nothing new is wrong" : "Nothing is wrong";
   const reach = Math.max(0, ...servers.map(({ samples }) => samples.length - 1));
   const agos = Array.from({ length: Math.max(2, reach) }, (_, step) => step * STEP_SECONDS).reverse();
   const now = Math.floor(Date.now() / 1000);
@@ -163,10 +180,10 @@ export function Overview({ place, troubles }) {
   const look = ({ target }) => change({ past: target.value });
   return html`
     <section aria-label="Troubles">
-      ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
+      ${troubles.data && html`<h2>${wrong ? `${count(wrong)} ${wrong > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : calm}</h2>`}
       <${Pending} answer=${troubles} />
       <${Unanswered} answer=${troubles} missing="troubles" />
-      <${GroupedTroubles} troubles=${rows} />
+      <${GroupedTroubles} troubles=${rows} isCut=${total > rows.length} />
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>
     <${FirstSteps} servers=${servers} />

@@ -6,23 +6,24 @@ import { href, query, useAddress } from "./address.js";
 import { Connection, Connections } from "./connections.js";
 import { Consumer, Consumers } from "./consumers.js";
 import { Failures } from "./failures.js";
-import { count, plain } from "./format.js";
+import { count, plain, some } from "./format.js";
 import { Letters } from "./letters.js";
 import { Live } from "./live.js";
 import { Login } from "./login.js";
-import { Overview, Troubles } from "./overview.js";
+import { countWrong, Overview, Troubles } from "./overview.js";
 import { urlOf, useList } from "./polling.js";
 import { Server } from "./server.js";
 import { Stores } from "./stores.js";
 import { Stream, Streams } from "./streams.js";
 import { Topology } from "./topology.js";
 import { TracePage } from "./trace.js";
+import { Remedy } from "./trouble-actions.js";
 
 /** @typedef {import("./vendor/views.js").View} View */
 
 /** Address, view, and title. One without a title belongs to the page before it. @type {[string, Function, string?][]} */
 const PAGES = [
-  ["", Overview, "Overview"], ["troubles", Troubles],
+  ["", Overview, "Overview"], ["troubles", Troubles], ["remedy", Remedy],
   ["failures", Failures, "Failures"],
   ["streams", Streams, "Streams"], ["stream", Stream],
   ["consumers", Consumers, "Consumers"], ["consumer", Consumer],
@@ -67,17 +68,19 @@ function switchTheme() {
 function stateOf({ data, error }) {
   if (error) return ["no connection", "critical"];
   if (!data) return ["waiting", "quiet"];
-  if (data.total) return [`${count(data.total)} ${data.total > 1 ? "troubles" : "trouble"}`, data.rows[0].level];
-  return data.silent ? ["not all is known", "warning"] : ["all is well", "good"];
+  const wrong = countWrong(data);
+  if (wrong) return [`${count(wrong)} ${wrong > 1 ? "troubles" : "trouble"}`, data.rows[0].level];
+  if (data.silent) return ["not all is known", "warning"];
+  return data.total ? [some(data.total, "notice"), "notice"] : ["all is well", "good"];
 }
 
 /** @type {() => View} */
 function Console() {
   const { page, place } = useAddress();
-  const troubles = useList("troubles", { limit: TROUBLES_SHOWN });
+  const troubles = useList("troubles", { limit: TROUBLES_SHOWN, varied: true });
   const [word, level] = stateOf(troubles);
   const index = Math.max(0, PAGES.findIndex(([address]) => address === page));
-  const [current, , title] = PAGES[index][2] ? PAGES[index] : PAGES[index - 1];
+  const [current, , title] = PAGES.slice(0, index + 1).filter(([, , text]) => text).at(-1) ?? PAGES[0];
   useEffect(() => {
     document.title = `${level === "good" ? "" : `(${word}) `}${heading} – ${title}`;
   }, [word, title]);

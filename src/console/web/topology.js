@@ -104,14 +104,14 @@ function AllLinks({ place }) {
 export function Topology({ place }) {
   const servers = useList("servers", { history: 10, limit: 1000 });
   /** @type {Row[]} */
-  const troubles = useList("troubles", { of_servers: true, limit: 1000 }).data?.rows ?? [];
+  const troubles = useList("troubles", { of_servers: true, grouped: false, limit: 1000 }).data?.rows ?? [];
   const rows = serversOf(servers.data?.rows ?? [], servers.data?.silent_servers ?? [], troubles);
   return html`
     <${Drawing} servers=${servers.data ? rows : []} place=${place} />
     <section aria-label="Servers">
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
-      <${TroubleList} troubles=${troubles} />
+      <${TroubleList} troubles=${troubles.filter((/** @type {Row} */ trouble) => !trouble.cause)} />
       <${Unanswered} answer=${servers} missing="figures" />
       <${Table} columns=${SERVERS} rows=${rows} />
     </section>

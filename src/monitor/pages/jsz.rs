@@ -458,7 +458,15 @@ impl<'a> AccountDetail<'a> {
                     true => scan.consumers(of_account.shards[name], id, name).await?,
                     false => all.remove(name).unwrap_or_default(),
                 };
-                stream_detail.push(StreamDetail::new(stream, cluster, consumers, wanted));
+                let troubles = match wanted.troubles {
+                    true => {
+                        gravest_troubles(context, context.account_name(id), &stream, &consumers)
+                    }
+                    false => BTreeMap::new(),
+                };
+                stream_detail.push(StreamDetail::new(
+                    stream, cluster, consumers, troubles, wanted,
+                ));
             }
         }
         let name = context.account_name(id);
@@ -554,11 +562,39 @@ struct ConsumerGroup {
     raft_group: String,
 }
 
+/// The gravest trouble of each consumer by its name, and that of their stream without a name.
+fn gravest_troubles(
+    context: &MonitorContext,
+    account: &str,
+    stream: &StreamInfo,
+    consumers: &[ConsumerInfo],
+) -> BTreeMap<String, Trouble> {
+    let gravest = |consumer: &str, mut all: Vec<Trouble>| {
+        all.retain(|one| {
+            !context.is_dismissed(&one.clone().of(account, &stream.config.name, consumer))
+        });
+        Some((
+            consumer.to_owned(),
+            all.into_iter().min_by_key(|one| one.level)?,
+        ))
+    };
+    let mut own = of_stream(stream, None, consumers);
+    own.extend(ledger_rules::of_stream(stream, consumers));
+    let mut troubles = BTreeMap::from_iter(gravest("", own));
+    for consumer in consumers.iter().filter(|one| !one.config.direct) {
+        let mut own = Vec::from_iter(of_consumer(stream, consumer));
+        own.extend(ledger_rules::of_consumer(stream, consumer));
+        troubles.extend(gravest(&consumer.name, own));
+    }
+    troubles
+}
+
 impl StreamDetail {
     fn new(
         stream: StreamInfo,
         cluster: Cluster,
         consumers: Vec<ConsumerInfo>,
+        troubles: BTreeMap<String, Trouble>,
         wanted: &Wanted,
     ) -> StreamDetail {
         let group = if wanted.raft {
@@ -574,18 +610,6 @@ impl StreamDetail {
             raft_group: group.clone(),
         });
         let consumer_raft_groups = grouped.collect();
-        let mut troubles = BTreeMap::new();
-        if wanted.troubles {
-            let gravest = |all: Vec<Trouble>| all.into_iter().min_by_key(|one| one.level);
-            let mut own = of_stream(&stream, None, &consumers);
-            own.extend(ledger_rules::of_stream(&stream, &consumers));
-            troubles.extend(gravest(own).map(|one| (String::new(), one)));
-            for consumer in &consumers {
-                let mut own = Vec::from_iter(of_consumer(&stream, consumer));
-                own.extend(ledger_rules::of_consumer(&stream, consumer));
-                troubles.extend(gravest(own).map(|one| (consumer.name.clone(), one)));
-            }
-        }
 
         let with_ledgers = consumers.iter().filter(|_| wanted.ledger);
         let ledgers = with_ledgers.filter_map(|it| Some((it.name.clone(), it.ledger.clone()?)));

@@ -246,7 +246,7 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
         let (failed, now) = (failures::recent(context).await?, context.clock());
         census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
         let own = &context.server_state.info.server_name;
-        census.show_losses_in_rows();
+        census.show_losses_in_rows(context);
         census.judge_shares();
         let is_failing = |whom: &Whom, attempt| census.is_failing(whom, attempt);
         census.show_in_rows(failures::troubles(&failed, is_failing, own, now));
@@ -295,7 +295,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             let why = why.map(|why| stream_rules::unhealthy(&why, server, Some(info)));
             let found = stream_rules::of_stream(info, why, &own);
             let found = found.into_iter().map(|one| one.of(account, name, ""));
-            let found: Vec<Trouble> = found.collect();
+            let found: Vec<Trouble> = found.filter(|one| !context.is_dismissed(one)).collect();
             let trouble = found.first().cloned();
             census.troubles.extend(lost_work(account, info, &own));
             let own = own.iter().filter(|info| !info.config.direct);
@@ -408,9 +408,10 @@ impl Census {
 
     /// A row shows its lost work, unless it has a trouble that is at least as grave. One that gives
     /// way stays in the list.
-    fn show_losses_in_rows(&mut self) {
+    fn show_losses_in_rows(&mut self, context: &MonitorContext) {
         let mut losses: HashMap<String, Trouble> = HashMap::new();
-        for one in self.troubles.iter().filter(|one| one.lost.is_some()) {
+        let is_shown = |one: &&Trouble| one.lost.is_some() && !context.is_dismissed(one);
+        for one in self.troubles.iter().filter(is_shown) {
             let key = row_key(&one.account, &one.stream, &one.consumer);
             if losses.get(&key).is_none_or(|other| one.level < other.level) {
                 losses.insert(key, one.clone());
@@ -463,6 +464,10 @@ impl Census {
     /// A row without a trouble shows that of its failures. A stream without one shows the worst of
     /// its consumers, or else that of its dead letters.
     fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
+        // The ledger tells of these, unless a user has dismissed them.
+        let lost = self.troubles.iter().filter(|one| one.lost.is_some());
+        let lost: BTreeSet<_> = lost.map(Trouble::failure_key).collect();
+        failures.retain(|one| !lost.contains(&one.failure_key()));
         failures.sort_cold_by_key(|one| Reverse(one.level));
         let key = |one: &Trouble| row_key(&one.account, &one.stream, &one.consumer);
         let mut failures: HashMap<_, _> =

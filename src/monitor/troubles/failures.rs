@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::failures::{Outcome, Reason, Recent, RowKey, Whom};
-use trunkline_jetstream::failures::{attempt_of, is_about_existence};
+use trunkline_jetstream::failures::{attempt_of, is_about_existence, is_unavailability};
 use trunkline_jetstream::ledger::Attempt;
 
 /// A failure goes on if it has happened so often, or in so many different half minutes. One
@@ -182,6 +182,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         },
         failure: name_of(failure.reason),
         server: own.to_owned(),
+        unavailable_since: is_unavailability(failure.reason).then_some(sum.first_at),
         sequence: failure.example.sequence,
         ..trouble.about(format!("Server {own}"))
     };

@@ -92,6 +92,7 @@ fn trouble(kind: &'static str, text: String, stream: &StreamInfo, lost: &LostTo)
     };
     Trouble {
         lost: Some(lost.recent),
+        last_loss: format!("{}-{}", lost.last_at, lost.recent),
         ..found
     }
 }

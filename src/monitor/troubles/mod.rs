@@ -10,6 +10,7 @@
 //! | `ledger_rules` | work that a stream or a consumer has lost |
 //! | `shares` | work of which most, or nearly all, fails |
 //! | `failures` | work that is refused, dropped or given up, whatever the reason |
+//! | `restarts`, `silences` | troubles that are planned, and those that users know of |
 //! | `account_limits` | how much of each limit an account uses |
 //! | `backlog`, `flushes` | a backlog that grows, and a disk that stalls |
 //! | `census` | streams and consumers, with the trends of their lags |
@@ -26,8 +27,10 @@ pub mod history;
 pub(crate) mod ledger_rules;
 pub(crate) mod letters;
 pub mod link_rules;
+pub mod restarts;
 pub mod rules;
 mod shares;
+pub mod silences;
 pub(super) mod stream_rules;
 
 use super::context::MonitorContext;
@@ -43,6 +46,8 @@ use trunkline_log::{FileError, StreamDirectory};
 pub struct Trends {
     census: Mutex<Rc<census::Census>>,
     pub history: RefCell<history::History>,
+    pub restarts: RefCell<restarts::Restarts>,
+    pub silences: RefCell<silences::Silences>,
 }
 
 /// Keeps the history and the trends, so that a page has them when it opens.

@@ -6,6 +6,7 @@ use super::census::Census;
 use super::disk_fault;
 use super::history::RECENT_MINUTES;
 use super::link_rules::of_links;
+use super::restarts::RESTART;
 use super::{account_limits, failures};
 use crate::context::MonitorContext;
 use crate::go_json::Time;
@@ -13,8 +14,9 @@ use crate::reply::Refusal;
 use crate::slow_consumers::newest_slow_consumers;
 use crate::surveyor::ShardCounts;
 use crate::totals::Totals;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use trunkline_base::clock::Now;
 use trunkline_base::cold::SortCold;
 use trunkline_base::failures::Whom;
 use trunkline_configuration::config::Options;
@@ -28,11 +30,13 @@ const END_CLOSE_DAYS: i64 = 7;
 const DAY_SECONDS: i64 = 86_400;
 
 /// The worse one comes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Critical,
     Warning,
+    /// It is planned, or a user has silenced it.
+    Notice,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -46,7 +50,7 @@ pub struct Trouble {
     pub(crate) consumer: String,
     /// The rest of a sentence about that.
     pub(crate) text: String,
-    /// The name of the missing server that it follows from.
+    /// The name of the missing server that it follows from, or `restart`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
     /// The name of the server that is missing, has a namesake, or has slow clients.
@@ -75,6 +79,14 @@ pub struct Trouble {
     /// The messages that a ledger has counted as lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lost: Option<u64>,
+    /// Changes with each further loss. Only a trouble that has it can be dismissed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) last_loss: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) silenced_until: Option<Time>,
+    /// The first of its refusals, if a restart can cause them.
+    #[serde(skip)]
+    pub(super) unavailable_since: Option<Now>,
 }
 
 impl Trouble {
@@ -99,6 +111,9 @@ impl Trouble {
             failure,
             reached: None,
             lost: None,
+            last_loss: String::new(),
+            silenced_until: None,
+            unavailable_since: None,
         }
     }
 
@@ -109,7 +124,14 @@ impl Trouble {
         }
     }
 
-    pub(super) fn of(self, account: &str, stream: &str, consumer: &str) -> Trouble {
+    pub(super) fn notice(kind: &'static str, text: impl Into<String>) -> Trouble {
+        Trouble {
+            level: Level::Notice,
+            ..Trouble::warning(kind, text)
+        }
+    }
+
+    pub(crate) fn of(self, account: &str, stream: &str, consumer: &str) -> Trouble {
         let [account, stream, consumer] = [account, stream, consumer].map(str::to_owned);
         Trouble {
             account,
@@ -128,18 +150,30 @@ impl Trouble {
 
     /// Equal for one trouble, whichever server tells of it.
     pub fn key(&self) -> String {
-        let Trouble {
-            about,
-            account,
-            stream,
-            consumer,
-            kind,
-            failure,
-            ..
-        } = self;
-        let key = format!("{account} {stream} {consumer} {about} {kind} {failure}");
-        key.trim_end().to_owned()
+        key_of([
+            &self.account,
+            &self.stream,
+            &self.consumer,
+            &self.about,
+            self.kind,
+            &self.failure,
+        ])
     }
+
+    /// Equal for a ledger's trouble and for that of the same failures.
+    pub(super) fn failure_key(&self) -> [String; 4] {
+        [&self.failure, &self.account, &self.stream, &self.consumer].map(String::clone)
+    }
+
+    /// Equal for the troubles that the console shows as one row.
+    pub fn group(&self) -> (Level, &str, &str) {
+        (self.level, self.kind, &self.failure)
+    }
+}
+
+pub(super) fn key_of([account, stream, consumer, about, kind, failure]: [&str; 6]) -> String {
+    let key = format!("{account} {stream} {consumer} {about} {kind} {failure}");
+    key.trim_end().to_owned()
 }
 
 /// A number with its noun.
@@ -188,28 +222,49 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
             .filter(|one| one.failure.is_empty())
             .cloned(),
     );
-    all.sort_cold_by_key(|one| (one.level, one.key()));
-    all.dedup_by_key(|one| one.key());
-    let missing = all.iter().filter(|one| one.kind == "server_missing");
-    let missing: Vec<String> = missing.map(|one| one.server.clone()).collect();
-    for one in all.iter_mut().filter(|one| !missing.contains(&one.cause)) {
+    excuse_restarts(context, census, &mut all);
+    // Only a missing server that is shown stands for the troubles that follow from it.
+    let missing = all
+        .iter()
+        .filter(|one| one.kind == "server_missing" && one.cause.is_empty());
+    let mut causes: Vec<String> = missing.map(|one| one.server.clone()).collect();
+    causes.push(RESTART.to_owned());
+    for one in all.iter_mut().filter(|one| !causes.contains(&one.cause)) {
         one.cause.clear();
     }
+    context
+        .trends
+        .silences
+        .borrow()
+        .apply(&mut all, context.unix_seconds());
+
+    all.sort_cold_by_key(|one| (one.level, one.key()));
+    all.dedup_by_key(|one| one.key());
     Ok(all)
+}
+
+fn excuse_restarts(context: &MonitorContext, census: &Census, all: &mut Vec<Trouble>) {
+    let state = &context.server_state;
+    let now = context.clock();
+    let mut restarts = context.trends.restarts.borrow_mut();
+    restarts.note_departures(&state.mesh.departures);
+    let is_joining = state.options.cluster.is_some() && state.mesh.departures.is_empty();
+    let joining = is_joining.then_some(&*state.info.server_name);
+    restarts.excuse(all, joining, census.at.unwrap_or(now), now);
 }
 
 /// Both lists together. Where they tell of the same loss, the ledger has the whole count, and the
 /// failure has a message as an example.
 fn prefer_ledgers(of_census: &[Trouble], of_failures: Vec<Trouble>) -> Vec<Trouble> {
-    let key =
-        |one: &Trouble| [&one.failure, &one.account, &one.stream, &one.consumer].map(String::clone);
     let mut of_failures: BTreeMap<_, _> = of_failures
         .into_iter()
-        .map(|one| (key(&one), one))
+        .map(|one| (one.failure_key(), one))
         .collect();
     let mut all = of_census.to_vec();
     for one in all.iter_mut().filter(|one| one.lost.is_some()) {
-        one.sequence = of_failures.remove(&key(one)).and_then(|same| same.sequence);
+        one.sequence = of_failures
+            .remove(&one.failure_key())
+            .and_then(|same| same.sequence);
     }
     all.extend(of_failures.into_values());
     all
@@ -257,7 +312,7 @@ async fn of_server(
     all.extend(stalls.map(|one| one.about(&server)));
     if shards.iter().any(|shard| shard.counts.in_lame_duck) {
         all.push(
-            Trouble::warning(
+            Trouble::notice(
                 "lame_duck",
                 "is in lame duck mode, and sends its clients away",
             )

@@ -114,7 +114,16 @@ fn lost(info: &StreamInfo) -> Option<Trouble> {
         .map(|it| it.sequences.start())
         .min()?;
     let text = format!("reports lost messages, the first at {first}: {cause}");
-    Some(Trouble::critical("messages_lost", text))
+    let last_loss = format!(
+        "{}-{}-{}",
+        info.created.nanos(),
+        all.len(),
+        newest.sequences.end()
+    );
+    Some(Trouble {
+        last_loss,
+        ..Trouble::critical("messages_lost", text)
+    })
 }
 
 fn cut_off(info: &StreamInfo) -> Option<Trouble> {

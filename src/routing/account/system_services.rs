@@ -35,7 +35,7 @@ pub(super) struct Service {
     share: bool,
 }
 
-static SERVICES: [Service; 5] = [
+static SERVICES: [Service; 6] = [
     Service {
         exported: "$SYS.REQ.ACCOUNT.*.CONNZ",
         responses: ResponseKind::Stream,
@@ -72,9 +72,18 @@ static SERVICES: [Service; 5] = [
         local: &[FLUSH],
         share: true,
     },
+    // Only Trunkline has it. `/accountz` leaves it out, and so lists what nats-server does.
+    Service {
+        exported: "$SYS.REQ.SILENCE.*",
+        responses: ResponseKind::Singleton,
+        account_token_position: 4,
+        local: &[SILENCE],
+        share: true,
+    },
 ];
-/// The only two of these services that the system account imports too.
+/// The only three of these services that the system account imports too.
 const FLUSH: &str = "$TRUNKLINE.FLUSH";
+const SILENCE: &str = "$TRUNKLINE.SILENCE";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 /// The beginning of all subjects in the importing accounts.
 const PREFIX: &[u8] = b"$";
@@ -176,7 +185,10 @@ impl Accounts {
         let Some(asking) = self.get(account) else {
             return Vec::new();
         };
-        let all = self.system_imports().iter();
+        let all = self
+            .system_imports()
+            .iter()
+            .filter(|(service, _)| service.local != [SILENCE]);
         let asked = all.filter_map(|(service, import)| {
             let local = service
                 .local
@@ -194,7 +206,7 @@ impl Accounts {
     pub fn system_exports(&self) -> impl Iterator<Item = (&'static str, ResponseKind)> {
         let system = self.get(self.system);
         SERVICES.iter().filter_map(move |service| {
-            let has = system?.exports.has_added(service.exported);
+            let has = system?.exports.has_added(service.exported) && service.local != [SILENCE];
             has.then_some((service.exported, service.responses))
         })
     }
@@ -209,8 +221,10 @@ impl Accounts {
         import: &ServiceImport,
     ) -> Option<Vec<u8>> {
         let here = import.here();
-        let is_asked =
-            account != self.system || [USER_INFO, FLUSH].map(str::as_bytes).contains(&here);
+        let is_asked = account != self.system
+            || [USER_INFO, FLUSH, SILENCE]
+                .map(str::as_bytes)
+                .contains(&here);
         if !is_asked || asking.services.has_literal(here) || !is_token(&asking.name) {
             return None;
         }
@@ -225,7 +239,9 @@ impl Accounts {
 
 /// The services that an account may also import under a subject of its own choice.
 pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
-    let importable = SERVICES.iter().filter(|service| service.local != [FLUSH]);
+    let importable = SERVICES
+        .iter()
+        .filter(|service| !matches!(service.local, [FLUSH | SILENCE]));
     importable.map(|service| model::Export {
         subject: service.exported.to_owned(),
         accounts: None,

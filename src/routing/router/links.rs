@@ -21,8 +21,9 @@ use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 /// The verb, the blanks, the weight and the end of a line of interest.
 const INTEREST_FRAME_BYTES: usize = 20;
 /// Each server answers these requests to the system account itself.
-const LOCAL_ONLY: [&[u8]; 3] = [
+const LOCAL_ONLY: [&[u8]; 4] = [
     b"$SYS.REQ.FLUSH.*",
+    b"$SYS.REQ.SILENCE.*",
     b"$SYS.REQ.USER.*.INFO",
     b"$SYS.DEBUG.SUBSCRIBERS",
 ];

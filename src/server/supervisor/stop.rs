@@ -42,6 +42,9 @@ impl Broker<'_> {
             );
         }
         if hands_over {
+            if self.running.settings.options.cluster.is_some() {
+                self.announce_departure(Departure::Planned);
+            }
             self.hand_over_streams();
         }
         self.stop_streams();

@@ -36,6 +36,8 @@ pub(super) enum Service {
     UserInfo,
     /// Waits until the other servers have the subscriptions of this one. Only Trunkline has it.
     Flush,
+    /// Silences a trouble. Only Trunkline has it.
+    Silence,
     /// The JetStream API, which says that the system account has no JetStream.
     NoJetstream,
     /// About the tokens of accounts, in operator mode.
@@ -64,6 +66,7 @@ pub(super) enum PeerEvent {
     Update,
     /// It is about to stop.
     Departure,
+    TroubleNotes,
     SubscriptionCount,
     /// Its part of a service's latency. The subscription only asks for these messages: the link
     /// that brings one gives it to `services`.
@@ -115,6 +118,10 @@ pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, 
         ("$SYS.SERVER.*.LAMEDUCK".to_owned(), PeerEvent::Departure),
         (format!("{INBOX}{hash}.*"), PeerEvent::SubscriptionCount),
         (format!("{MEASUREMENTS}{hash}"), PeerEvent::Measurement),
+        (
+            super::trouble_notes::SUBJECT.to_owned(),
+            PeerEvent::TroubleNotes,
+        ),
     ];
     all.into_iter()
         .map(|(subject, event)| (subject, Service::Peer(event)))
@@ -163,6 +170,7 @@ const OTHERS: &[(&str, Service)] = &[
     ("$SYS.DEBUG.SUBSCRIBERS", Service::Subscribers),
     ("$SYS.REQ.USER.*.INFO", Service::UserInfo),
     (console::SUBJECT, Service::Console),
+    ("$SYS.REQ.SILENCE.*", Service::Silence),
 ];
 
 /// The options of a request for a monitoring page.

@@ -9,9 +9,10 @@ use super::envelope::{EnvelopeWriter, json};
 use super::handler::{Publication, RequestHandler, SubscriberQuery, account_in};
 use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
-use super::{UNAVAILABLE, publish};
+use super::{UNAVAILABLE, publish, trouble_notes};
 use serde::Deserialize;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
@@ -69,6 +70,8 @@ struct Update {
 #[derive(Deserialize)]
 struct Identity {
     id: String,
+    #[serde(default)]
+    name: String,
 }
 
 impl Cluster {
@@ -77,7 +80,7 @@ impl Cluster {
         &mut self,
         event: PeerEvent,
         message: &ReceivedMessage,
-        context: &MonitorContext,
+        context: &Rc<MonitorContext>,
         conversation: &mut Conversation,
     ) {
         let token = |place| message.subject.split('.').nth(place).unwrap_or_default();
@@ -89,6 +92,7 @@ impl Cluster {
                 let number = token(3).parse().unwrap_or(0);
                 publish(self.sums.add(number, count).map(answer_of), conversation);
             }
+            PeerEvent::TroubleNotes => trouble_notes::hear(&message.body, context),
             PeerEvent::Measurement => {}
         }
         self.apply_counts(context);
@@ -144,14 +148,17 @@ impl Cluster {
         }
     }
 
-    /// Asks the other servers for their part of a count of subscribers. Returns the answer that is
-    /// to be published now, if there is one.
+    /// Tells the other servers of a silence, or asks for their part of a count of subscribers.
+    /// Returns the answer that is to be published now, if there is one.
     pub(super) fn complete(
         &mut self,
         mut answer: Publication,
         context: &MonitorContext,
         conversation: &mut Conversation,
     ) -> Option<Publication> {
+        if let Some(notes) = answer.for_peers.take() {
+            notes.send(context, conversation);
+        }
         let Some(SubscriberQuery {
             account,
             count,
@@ -248,7 +255,13 @@ impl Cluster {
         let Some(update) = update.filter(|update| update.server.id != state.info.server_id) else {
             return;
         };
-        self.has_newcomer |= self.peers.hear(&update.server.id, context.clock());
+        let Identity { id, name } = &update.server;
+        context
+            .trends
+            .restarts
+            .borrow_mut()
+            .note_running(name, id, context.clock());
+        self.has_newcomer |= self.peers.hear(id, context.clock());
         if let Some(account) = state.accounts.named(update.acc.as_bytes()) {
             let counts = Counts {
                 clients: update.conns,

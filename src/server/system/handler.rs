@@ -8,6 +8,7 @@ use super::envelope::{Content, EnvelopeWriter, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
 use super::token_sync::TOKENS_INBOX;
+use super::trouble_notes::TroubleNotes;
 use super::user::{UserInfo, nanos_left};
 use data_encoding::BASE64;
 use serde::Serialize;
@@ -54,6 +55,7 @@ pub(super) struct Publication {
     pub(super) body: Vec<u8>,
     /// For a count of subscribers, to which other servers may add theirs.
     pub(super) query: Option<SubscriberQuery>,
+    pub(super) for_peers: Option<TroubleNotes>,
 }
 
 /// A count of an account's subscribers on this server.
@@ -94,6 +96,7 @@ impl Publication {
             headers: Vec::new(),
             body,
             query: None,
+            for_peers: None,
         }
     }
 }
@@ -172,6 +175,7 @@ impl RequestHandler {
                 }
                 refusal(&call, NOT_ENABLED_FOR_ACCOUNT)
             }
+            Service::Silence => return Some(super::silences::answer(self, message).await),
             Service::Tokens(service) => return claims::answer(self, service, message).await,
             _ => return self.answer_in_envelope(service, message).await,
         };
@@ -278,6 +282,7 @@ impl RequestHandler {
             | Service::Subscribers
             | Service::UserInfo
             | Service::Flush
+            | Service::Silence
             | Service::NoJetstream
             | Service::Peer(_)
             | Service::OfferedToken
@@ -682,7 +687,7 @@ fn client_in(body: &[u8]) -> Result<ClientNumber, String> {
 ///
 /// # Errors
 /// When there are other headers only.
-fn requester(block: &[u8]) -> Result<ClientInfo, ()> {
+pub(super) fn requester(block: &[u8]) -> Result<ClientInfo, ()> {
     if block.is_empty() {
         return Ok(ClientInfo::default());
     }

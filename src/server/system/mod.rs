@@ -24,6 +24,7 @@
 //! | `options` | parses the options in a request's body |
 //! | `waiting` | requests that wait for their answer |
 //! | `user` | the answer about a user's own permissions |
+//! | `silences`, `trouble_notes` | silenced troubles; their exchange, and that of planned stops |
 //! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
 //! | `reload` | asks the supervisor for a reload |
@@ -41,9 +42,11 @@ mod options;
 mod peers;
 mod purge;
 mod reload;
+mod silences;
 mod storage;
 mod sums;
 mod token_sync;
+mod trouble_notes;
 mod user;
 mod waiting;
 
@@ -123,6 +126,8 @@ pub struct SystemServices {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
     LameDuck,
+    /// It begins to stop on purpose. Only the servers of its cluster hear of that.
+    Planned,
     Shutdown,
 }
 
@@ -217,6 +222,7 @@ enum Event {
 impl SystemService {
     fn new(context: Rc<MonitorContext>, dependencies: Dependencies) -> SystemService {
         let now = context.clock();
+        silences::load(&context);
         let (answered, answers) = mpsc::unbounded_channel();
         let handler = RequestHandler::new(
             context,
@@ -430,7 +436,10 @@ impl SystemService {
         if service == Service::OfferedToken {
             return self.token_sync.offer(&message.body);
         }
-        let is_about_client = matches!(service, Service::UserInfo | Service::Flush);
+        let is_about_client = matches!(
+            service,
+            Service::UserInfo | Service::Flush | Service::Silence
+        );
         if is_about_client && self.handler.is_from_elsewhere(&message) {
             return;
         }
@@ -551,13 +560,19 @@ impl SystemService {
         announcement: Announcement,
         conversation: &mut Conversation,
     ) -> io::Result<()> {
-        let name = match announcement.departure {
-            Departure::LameDuck => "LAMEDUCK",
-            Departure::Shutdown => "SHUTDOWN",
+        // A server also shuts down after a fatal error.
+        if announcement.departure != Departure::Shutdown {
+            trouble_notes::tell_of_stop(&self.handler.context, conversation);
+        }
+        let event = match announcement.departure {
+            Departure::LameDuck => Some("LAMEDUCK"),
+            Departure::Planned => None,
+            Departure::Shutdown => Some("SHUTDOWN"),
         };
-        let subject = self.server_subject(name);
-        let server = self.handler.envelope.server(&self.handler.context);
-        conversation.publish(&subject, b"", &server).await?;
+        if let Some(subject) = event.map(|name| self.server_subject(name)) {
+            let server = self.handler.envelope.server(&self.handler.context);
+            conversation.publish(&subject, b"", &server).await?;
+        }
         self.wait_for_pong(conversation).await?;
         let _ = announcement.done.send(());
         Ok(())
@@ -577,6 +592,7 @@ impl SystemService {
         let now = self.handler.context.clock();
         let due = self.cluster.work(&self.handler, conversation).await;
         if due.has_newcomer {
+            trouble_notes::greet(&self.handler.context, conversation);
             self.token_sync.ask_soon();
         }
         if self.cadence.take_due(now) || due.has_newcomer {

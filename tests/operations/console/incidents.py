@@ -172,7 +172,7 @@ async def of_lost_jobs(stage):
     client = await stage.client(broker)
     await add_stream(client, "LOG", "log", 1)
     for number in range(40):
-        await add_consumer(client, "LOG", f"old{number}")
+        await add_consumer(client, "LOG", f"old{number}", ack_wait=10**9)
     await add_stream(client, "JOBS", "jobs", retention="workqueue", max_msgs_per_subject=5)
     await add_consumer(client, "JOBS", "worker")
     for _ in range(65):
@@ -192,6 +192,38 @@ async def of_lost_jobs(stage):
     await expect(region(page, "Ledger")).to_contain_text("has accepted 65 messages")
     await expect(region(page, "Stream")).to_contain_text("flushed")
     await inspect_both(stage, page, "ledger-of-a-stream")
+
+
+async def of_known_troubles(stage):
+    """A trouble leads to its remedy, and a user dismisses or silences it. Many of one kind hide no other."""
+    broker = await stage.broker("east-1", f'{STORE}\nconsole {{ listen: "127.0.0.1:-1" }}')
+    client = await stage.client(broker)
+    await add_stream(client, "JOBS", "jobs", 3, retention="workqueue", max_msgs_per_subject=1)
+    await add_stream(client, "LOG", "log")
+    for number in range(4):
+        await add_consumer(client, "LOG", f"z{number}", filter_subject="typo")
+    page = await stage.page(broker.own_console)
+    await shows(page, "5 things are wrong", "Dismiss")
+    await inspect_both(stage, page, "troubles-with-actions")
+
+    await trouble(page, "JOBS").get_by_role("link", name="What to do").click()
+    await expect(region(page, "Remedy")).to_contain_text("Raise the limit that the trouble names")
+    await inspect_both(stage, page, "remedy")
+    await page.go_back()
+
+    await act(page, "Dismiss")
+    await shows(page, "4 things are wrong")
+    await page.get_by_text("And 3 more like it").click()
+    await act(page, "Silence all 4", fields={"time": "8 hours"})
+    await shows(page, "Nothing new is wrong", "Silenced until")
+    await expect(page.get_by_role("status").first).to_have_text("4 notices")
+    await inspect_both(stage, page, "silenced-troubles")
+    await page.get_by_role("button", name="Unsilence", exact=True).first.click()
+    await shows(page, "1 thing is wrong")
+
+    for number in range(120):
+        await add_consumer(client, "LOG", f"a{number}", pause_until="2099-01-01T00:00:00Z")
+    await shows(page, "121 things are wrong", "z0.* has the filter typo", r"And at least \d+ more like it")
 
 
 async def of_a_disk(stage):

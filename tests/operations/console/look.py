@@ -18,7 +18,7 @@ from stage import BROWSER, Stage
 
 # The tests of a row run one after the other. They wait much, so the rows run together, two for each core.
 ROWS = [
-    [incidents.of_clients, incidents.of_a_disk, incidents.of_lost_jobs],
+    [incidents.of_clients, incidents.of_a_disk, incidents.of_lost_jobs, incidents.of_known_troubles],
     [troubles.of_streams_and_consumers, actions.with_a_file_of_credentials, actions.on_stores, actions.on_limits],
     [troubles.of_a_cluster, troubles.of_links_and_certificates, troubles.of_logs_and_mirrors, actions.on_blocked_keys],
     [actions.on_streams_and_consumers, actions.of_users_who_may_not, actions.on_unusual_streams, actions.on_a_list_whose_order_changes],

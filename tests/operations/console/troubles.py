@@ -73,7 +73,7 @@ async def of_streams_and_consumers(stage):
     await add_stream(client, "CACHE", "cache", storage="memory")
     await client.request("cache", bytes(96_000))
     await add_consumer(client, "ORDERS", "billing", pause_until="2099-01-01T00:00:00Z")
-    await add_consumer(client, "ORDERS", "archive")
+    await add_consumer(client, "ORDERS", "archive", ack_wait=10**9)
     await add_consumer(client, "ORDERS", "shipping", max_ack_pending=3, ack_wait=10**9)
     await add_consumer(client, "ORDERS", "mailer", max_ack_pending=2)
     await add_consumer(client, "ORDERS", "fraud", max_deliver=1, metadata={"trunkline.dead_letter_subject": "dead.orders"})

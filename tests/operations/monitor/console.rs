@@ -146,7 +146,7 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
             "{kind} is no trouble"
         );
         assert!(
-            guide.contains(&format!("`{kind}`")),
+            guide.contains(&format!("### `{kind}`")),
             "the guide lacks {kind}"
         );
     }

@@ -313,3 +313,84 @@ fn a_refused_reload_is_a_trouble_until_one_succeeds() {
     assert!(server.reload("max_payload: 50").expect("it answers"));
     assert!(wait_until(TEST_TIMEOUT, || troubles(&server).is_empty()));
 }
+
+#[test]
+fn expected_failures_are_a_trouble_only_if_nearly_all_attempts_fail() {
+    let (server, mut client) = start();
+    for stream in ["BROKEN", "BUSY"] {
+        client.add_stream(stream, r#""allow_direct":true"#);
+        for round in 0..20 {
+            client.request(stream, &["Nats-Expected-Last-Sequence: 99"], b"");
+            client.request(&format!("$JS.API.DIRECT.GET.{stream}.other"), &[], b"");
+            client.api(&format!("CONSUMER.INFO.{stream}.absent"), "");
+            if stream == "BUSY" && round % 5 == 0 {
+                client.store(stream, b"");
+                client.add_consumer(stream, "c", EXPLICIT);
+            }
+        }
+    }
+
+    let are_shown = || troubles(server.server()).len() >= 3;
+    wait_until(TEST_TIMEOUT, are_shown);
+    let all = troubles(server.server());
+    assert_eq!(all.len(), 3, "{all:#?}");
+    for cause in [
+        "wrong last sequence: 0",
+        "no message found",
+        "consumer not found",
+    ] {
+        let names_it = |it: &String| it.starts_with("refused|BROKEN|") && it.ends_with(cause);
+        assert!(all.iter().any(names_it), "{cause}: {all:#?}");
+    }
+}
+
+#[test]
+fn a_term_under_the_ack_policy_all_ends_the_earlier_messages_as_acknowledged() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "c", r#""ack_policy":"all""#);
+    store_many(&mut client, "s", 3);
+    let jobs = client.fetch("S", "c", 3, TEST_TIMEOUT);
+    client.ack(&jobs[2], "+TERM");
+    client.ack(&jobs[2], "+TERM");
+
+    let wanted = json!({"acknowledged": 2, "terminated": 1});
+    assert_ledger(&server, "S", "/consumer_ledgers/c", &wanted);
+}
+
+#[test]
+fn workers_that_terminate_all_their_jobs_are_a_trouble() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.add_consumer("S", "c", EXPLICIT);
+    store_many(&mut client, "s", 12);
+    for job in client.fetch("S", "c", 12, TEST_TIMEOUT) {
+        client.ack(&job, "+TERM");
+    }
+    assert_trouble(server.server(), "terminating|S|c|has had 12 of its last 12");
+}
+
+#[test]
+fn duplicates_in_a_fast_batch_are_counted() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s"],"allow_batched":true"#);
+    for (number, operation) in [(1, 0), (2, 1), (3, 2)] {
+        let reply = format!("fast.b.10.ok.{number}.{operation}.$FI");
+        client.send("s", &reply, &["Nats-Msg-Id: same"], b"");
+    }
+    assert_ledger(
+        &server,
+        "S",
+        "/ledger",
+        &json!({"accepted": 1, "duplicates": 2}),
+    );
+}
+
+#[test]
+fn a_durable_consumer_without_acks_loses_what_it_has_not_read() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s"],"max_msgs":3"#);
+    client.add_consumer("S", "c", r#""ack_policy":"none""#);
+    store_many(&mut client, "s", 10);
+    assert_trouble(server.server(), "dropped|S|c|has lost 7 unfinished");
+}

@@ -18,5 +18,6 @@ mod parity;
 mod reload;
 mod replicas;
 mod rude_clients;
+mod silences;
 mod start;
 mod streaming;

@@ -25,6 +25,8 @@ pub(super) async fn add(
         let level = match trouble.level {
             Level::Critical => "critical",
             Level::Warning => "warning",
+            Level::Notice if trouble.silenced_until.is_some() => continue,
+            Level::Notice => "notice",
         };
         let mut labels = vec![
             server(),

@@ -18,7 +18,7 @@ const REASON_CHARS_MAX: usize = 400;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Departure {
     pub name: String,
-    id: String,
+    pub id: String,
     /// Of its route port, as `host:port`.
     address: String,
     pub at: Now,

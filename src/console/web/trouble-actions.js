@@ -1,0 +1,63 @@
+// What a user can do about a trouble: read its remedy, silence it for a time, or dismiss a loss.
+
+import { html, useEffect, useState } from "./vendor/views.js";
+import { link } from "./address.js";
+import { Ask, Field } from "./dialogs.js";
+import { plain, reason, some } from "./format.js";
+import { store } from "./jetstream.js";
+import { useSession } from "./login.js";
+import { askText } from "./polling.js";
+import { Pending } from "./table.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./vendor/views.js").View} View */
+
+/** @type {Record<string, number>} */
+const SILENCES = { "1 hour": 3600, "8 hours": 8 * 3600, "1 day": 86_400, "7 days": 7 * 86_400, "30 days": 30 * 86_400 };
+
+/** The buttons for troubles that are alike. The server decides whether the user may. @type {(props: {troubles: Row[]}) => View} */
+export function Silencing({ troubles }) {
+  const session = useSession();
+  const [first] = troubles;
+  if (!session || first.level === "notice" && !first.silenced_until) return null;
+  /** @type {(seconds?: number) => Promise<void>} */
+  const order = async seconds => {
+    for (const trouble of troubles) await store(session, "$TRUNKLINE.SILENCE", JSON.stringify({ ...trouble, seconds }));
+  };
+  const what = troubles.length > 1 ? some(troubles.length, "trouble") : "this trouble";
+  const ofAll = troubles.length > 1 ? ` all ${troubles.length}` : "";
+  if (first.silenced_until) return html`<${Ask} atOnce verb=${`Unsilence${ofAll}`} title="Show ${what} again" run=${() => order(0)} />`;
+  return html`
+    ${troubles.every(trouble => trouble.last_loss) && html`<${Ask} verb=${`Dismiss${ofAll}`} title="Dismiss ${what}?" run=${() => order()}>
+      <p>This holds for all users and for the alerts. The counts of lost messages stay, and a further loss is a trouble again.</p>
+    <//>`}
+    <${Ask} verb=${`Silence${ofAll}`} title="Silence ${what}?" run=${(/** @type {Row} */ { time }) => order(SILENCES[time])}>
+      <p>This holds for all users and for the alerts. A warning that becomes critical shows again.</p>
+      <${Field} label="For" name="time" options=${Object.keys(SILENCES)} />
+    <//>`;
+}
+
+/** Code, emphasis and links are all the Markdown that a remedy has. @type {(text: string) => View} */
+const inline = text => text.split(/(`[^`]+`|\*+[^*]+\*+|\[[^\]]+\]\([^)]+\))/).map(part => {
+  const [, title, target] = /^\[([^\]]+)\]\(([^)]+)\)$/.exec(part) ?? [];
+  if (target?.startsWith("#")) return link(title.replaceAll("`", "").replaceAll("\n", " "), "remedy", { kind: target.slice(1) });
+  if (target) return html`${inline(title)} <span class="quiet">(${target.startsWith("../") ? `docs/${target.slice(3)}` : `docs/reference/${target}`})</span>`;
+  if (part.startsWith("*")) return html`<em>${part.replaceAll("*", "")}</em>`;
+  return part.startsWith("`") ? html`<code>${part.slice(1, -1)}</code>` : part;
+});
+
+/** The manual's section on a kind of trouble, which the server has built in. @type {(props: {place: import("./address.js").Place}) => View} */
+export function Remedy({ place: { kind } }) {
+  const [answer, set] = useState(/** @type {import("./polling.js").Answer} */ ({}));
+  useEffect(() => {
+    askText("troubles.md", {}).then(text => set({ data: { text } }), error => set({ error: reason(error) }));
+  }, []);
+  /** @type {string[][]} */
+  const sections = (answer.data?.text ?? "").split(/^#+ /m).map((/** @type {string} */ section) => section.trim().split(/(?:\r?\n){2}/));
+  const [, ...paragraphs] = sections.find(([heading]) => heading === `\`${kind}\``) ?? ["", "This server's manual has no such trouble."];
+  return html`<section aria-label="Remedy">
+    <h2>What to do about <code>${plain(kind)}</code></h2>
+    <${Pending} answer=${answer} />
+    ${answer.data && paragraphs.map(paragraph => html`<p>${inline(paragraph)}</p>`)}
+  </section>`;
+}

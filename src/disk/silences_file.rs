@@ -1,0 +1,22 @@
+//! The file in which the monitor keeps the troubles that users have silenced. *Control path.*
+
+use super::server_name::{read_line, write_line};
+use std::io;
+use std::path::Path;
+
+/// No account's directory can have this name.
+const NAME: &str = "%silences";
+
+/// Whether an entry of the store's directory is this file, or its next version.
+pub(super) fn is_file(name: &str) -> bool {
+    name.strip_suffix(".new").unwrap_or(name) == NAME
+}
+
+/// `None` if the store has no such file.
+pub fn read(store: &Path) -> io::Result<Option<String>> {
+    read_line(store, NAME)
+}
+
+pub fn write(store: &Path, line: &str) -> io::Result<()> {
+    write_line(store, NAME, line)
+}

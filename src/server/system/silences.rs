@@ -1,0 +1,145 @@
+//! Carries out a user's order to silence a trouble, and keeps the silences in the store.
+
+use super::envelope::Content;
+use super::handler::{Publication, RequestHandler, requester};
+use super::trouble_notes::TroubleNotes;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::{spawn_blocking, spawn_local};
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::log::{Level, Record};
+use trunkline_disk::silences_file;
+use trunkline_monitor::MonitorContext;
+use trunkline_monitor::troubles::silences::{Silence, SilenceOrder};
+use trunkline_net::conversation::ReceivedMessage;
+use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_routing::auth::Operation;
+use trunkline_shards::shard::command::{Command, Outcome};
+
+/// The trouble to silence may be that of the disk, so an answer waits no longer for the file.
+const SAVED_WITHIN: Duration = Duration::from_secs(1);
+
+/// One write of the file is under way at a time, and one more may wait for it.
+static WRITING: Mutex<()> = Mutex::const_new(());
+static WAITING: Semaphore = Semaphore::const_new(1);
+
+pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
+    let context = &handler.context;
+    let (content, for_peers) = match carry_out(context, message).await {
+        Ok(silence) => {
+            let _ = tokio::time::timeout(SAVED_WITHIN, spawn_local(save(Rc::clone(context)))).await;
+            (
+                Content::Done,
+                Some(TroubleNotes::of_silences(vec![silence])),
+            )
+        }
+        Err(why) => (Content::BadRequest(why), None),
+    };
+    Publication {
+        for_peers,
+        ..Publication::plain(&message.reply, handler.envelope.answer(context, &content))
+    }
+}
+
+async fn carry_out(context: &MonitorContext, message: &ReceivedMessage) -> Result<Silence, String> {
+    let order: SilenceOrder =
+        serde_json::from_slice(&message.body).map_err(|error| format!("invalid JSON: {error}"))?;
+    let requester = requester(&message.headers).map_err(|()| "the requester is unknown")?;
+    // The server has put the account into the subject.
+    let account = message.subject.rsplit('.').next().unwrap_or_default();
+    if account != context.system_account() && context.server_state().info.auth_required {
+        check_right(context, account, &requester, &order).await?;
+    }
+
+    let silence = context
+        .trends
+        .silences
+        .borrow_mut()
+        .order(&order, context.unix_seconds())?;
+    let text = format!(
+        "Connection {} of account {account:?} has changed the silence of the trouble {:?}",
+        requester.id,
+        trunkline_base::failures::kept(order.key()),
+    );
+    context
+        .server_state()
+        .logger
+        .log(Record::new(Level::Info, text));
+    Ok(silence)
+}
+
+/// A user who may delete a stream could end its troubles anyway.
+async fn check_right(
+    context: &MonitorContext,
+    account: &str,
+    requester: &ClientInfo,
+    order: &SilenceOrder,
+) -> Result<(), String> {
+    if order.account != account || order.stream.is_empty() {
+        return Err("only a user of the system account may silence this trouble".to_owned());
+    }
+
+    let operation = Operation::new(&format!("$JS.API.STREAM.DELETE.{}", order.stream), "", "")?;
+    let explain = |client| Command::Explain(client, operation.clone());
+    match context.run_for(ClientNumber(requester.id), explain).await? {
+        Outcome::Explained(explanation) if explanation.allowed => Ok(()),
+        _ => Err("only a user who may delete the stream may silence its troubles".to_owned()),
+    }
+}
+
+/// `None` without JetStream.
+fn store_of(context: &MonitorContext) -> Option<PathBuf> {
+    let options = context.server_state().options.jetstream.as_ref()?;
+    Some(options.directory().join("jetstream"))
+}
+
+/// Reads the silences at the start.
+pub(super) fn load(context: &MonitorContext) {
+    let Some(line) = store_of(context).and_then(|it| silences_file::read(&it).transpose()) else {
+        return;
+    };
+    match line.and_then(|line| Ok(serde_json::from_str::<Vec<Silence>>(&line)?)) {
+        Ok(all) => _ = merge(context, all),
+        Err(error) => warn(context, "cannot be read, so they show again", &error),
+    }
+}
+
+/// Returns whether any of the silences was new.
+pub(super) fn merge(context: &MonitorContext, all: Vec<Silence>) -> bool {
+    let mut silences = context.trends.silences.borrow_mut();
+    silences.forget_old(context.unix_seconds());
+    let mut has_changed = false;
+    for silence in all {
+        has_changed |= silences.merge(silence);
+    }
+    has_changed
+}
+
+/// Writes the silences on another thread.
+pub(super) async fn save(context: Rc<MonitorContext>) {
+    let (Some(store), Ok(waiting)) = (store_of(&context), WAITING.try_acquire()) else {
+        return;
+    };
+    let _writing = WRITING.lock().await;
+    drop(waiting);
+
+    let all = context.trends.silences.borrow().all();
+    let write = move || silences_file::write(&store, &serde_json::to_string(&all)?);
+    if let Ok(Err(error)) = spawn_blocking(write).await {
+        warn(
+            &context,
+            "cannot be stored, so a restart may show them again",
+            &error,
+        );
+    }
+}
+
+fn warn(context: &MonitorContext, what: &str, error: &std::io::Error) {
+    let text = format!("The silenced troubles {what}: {error}");
+    context
+        .server_state()
+        .logger
+        .log(Record::new(Level::Warn, text));
+}

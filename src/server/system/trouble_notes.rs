@@ -1,0 +1,101 @@
+//! What the servers of a cluster tell each other so that they show the same troubles: planned
+//! restarts, and silences. Only Trunkline has this message.
+
+use super::envelope::json;
+use super::silences;
+use serde::{Deserialize, Serialize};
+use std::rc::Rc;
+use trunkline_monitor::MonitorContext;
+use trunkline_monitor::troubles::silences::Silence;
+use trunkline_net::conversation::Conversation;
+
+pub(super) const SUBJECT: &str = "$SYS._CONSOLE.NOTES";
+
+/// So many silences take under 4 KiB, which fits a small `max_payload`.
+const SILENCES_AT_ONCE: usize = 24;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct TroubleNotes {
+    /// Gateways and leaf nodes carry the system account to other clusters too.
+    cluster: String,
+    /// The name and the id of the sender, if it begins to stop.
+    stopping: Option<[String; 2]>,
+    /// The servers that are back from a planned stop, which they cannot know themselves.
+    returned: Vec<String>,
+    silences: Vec<Silence>,
+}
+
+impl TroubleNotes {
+    pub(super) fn of_silences(silences: Vec<Silence>) -> TroubleNotes {
+        TroubleNotes {
+            silences,
+            ..TroubleNotes::default()
+        }
+    }
+
+    pub(super) fn send(mut self, context: &MonitorContext, conversation: &mut Conversation) {
+        let state = context.server_state();
+        if state.options.cluster.is_some() {
+            self.cluster.clone_from(&state.info.topology.cluster);
+            conversation.publish_later(SUBJECT, b"", &json(&self));
+        }
+    }
+}
+
+/// This server begins to stop on purpose.
+pub(super) fn tell_of_stop(context: &MonitorContext, conversation: &mut Conversation) {
+    let state = context.server_state();
+    if state.options.cluster.is_none() {
+        return;
+    }
+    let info = &state.info;
+    let mut restarts = context.trends.restarts.borrow_mut();
+    restarts.note_stop(&info.server_name, &info.server_id, context.clock());
+    let notes = TroubleNotes {
+        stopping: Some([info.server_name.clone(), info.server_id.clone()]),
+        ..TroubleNotes::default()
+    };
+    notes.send(context, conversation);
+}
+
+/// Tells a server that has come what it has missed.
+pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
+    let returned = context.trends.restarts.borrow().returned(context.clock());
+    if !returned.is_empty() {
+        let notes = TroubleNotes {
+            returned,
+            ..TroubleNotes::default()
+        };
+        notes.send(context, conversation);
+    }
+    for some in context
+        .trends
+        .silences
+        .borrow()
+        .all()
+        .chunks(SILENCES_AT_ONCE)
+    {
+        TroubleNotes::of_silences(some.to_vec()).send(context, conversation);
+    }
+}
+
+/// Takes in the notes of another server. Ignores a message that is not valid.
+pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>) {
+    let info = &context.server_state().info;
+    let notes = serde_json::from_slice::<TroubleNotes>(body).ok();
+    let Some(notes) = notes.filter(|it| it.cluster == info.topology.cluster) else {
+        return;
+    };
+
+    let mut restarts = context.trends.restarts.borrow_mut();
+    if let Some([name, id]) = &notes.stopping {
+        restarts.note_stop(name, id, context.clock());
+    }
+    if notes.returned.contains(&info.server_name) {
+        restarts.note_own_return(&info.server_name, context.clock());
+    }
+    if silences::merge(context, notes.silences) {
+        tokio::task::spawn_local(silences::save(Rc::clone(context)));
+    }
+}
