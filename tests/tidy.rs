@@ -9,11 +9,14 @@
 //! |---|---|
 //! | `rooms` | the order of the modules in each crate, and the rules about imports |
 //! | `fences` | where files, sockets, clocks and `unsafe` may be used |
+//! | `failures` | closes, drops and refusals are counted |
 //! | `style` | headers, comments, and things left behind |
 //! | `snippets` | a bad snippet for each rule |
 //! | `reader` | separates code from comments and strings, and finds paths |
 //! | `repository` | lists and reads the files |
 
+#[path = "tidy/failures.rs"]
+mod failures;
 #[path = "tidy/fences.rs"]
 mod fences;
 #[path = "tidy/reader.rs"]
@@ -92,6 +95,11 @@ fn imports_have_one_style() {
 #[test]
 fn invariants_name_each_field() {
     hold(rust_faults(style::unnamed_fields));
+}
+
+#[test]
+fn no_work_ends_without_a_failure() {
+    hold(rust_faults(failures::silent_ends));
 }
 
 #[test]

@@ -56,13 +56,14 @@ pub(super) async fn answer(
     if origin
         .is_some_and(|origin| !Origin::parse(origin).is_ok_and(|origin| allowed.contains(&origin)))
     {
-        return Failure::new(StatusCode::FORBIDDEN, "origin not allowed").into();
+        let failure = Failure::new(StatusCode::FORBIDDEN, "origin not allowed");
+        return client.failures.refuse(failure);
     }
     let mut response = match origin.is_some() && head.method == Method::OPTIONS {
         true => preflight(&head),
         false => perform(&head, body, client)
             .await
-            .unwrap_or_else(Response::from),
+            .unwrap_or_else(|failure| client.failures.refuse(failure)),
     };
     if let Some(origin) = origin {
         let names: Vec<&str> = response.headers().keys().map(HeaderName::as_str).collect();
@@ -147,7 +148,7 @@ impl Call {
             Call::Request(subject, options) => {
                 let reply = session.request(&subject, &content, &options).await?;
                 let reply = reply.ok_or_else(|| {
-                    Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no responders")
+                    Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no responders").already_counted()
                 })?;
                 refusals::check_status(&reply)?;
                 let status = match message::header(&reply, "Nats-Service-Error") {

@@ -24,6 +24,7 @@ use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
 use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use trunkline_net::tasks::OnThisThread;
+use trunkline_protocols::wire::handshake::Refusal;
 use trunkline_protocols::wire::tls::{HTTP2, handshake};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
@@ -38,8 +39,13 @@ const STREAM_BYTES: u16 = u16::MAX;
 /// Serves until the client or a limit ends the connection.
 pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
     let limit = client.policy.websocket.as_ref().map(|own| own.timeout());
-    // An error concerns only this client.
-    let _ = or(try_serve(stream, client, permit), late(limit, permit)).await;
+    let failures = client.failures.clone();
+    let served = or(try_serve(stream, client, permit), late(limit, permit)).await;
+    if served.is_err() {
+        // Browsers leave connections idle, and probes speak other protocols.
+        let text = "an HTTP connection is broken, idle, or has sent no valid request";
+        failures.count_close("http_connection", text, true);
+    }
 }
 
 /// Returns only if the first request has not come within `limit`.
@@ -72,28 +78,36 @@ async fn try_serve(
         return talk(stream, false, client, permit).await;
     };
     if !tls.allow(client.server.clock.now()) {
+        client.failures.count(Refusal::Throttled.failure());
         return Ok(());
     }
     let (config, explain) = tls.for_http().map_err(io::Error::other)?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
-    let accepted = timeout(tls.timeout(), acceptor.accept(stream))
-        .await?
-        .and_then(|stream| {
-            let secured = handshake::accepted(&tls, stream.get_ref().1);
-            Ok((
-                secured.map_err(|failure| io::Error::other(failure.text))?,
-                stream,
-            ))
-        });
-    let (secured, stream) = accepted.inspect_err(|error| {
+    let Ok(accepted) = timeout(tls.timeout(), acceptor.accept(stream)).await else {
+        client.failures.count(Refusal::TlsTimeout.failure());
+        return Ok(());
+    };
+    let accepted = match accepted {
+        Ok(stream) => handshake::accepted(&tls, stream.get_ref().1).map(|it| (it, stream)),
         // A probe of a load balancer only connects and leaves.
-        if error.kind() != io::ErrorKind::UnexpectedEof {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
+        Err(error) => {
             let cause = error.get_ref();
-            let cause = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
-            let text = cause.map_or_else(|| error.to_string(), |cause| explain(cause).text);
-            client.log_error(&format!("TLS handshake error: {text}"));
+            let Some(cause) = cause.and_then(|it| it.downcast_ref::<rustls::Error>()) else {
+                client.log_error(&format!("TLS handshake error: {error}"));
+                return Err(error);
+            };
+            Err(explain(cause))
         }
-    })?;
+    };
+    let (secured, stream) = match accepted {
+        Ok(accepted) => accepted,
+        Err(failure) => {
+            client.log_error(&format!("TLS handshake error: {}", failure.text));
+            client.failures.count(Refusal::Tls(failure).failure());
+            return Ok(());
+        }
+    };
     client.secured = Some(Box::new(secured));
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
     let revoked = client.until_revoked();

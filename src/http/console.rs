@@ -27,6 +27,7 @@ pub(super) async fn answer(
 ) -> Response<HttpBody<Option<Counted>>> {
     let outgoing = &client.outgoing;
     let refuse = |status, text: String| {
+        client.failures.count_status(status, &text);
         let mut response = outgoing.send(Reply::page(TEXT, text + "\n"));
         *response.status_mut() = status;
         response

@@ -22,6 +22,7 @@
 //! | `keys`, `replay`, `reader` | the keys of a bucket; a stream as events; the consumer of both |
 //! | `logins`, `session` | from credentials to a session, and what a request does with it |
 //! | `message`, `response` | between HTTP and messages; bodies and errors |
+//! | `failures` | refused requests and connections, for the monitor |
 //! | `refusals` | the refusals of JetStream as statuses of HTTP |
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
@@ -32,6 +33,7 @@ mod buckets;
 mod connection;
 mod console;
 mod events;
+mod failures;
 mod keys;
 mod logins;
 mod message;
@@ -43,6 +45,7 @@ mod session;
 mod unread;
 mod websocket;
 
+use failures::FailureCounter;
 use futures_lite::future::or;
 use logins::{Challenges, Pool};
 use std::cell::{Cell, RefCell};
@@ -151,7 +154,12 @@ async fn accept(
             continue;
         };
         let permit = permits.take().await;
+        let failures = FailureCounter {
+            bells: server.bells.clone(),
+            host: address.ip(),
+        };
         let client = HttpClient {
+            failures: failures.clone(),
             server: Rc::clone(&server),
             listener: id,
             policy: Arc::clone(&policies.borrow()[usize::from(id.0)]),
@@ -164,17 +172,19 @@ async fn accept(
             challenges: Rc::clone(&challenges),
         };
         spawn_local(async move {
-            or(
-                connection::serve(stream, client, &permit),
-                permit.dismissed(),
-            )
-            .await;
+            let dismissed = async {
+                permit.dismissed().await;
+                let text = "an idle HTTP connection has made room for a new one";
+                failures.count_close("http_idle", text, true);
+            };
+            or(connection::serve(stream, client, &permit), dismissed).await;
         });
     }
 }
 
 /// The client of one HTTP connection.
 struct HttpClient {
+    failures: FailureCounter,
     server: Rc<Dependencies>,
     listener: ListenerId,
     policy: Arc<ListenerPolicy>,
@@ -218,6 +228,7 @@ impl HttpClient {
         let (own, mut policies) = (own.cloned(), self.policies.clone());
         let (server, address) = (Rc::clone(&self.server), self.address);
         let index = usize::from(self.listener.0);
+        let failures = self.failures.clone();
         async move {
             let Some(own) = own else {
                 return std::future::pending().await;
@@ -233,6 +244,7 @@ impl HttpClient {
             }
             let text = format!("{address} - {}", revocation::DISCONNECTED);
             server.logger.log(Record::new(Level::Info, text));
+            failures.count_close("certificate_withdrawn", "the certificate is revoked", false);
             Ok(())
         }
     }

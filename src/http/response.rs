@@ -19,6 +19,8 @@ pub(super) struct Failure {
     pub(super) status: StatusCode,
     pub(super) text: String,
     pub(super) header: Option<(HeaderName, String)>,
+    /// The monitor knows of the refusal already, under a more exact reason.
+    pub(super) is_counted: bool,
 }
 
 pub(super) fn empty(status: StatusCode) -> Response {
@@ -64,6 +66,7 @@ impl Failure {
             status,
             text: text.into(),
             header: (status == StatusCode::UNAUTHORIZED).then(schemes),
+            is_counted: false,
         }
     }
 
@@ -74,6 +77,13 @@ impl Failure {
     pub(super) fn with(self, name: HeaderName, value: impl Into<String>) -> Failure {
         Failure {
             header: Some((name, value.into())),
+            ..self
+        }
+    }
+
+    pub(super) fn already_counted(self) -> Failure {
+        Failure {
+            is_counted: true,
             ..self
         }
     }
@@ -96,6 +106,7 @@ impl Failure {
             known.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status),
             text,
         )
+        .already_counted()
     }
 
     pub(super) fn json(&self) -> String {
@@ -110,15 +121,5 @@ impl From<io::Error> for Failure {
             _ => format!("the server has ended the session: {error}"),
         };
         Failure::new(StatusCode::SERVICE_UNAVAILABLE, text)
-    }
-}
-
-impl From<Failure> for Response {
-    fn from(failure: Failure) -> Response {
-        let mut response = whole(failure.status, JSON, failure.json() + "\n");
-        if let Some((name, value)) = failure.header {
-            set(&mut response, name, &value);
-        }
-        response
     }
 }

@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use tokio_io_timeout::TimeoutWriter;
 use trunkline_net::connection_permits::{Asking, STUCK_MAX};
 use trunkline_net::conversation::socket_pair;
-use trunkline_protocols::wire::handshake::{ClientFacts, Relayed};
+use trunkline_protocols::wire::handshake::{ClientFacts, Refusal, Relayed};
 use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_protocols::wire::websocket::{Policy, upgrade};
 
@@ -44,7 +44,10 @@ pub(super) async fn answer(
         .await
         .unwrap_or_else(|failure| {
             client.log_error(&format!("websocket handshake error: {}", failure.text));
-            failure.into()
+            client
+                .failures
+                .count(Refusal::Upgrade(failure.text.clone()).failure());
+            client.failures.refuse(failure.already_counted())
         })
 }
 

@@ -5,6 +5,7 @@
 use crate::agents::Agents;
 use crate::agents::leases::Leases;
 use crate::call_context::Io;
+use crate::failures::StoreFailure;
 use crate::messages::Messages;
 use crate::nats_outbox::Output;
 use crate::owned_topics::Partition;
@@ -14,6 +15,7 @@ use crate::sessions::table::SessionTable;
 use crate::store_protocol::channel::siblings_subject;
 use crate::store_protocol::records::{News, Sibling, packed};
 use trunkline_base::budget::price;
+use trunkline_base::failures::kept;
 use trunkline_base::keyed::Keyed;
 use trunkline_jetstream::patterns::Patterns;
 use trunkline_log::Log;
@@ -128,6 +130,9 @@ impl Core {
             }
             let id = String::from_utf8_lossy(&self.sessions[key].id);
             let id = id.trim_start_matches('\0');
+            let mut failure = StoreFailure::QueueFull.of(b"");
+            failure.whom.client = kept(id);
+            self.output.failures.add(failure);
             self.output.warn(format!(
                 "drops the oldest messages of {id:.200?}: they exceed max_session_bytes"
             ));
@@ -141,6 +146,11 @@ impl Core {
             .in_flight()
             .for_each(|sent| self.messages.release_delivered(sent));
         if let Some(durable) = session.durable {
+            let unsent = (durable.queue.len() + durable.returned.len()) as u64;
+            if unsent > 0 {
+                let failure = StoreFailure::SessionEnded.of(b"").times(unsent);
+                self.output.failures.add(failure);
+            }
             self.messages.queued -= durable.queue.len() as u64;
             self.messages.release_later(durable.queue);
             self.messages.release_later(durable.returned);

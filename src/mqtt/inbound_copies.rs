@@ -4,6 +4,7 @@
 
 use crate::call_context::Io;
 use crate::core::Core;
+use crate::failures::StoreFailure;
 use crate::federation::outbound_copies::FLAGS;
 use crate::federation::shared_subscriptions::remind_peers;
 use crate::publish::store;
@@ -41,6 +42,7 @@ impl WaitingCopies {
 
     pub(crate) fn keep_copy(&mut self, core: &mut Core, copy: Content<'_>) {
         if self.bytes > WAITING_BYTES_MAX {
+            core.output.count(StoreFailure::NoRoomForCopy, copy.subject);
             return core
                 .output
                 .warn("has no room for a message of another server, and drops it".to_owned());
@@ -116,6 +118,7 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
         core.retained
             .retain(&mut core.messages, content, envelope.expiry, io);
     } else {
+        core.output.count(StoreFailure::NoRoomForCopy, subject);
         core.output
             .warn("has no room for a retained message of another server".to_owned());
     }

@@ -28,6 +28,7 @@
 //! | `sessions` | the state of each client id, and the table of all |
 //! | `owned_topics` | the topics that this store has |
 //! | `nats_outbox`, `call_context` | the messages that leave; the log and limits of a call |
+//! | `failures` | refused and dropped work, for the monitor |
 //! | `store_protocol` | the bytes of channels and of the log |
 //!
 //! The other parts of MQTT
@@ -48,6 +49,7 @@ mod call_context;
 mod connections;
 mod core;
 mod delivery;
+mod failures;
 mod federation;
 mod inbound_copies;
 mod messages;

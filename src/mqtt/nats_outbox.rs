@@ -4,9 +4,11 @@
 //! Invariant: a message leaves only when the log is durable up to the end of its call.
 
 use crate::call_context::{Io, fits};
+use crate::failures::StoreFailure;
 use crate::store_protocol::records::{Content, Part, Record, packed};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
+use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::stream::StreamEffect;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope;
@@ -23,6 +25,7 @@ pub(crate) struct Output {
     warnings: Vec<String>,
     /// Such lines that tell of no trouble.
     pub(crate) notices: VecDeque<String>,
+    pub(crate) failures: Failures,
 }
 
 impl Output {
@@ -37,6 +40,11 @@ impl Output {
                 [content.subject, reply, content.headers, content.payload],
             );
         }
+    }
+
+    #[cold]
+    pub(crate) fn count(&mut self, failure: StoreFailure, subject: &[u8]) {
+        self.failures.add(failure.of(subject));
     }
 
     pub(crate) fn poll_log_line(&mut self) -> Option<StreamEffect> {

@@ -2,6 +2,7 @@
 
 use crate::call_context::{Io, fits};
 use crate::core::Core;
+use crate::failures::StoreFailure;
 use crate::federation::outbound_copies::copy_to_peers;
 use crate::sessions::Key;
 use crate::store_protocol::layout::stream_of;
@@ -73,6 +74,7 @@ pub(crate) fn inject(
     let refusal = if marked.is_some() && !fits(headers, content.payload, io) {
         core.output
             .warn("cannot store a message that its headers take beyond max_payload".to_owned());
+        core.output.count(StoreFailure::TooLarge, content.subject);
         TOO_LARGE
     } else {
         match store(core, stored, io) {
@@ -115,6 +117,7 @@ pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> R
     let subject = content.subject;
     core.matched_groups.clear();
     if Subject::new(subject).is_none() || has_white_space(subject) {
+        core.output.count(StoreFailure::InvalidTopic, subject);
         return Reason::INVALID_TOPIC;
     }
     let envelope = Envelope::read(content.headers);
@@ -144,6 +147,7 @@ pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> R
     if growth > io.room || bytes > MESSAGE_BYTES_MAX / 2 {
         core.output
             .warn("refuses MQTT messages: the disk, the account or the index is full".to_owned());
+        core.output.count(StoreFailure::NoRoom, subject);
         return Reason::QUOTA_EXCEEDED;
     }
     io.room -= growth;

@@ -337,6 +337,9 @@ impl Acceptor {
             self.handed[shard.index()] -= 1;
             let text = format!("Shard {shard} takes no connections; {origin} was closed");
             log.push(Record::new(Level::Error, text));
+            let reason = Reason::new(Outcome::RefusedConnection, "shard_busy");
+            let failure = Failure::new(reason, "too many new connections wait for a shard");
+            self.bells.count_failure(failure);
         }
         None
     }

@@ -66,7 +66,7 @@ pub enum Directive {
     /// The rest of the outbox of such a connection.
     Complete(Box<Rest>),
     Answer(SurveyRequest),
-    /// Let the archive list or read streams.
+    /// Let the archive list or read streams, or count a failure of another thread.
     Call(ShardCall),
     /// Send [`Report::Alive`].
     SignOfLife,

@@ -3,7 +3,7 @@
 //!
 //! `sleep_state` says why no shard sleeps through its work.
 
-use super::directive::Directive;
+use super::directive::{Directive, ShardCall};
 use super::sleep_state::{Fenced, SleepState};
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TrySendError, channel};
 use std::time::Duration;
+use trunkline_base::failures::Failure;
 use trunkline_base::ids::{ShardId, ShardSet};
 
 /// Directives that may wait for one shard. Only a burst of new connections comes close to it.
@@ -98,6 +99,16 @@ impl Doorbells {
             Err(TrySendError::Full(directive) | TrySendError::Disconnected(directive)) => {
                 Some(directive)
             }
+        }
+    }
+
+    /// Has shard 0 count a failure of a thread that is no shard. A flood of refusals must not crowd
+    /// out other directives, so none is counted while that shard's mailbox is half full.
+    #[cold]
+    pub fn count_failure(&self, failure: Failure) {
+        if self.shards[0].unread.load(Ordering::Relaxed) < DIRECTIVES_MAX / 2 {
+            let count = ShardCall(Box::new(|shard| shard.count_failure_of_server(failure)));
+            self.tell(ShardId(0), Directive::Call(count));
         }
     }
 

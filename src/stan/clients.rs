@@ -2,6 +2,7 @@
 //!
 //! The sequence of its record is the number of a client.
 
+use super::failures::Failed;
 use super::records::{self, WhenDurable};
 use super::subjects::{AdapterSubscription, HEARTBEAT};
 use super::timers::Timer;
@@ -175,6 +176,7 @@ impl Adapter {
     }
 
     fn refuse_connect(&mut self, to: Vec<u8>, error: &str) {
+        self.count_failure(Failed::Connect, error);
         let answer = ConnectResponse {
             error: error.to_owned(),
             ..ConnectResponse::default()
@@ -216,6 +218,7 @@ impl Adapter {
             Ok(None) => UNKNOWN_CLIENT.to_owned(),
             Err(_) => INVALID_CLOSE.to_owned(),
         };
+        self.count_failure(Failed::Registration, &error);
         self.answer(reply, &Outcome { error });
     }
 
@@ -225,7 +228,10 @@ impl Adapter {
         };
         let mut answer = Outcome::default();
         match self.clients.by_connection.get(&ping.connection_id).copied() {
-            None => answer.error = NOT_REGISTERED.to_owned(),
+            None => {
+                self.count_failure(Failed::Registration, NOT_REGISTERED);
+                answer.error = NOT_REGISTERED.to_owned();
+            }
             Some(number) => {
                 let client = self.client(number);
                 if client.failures > 0 && !client.awaits_answer {
@@ -282,6 +288,7 @@ impl Adapter {
             self.note_failures(number, failures);
             self.register(challenger.0, challenger.1, io);
         } else if failures > failures_max {
+            self.count_failure(Failed::Heartbeats, "");
             self.remove_client(number, None);
         } else {
             self.note_failures(number, failures);

@@ -22,6 +22,7 @@
 //! | `unacked` | the bytes that each client has got and has not acknowledged |
 //! | `calls` | requests to the JetStream API, repeated until they are answered |
 //! | `lease` | keeps a deposed leader from acting |
+//! | `failures` | errors, as the monitor counts them |
 //! | `timers`, `report` | what is due; what the monitor shows |
 //!
 //! Invariants
@@ -45,6 +46,7 @@ mod calls;
 mod channels;
 mod clients;
 mod delivering;
+mod failures;
 mod founder;
 mod groups;
 mod lease;
@@ -82,6 +84,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::consumer::{Interest, Moment};
+use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_jetstream::stream::{OutboundMessage, Publication, Rest, StreamEffect};
 use trunkline_log::Sequence;
@@ -117,6 +120,7 @@ pub struct Adapter {
     calls: BTreeMap<u64, Call>,
     timers: Timers,
     counts: Counts,
+    failures: Failures,
     /// About the memory of its clients, channels and subscriptions.
     bytes: u64,
     effects: VecDeque<StreamEffect>,
@@ -178,6 +182,7 @@ impl Adapter {
             calls: BTreeMap::new(),
             timers: Timers::default(),
             counts: Counts::default(),
+            failures: Failures::default(),
             bytes: 0,
             effects: VecDeque::new(),
             lease: Lease::default(),
@@ -412,6 +417,7 @@ impl Adapter {
             unacked_bytes_max: _,
             time: _,
             counts: _,
+            failures: _,
             bytes: _,
             effects: _,
             lease: _,

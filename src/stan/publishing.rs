@@ -6,6 +6,7 @@
 
 use super::calls::{self, PATIENCE};
 use super::channels::TOO_MANY_CHANNELS;
+use super::failures::Failed;
 use super::mapping::{REPLY_HEADER, is_channel};
 use super::subjects::STORED;
 use super::timers::Timer;
@@ -76,7 +77,7 @@ impl Adapter {
         publish.clear();
         match publish.merge(message.payload) {
             Ok(()) => self.accept(&mut publish, to, message, io),
-            Err(_) => self.acknowledge(to, String::new(), INVALID),
+            Err(_) => self.refuse_publish(to, String::new(), INVALID),
         }
         if message.payload.len() <= REUSED_BYTES_MAX {
             self.publishes.last = publish;
@@ -104,13 +105,13 @@ impl Adapter {
             || publish.reply.contains(['\r', '\n'])
             || !(self.clients).knows(&publish.connection_id, &publish.client_id)
         {
-            return self.acknowledge(to, guid, INVALID);
+            return self.refuse_publish(to, guid, INVALID);
         }
         if self.publishes.bytes > WAITING_BYTES_MAX {
-            return self.acknowledge(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
+            return self.refuse_publish(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
         }
         if known.is_none() && self.channels.are_at(self.options.max_channels) {
-            return self.acknowledge(to, guid, TOO_MANY_CHANNELS);
+            return self.refuse_publish(to, guid, TOO_MANY_CHANNELS);
         }
         self.counts.in_msgs += 1;
         self.counts.in_bytes += message.payload.len() as u64;
@@ -209,7 +210,7 @@ impl Adapter {
         let old = all.partition_point(|it| it.receipt.came_at < before);
         for unsent in all.drain(..old).collect::<Vec<_>>() {
             self.publishes.bytes -= unsent.receipt.bytes;
-            self.acknowledge(unsent.receipt.to, unsent.receipt.guid, error);
+            self.refuse_publish(unsent.receipt.to, unsent.receipt.guid, error);
         }
     }
 
@@ -225,7 +226,14 @@ impl Adapter {
         };
         if let Some(receipt) = self.publishes.sent.remove(&number) {
             self.publishes.bytes -= receipt.bytes;
-            self.acknowledge(receipt.to, receipt.guid, &error);
+            // No failure: JetStream has counted its own refusal.
+            self.answer(
+                receipt.to,
+                &PublishAck {
+                    guid: receipt.guid,
+                    error,
+                },
+            );
         }
     }
 
@@ -237,10 +245,12 @@ impl Adapter {
                 return self.timers.set(Timer::Publishes, ends_at);
             }
             self.publishes.bytes -= oldest.remove().bytes;
+            self.count_failure(Failed::Storing, "");
         }
     }
 
-    fn acknowledge(&mut self, to: Vec<u8>, guid: String, error: &str) {
+    fn refuse_publish(&mut self, to: Vec<u8>, guid: String, error: &str) {
+        self.count_failure(Failed::Publish, error);
         let error = error.to_owned();
         self.answer(to, &PublishAck { guid, error });
     }

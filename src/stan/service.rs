@@ -9,6 +9,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_jetstream::stream::service::{
     Founder, Service, ServiceContext, ServiceFactory, ServiceSubscription,
@@ -122,6 +123,10 @@ impl Service for StanService {
 
     fn poll_effect(&mut self) -> Option<StreamEffect> {
         (self.effects.pop_front()).or_else(|| self.adapter.as_mut()?.poll_effect())
+    }
+
+    fn failures(&mut self) -> Option<&mut Failures> {
+        Some(&mut self.adapter.as_mut()?.failures)
     }
 
     fn next_time(&self, _time: Moment) -> Now {

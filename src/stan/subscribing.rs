@@ -4,6 +4,7 @@
 //! The number of a member is random, and ends its ack inbox.
 
 use super::clients::UNKNOWN_CLIENT;
+use super::failures::Failed;
 use super::groups::{Join, Step};
 use super::mapping::{Identity, is_channel};
 use super::records::{SubscriptionRecord, WhenDurable};
@@ -165,6 +166,7 @@ impl Adapter {
     }
 
     pub(super) fn refuse_subscription(&mut self, to: Vec<u8>, error: &str) {
+        self.count_failure(Failed::Subscription, error);
         self.send(to, refusal(error));
     }
 
@@ -319,6 +321,9 @@ impl Adapter {
 
     /// One of the members that a close reply waits for has left. Only an unsubscribe has an error.
     pub(super) fn count_for_close_reply(&mut self, number: u64, error: Option<&str>) {
+        if let Some(error) = error {
+            self.count_failure(Failed::Subscription, error);
+        }
         let Some(close_reply) = self.departures.close_replies.get_mut(&number) else {
             return;
         };

@@ -264,3 +264,21 @@ fn invariants_that_may_forget_a_field_are_found() {
     assert_found(&faults("let Self { a, .. } = self;"), &["without `..`"]);
     assert_found(&faults("assert!(self.a);"), &["must begin"]);
 }
+
+#[test]
+fn a_close_or_a_drop_without_a_failure_is_found() {
+    let faults_of = |text| failures::silent_ends(&source("src/shards/session/a.rs", text));
+    assert_found(
+        &faults_of("Gone => Err(CloseReason::ClientClosed),\n"),
+        &["a.rs:1: `CloseReason::ClientClosed` is silent"],
+    );
+    assert_found(&faults_of("dropped_no_interest += 1;\n"), &["is silent"]);
+    for good in [
+        "dropped_no_interest += 1;\npeer.count(failure, context);\n",
+        "// No failure: it has left.\nCloseReason::ClientClosed\n",
+        "CloseReason::ClientClosed => 1000,\n",
+        "CloseReason::ReadError\n    | Other => 1001,\n",
+    ] {
+        assert_found(&faults_of(good), &[]);
+    }
+}

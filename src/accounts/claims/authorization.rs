@@ -15,6 +15,8 @@ use sha2::{Digest, Sha512_256};
 pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
 /// The header of an encrypted request. It has the server's public xkey.
 pub const XKEY_HEADER: &str = "Nats-Server-Xkey";
+/// Begins the error for a valid response that refuses the client.
+pub const DENIED: &str = "Auth callout service returned an error";
 /// Longer responses are refused, because a shard compiles their permissions within one turn.
 pub const RESPONSE_BYTES_MAX: usize = 128 * 1024;
 
@@ -138,9 +140,7 @@ impl Exchange<'_> {
             return violation("auth callout response is not for server");
         }
         if !error.is_empty() {
-            return Err(format!(
-                "Auth callout service returned an error: {error:.1000}"
-            ));
+            return Err(format!("{DENIED}: {error:.1000}"));
         }
         let user = Token::user(&text("jwt")?).map_err(|error| invalid(&error))?;
         let issues = user.issues(now);

@@ -10,6 +10,7 @@
 use super::acks::{note_done, note_received};
 use crate::call_context::Io;
 use crate::core::Core;
+use crate::failures::StoreFailure;
 use crate::messages::Removal;
 use crate::messages::stored_message::Loaded;
 use crate::sessions::{Key, Session, Subscribed};
@@ -112,7 +113,14 @@ pub(super) fn send_queued(
     let Moment { now, wall } = io.time;
     let message = match io.log.get(sequence) {
         Lookup::Reading => return Step::Reading,
-        Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
+        Lookup::Ready(stored) => match Loaded::of(&stored, wall) {
+            Some(message) if message.has_expired() => {
+                core.output
+                    .count(StoreFailure::Expired, message.content.subject);
+                None
+            }
+            message => message,
+        },
         // An operator has removed it, or the log reports damage.
         Lookup::Gone | Lookup::Damaged => None,
     };

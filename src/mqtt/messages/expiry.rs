@@ -9,11 +9,13 @@
 
 use super::{Messages, Removal};
 use crate::call_context::{Io, SECOND};
+use crate::failures::StoreFailure;
 use crate::sessions::table::SessionTable;
 use crate::store_protocol::stream_schema::{QUEUED, RETAINED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use trunkline_base::budget::price;
+use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::patterns::Patterns;
 use trunkline_jetstream::stream::Rest;
 use trunkline_jetstream::stream::service::ServiceLog;
@@ -116,6 +118,7 @@ impl Messages {
         &mut self,
         patterns: &Patterns,
         sessions: &mut SessionTable,
+        failures: &mut Failures,
         io: &mut Io<'_>,
     ) -> Rest {
         let rest = match io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {
@@ -141,7 +144,7 @@ impl Messages {
             }
             self.expiries.forget(sequence);
             if let Some(subject) = name.strip_prefix(QUEUED) {
-                self.take_out_of_queues(patterns, sessions, subject, sequence, io);
+                self.take_out_of_queues(patterns, sessions, failures, subject, sequence, io);
             } else if name.starts_with(RETAINED) {
                 // Its removal cancels the retry.
                 self.expiries.plan(sequence, io.time.wall + RETRY_AFTER);
@@ -156,6 +159,7 @@ impl Messages {
         &mut self,
         patterns: &Patterns,
         sessions: &mut SessionTable,
+        failures: &mut Failures,
         subject: &[u8],
         sequence: Sequence,
         io: &Io<'_>,
@@ -170,6 +174,7 @@ impl Messages {
                 durable.queue.remove(place);
                 durable.queue_bytes -= u64::from(self.needed[&sequence].bytes);
                 self.queued -= 1;
+                failures.add(StoreFailure::Expired.of(subject));
                 self.release(sequence);
             }
         }

@@ -100,6 +100,7 @@ impl SessionStore {
                 .or(self.core.messages.expire_some(
                     &self.core.patterns,
                     &mut self.core.sessions,
+                    &mut self.core.output.failures,
                     io,
                 ));
             rest = rest.or(self.spreading.sweep_some(&mut self.core, io));

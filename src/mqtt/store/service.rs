@@ -17,6 +17,7 @@ use trunkline_configuration::config::mqtt::COPY_PREFIXES;
 use trunkline_jetstream::api::SPREAD_SESSIONS_LEVEL;
 use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::failures::Failures;
 use trunkline_jetstream::stream::service::{
     Service, ServiceContext, ServiceFactory, ServiceSubscription, StateFormat, Traffic,
 };
@@ -223,6 +224,10 @@ impl Service for MqttService {
         self.effects
             .pop_front()
             .or_else(|| self.store.as_mut()?.core.output.poll_log_line())
+    }
+
+    fn failures(&mut self) -> Option<&mut Failures> {
+        Some(&mut self.store.as_mut()?.core.output.failures)
     }
 
     fn next_time(&self, time: Moment) -> Now {

@@ -11,6 +11,7 @@ mod unqueued_members;
 
 use crate::call_context::Io;
 use crate::core::Core;
+use crate::failures::StoreFailure;
 use crate::federation::shared_subscriptions::greet_peers;
 use crate::sessions::shared::QUESTIONS_MAX;
 use crate::sessions::table::SessionTable;
@@ -50,16 +51,19 @@ impl Subscriptions {
             .and_then(|durable| Some(durable.subscriptions[durable.find(group, pattern).ok()?].2));
         let is_kept = durable.is_some() || wanted.options.asks_for_queue();
         if Pattern::new(pattern).is_none() {
+            core.output.count(StoreFailure::InvalidFilter, pattern);
             return Reason::INVALID_FILTER;
         } else if session
             .outgoing
             .as_ref()
             .is_some_and(|outgoing| outgoing.scans.len() >= SCANS_MAX)
         {
+            core.output.count(StoreFailure::NoRoomForFilter, pattern);
             return Reason::QUOTA_EXCEEDED;
         } else if is_kept && before.is_none() && !io.may_grow {
             core.output
                 .warn("has no room for a new subscription of an MQTT session".to_owned());
+            core.output.count(StoreFailure::NoRoomForFilter, pattern);
             return Reason::QUOTA_EXCEEDED;
         }
         if is_kept && durable.is_none() {

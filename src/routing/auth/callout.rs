@@ -5,6 +5,7 @@
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, PermissionSource, TokenUser};
+use super::login_fault::LoginFault;
 use super::permissions::Permissions;
 use super::reload_verdict::ReloadVerdict;
 use super::tokens::{KnownAccount, admit};
@@ -48,9 +49,10 @@ impl Delegation {
             return Err(CALLOUT_CHANGED);
         }
         match &self.shown {
-            Some(user) if user.ends_at.min(user.account_ends_at) <= now => {
-                Err(Refusal::Credentials("User authentication expired"))
-            }
+            Some(user) if user.ends_at.min(user.account_ends_at) <= now => Err(Refusal::Token(
+                LoginFault::ExpiredToken,
+                "User authentication expired".to_owned(),
+            )),
             _ => Ok(()),
         }
     }
@@ -164,7 +166,7 @@ impl CalloutRules {
         } else {
             format!("No valid account {name:?} for auth callout response")
         };
-        Err(Refusal::Token(why))
+        Err(Refusal::Token(LoginFault::CalloutInvalid, why))
     }
 
     /// A reload does not ask the service again. The user stays as long as its account does.

@@ -1,7 +1,9 @@
 //! What a login or a grant needs from other threads. Its session handles nothing meanwhile.
 
 use super::callout::Delegation;
+use super::directory::Refusal;
 use super::inquiry::{Finding, Inquiry};
+use super::login_fault::LoginFault;
 use super::oidc::TokenCheck;
 use super::password::{Claimant, PasswordCheck};
 use std::fmt;
@@ -20,15 +22,27 @@ pub enum Check {
     Inquiry(Box<Inquiry>),
 }
 
+impl Check {
+    /// Why a login fails whose time ends during this check.
+    pub fn fault_if_late(&self) -> LoginFault {
+        match self {
+            Check::Password(_) | Check::Inquiry(_) => LoginFault::Overloaded,
+            Check::Account(_) => LoginFault::ResolverUnavailable,
+            Check::Callout(_) => LoginFault::CalloutUnavailable,
+            Check::Token(_) => LoginFault::ProviderUnavailable,
+        }
+    }
+}
+
 /// The result of a [`Check`]. Texts are for the log.
 #[derive(Debug)]
 pub enum CheckResult {
     /// Whether the password is right.
     Password(bool),
     Account(Result<(), String>),
-    Callout(Result<Box<Grant>, String>),
+    Callout(Result<Box<Grant>, Refusal>),
     /// Whether a token of OpenID Connect is valid.
-    Token(Result<(), String>),
+    Token(Result<(), Refusal>),
     Inquiry(Box<(Inquiry, Finding)>),
 }
 

@@ -6,6 +6,7 @@ use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
 use super::certificate::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
+use super::login_fault::LoginFault;
 use super::nonce::{Nonce, NonceKey};
 use super::oidc::{OidcRules, Presented, TokenCheck, why_not_found};
 use super::password::{Compared, Password, PasswordCheck};
@@ -127,9 +128,9 @@ pub enum Refusal {
     /// The text is for the debug log.
     Credentials(&'static str),
     /// What is wrong with a token, for the debug log.
-    Token(String),
+    Token(LoginFault, String),
     /// The user may not connect now, or from there. The text is for the error log.
-    Forbidden(String),
+    Forbidden(LoginFault, String),
     /// The user's account is not loaded, or its token does not hold. With a `key`, the resolver may
     /// have a token that does.
     NoAccount {
@@ -140,11 +141,27 @@ pub enum Refusal {
     ProxyRequired,
 }
 
+impl Refusal {
+    /// A token of OpenID Connect is refused.
+    pub fn of_oidc(fault: LoginFault, why: &str) -> Refusal {
+        Refusal::Forbidden(fault, format!("OIDC token refused: {why}"))
+    }
+
+    pub fn fault(&self) -> LoginFault {
+        match self {
+            Refusal::Credentials(_) => LoginFault::Credentials,
+            Refusal::Token(fault, _) | Refusal::Forbidden(fault, _) => *fault,
+            Refusal::NoAccount { why, .. } => LoginFault::of_account(why),
+            Refusal::ProxyNotTrusted | Refusal::ProxyRequired => LoginFault::Restricted,
+        }
+    }
+}
+
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::Credentials(text) => f.write_str(text),
-            Refusal::Token(text) | Refusal::Forbidden(text) => f.write_str(text),
+            Refusal::Token(_, text) | Refusal::Forbidden(_, text) => f.write_str(text),
             Refusal::NoAccount { why, .. } => write!(f, "Account JWT lookup error: {why}"),
             Refusal::ProxyNotTrusted => f.write_str("proxy is not trusted"),
             Refusal::ProxyRequired => f.write_str("proxy connection required"),
@@ -294,6 +311,7 @@ impl Directory {
             .any(|name| self.rules.user(name).is_some())
         {
             true => Err(Refusal::Forbidden(
+                LoginFault::Restricted,
                 "OIDC token refused: a configured user has its name; set name_prefix".to_owned(),
             )),
             false => Ok(self.guard(identity)),
@@ -365,7 +383,8 @@ impl Directory {
         }
         let identity = match &self.rules {
             LoginRules::Tokens(rules) => {
-                let user = Token::user(user).map_err(|error| Refusal::Token(error.to_string()))?;
+                let user = Token::user(user)
+                    .map_err(|error| Refusal::Token(LoginFault::InvalidToken, error.to_string()))?;
                 return rules.identity_of(&user, now);
             }
             LoginRules::Users { .. } => self.configured(user).map(|(_, it)| it.clone()),

@@ -11,6 +11,7 @@
 //! | credentials | |
 //! |---|---|
 //! | `password` | passwords and tokens, in plain text or hashed with bcrypt |
+//! | `login_fault` | the cause of a failed login, for the monitor |
 //! | `nonce`, `signature` | the challenge in `INFO`, and its signatures by users and proxies |
 //! | `certificate`, `distinguished_name` | the user that a client certificate names |
 //! | `tokens` | logins with signed tokens, in operator mode |
@@ -42,6 +43,7 @@ mod explanation;
 pub mod grants;
 mod identity;
 mod inquiry;
+mod login_fault;
 mod nonce;
 mod oidc;
 mod password;
@@ -63,6 +65,7 @@ pub use explanation::{Explanation, Operation, explain};
 pub use grants::{AckStem, Scope};
 pub use identity::{Identity, Name, PermissionSource, TokenUser};
 pub use inquiry::{ConsumerFacts, Finding, Inquiry, Purpose, StreamFacts, Topic};
+pub use login_fault::{LoginFault, account_errors};
 pub use nonce::{Nonce, NonceKey};
 pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
 pub use password::{Claimant, PasswordCheck};

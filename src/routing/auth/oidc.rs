@@ -5,6 +5,7 @@
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
+use super::login_fault::LoginFault;
 use super::permissions::Permissions;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::Value;
@@ -77,13 +78,13 @@ impl OidcRules {
         claim: &Claim<'_>,
     ) -> Result<Identity, Refusal> {
         let Presented { issuer, claims, .. } = presented;
-        let refused = |why: &str| Refusal::Forbidden(format!("OIDC token refused: {why}"));
+        let refused = |why: &str| Refusal::of_oidc(LoginFault::InvalidToken, why);
         let ends_at = claims["exp"].as_f64().map(Duration::try_from_secs_f64);
         let Some(Ok(ends_at)) = ends_at else {
             return Err(refused("it has no valid claim \"exp\""));
         };
         if ends_at <= claim.now {
-            return Err(refused("it has expired"));
+            return Err(Refusal::of_oidc(LoginFault::ExpiredToken, "it has expired"));
         }
         if !claims["nbf"].is_null() && !claims["nbf"].is_number() {
             return Err(refused("its claim \"nbf\" is no number"));
@@ -166,7 +167,7 @@ pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
         }
         None => return None,
     };
-    Some(Refusal::Forbidden(format!("OIDC token refused: {why}")))
+    Some(Refusal::of_oidc(LoginFault::InvalidToken, &why))
 }
 
 /// The claims of a JSON Web Token, without any check.

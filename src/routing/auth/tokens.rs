@@ -6,6 +6,7 @@
 use super::callout::{Delegation, without_requests};
 use super::directory::{Claim, DELEGATED, Refusal, Verdict};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
+use super::login_fault::{LoginFault, account_errors};
 use super::permissions::Permissions;
 use super::reload_verdict::{Eviction, ReloadVerdict};
 use super::signature::verify_user;
@@ -128,7 +129,7 @@ impl TokenRules {
     /// # Errors
     /// Why the client is not let in.
     pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Verdict, Refusal> {
-        let refused = |why: String| Err(Refusal::Token(why));
+        let refused = |why: String| Err(Refusal::Token(LoginFault::InvalidToken, why));
         let sent = Token::user(claim.connect.jwt.expose()).ok();
         let sentinel = self
             .trust
@@ -136,14 +137,19 @@ impl TokenRules {
             .as_deref()
             .filter(|_| sent.is_none());
         let Some(user) = sent.as_ref().or_else(|| sentinel.map(|one| &one.user)) else {
-            return refused("Authentication requires a user JWT".to_owned());
+            return Err(Refusal::Credentials("Authentication requires a user JWT"));
         };
         if user.claims.rights.proxy_required && !is_proxied {
             return Err(Refusal::ProxyRequired);
         }
         let issues = user.issues(seconds(claim.now));
         if issues.are_blocking() {
-            return refused(format!("User JWT no longer valid: {issues}"));
+            let fault = match user.base.has_expired(seconds(claim.now)) {
+                true => LoginFault::ExpiredToken,
+                false => LoginFault::InvalidToken,
+            };
+            let why = format!("User JWT no longer valid: {issues}");
+            return Err(Refusal::Token(fault, why));
         }
         let (known, account) = self.account(user.account(), claim.now)?;
         let (rights, source) = rights(user, account)?;
@@ -185,6 +191,7 @@ impl TokenRules {
             && (grant.signer_account.is_empty() || grant.signer_account == service.key());
         if !is_known && !grant.is_encrypted {
             return Err(Refusal::Token(
+                LoginFault::CalloutInvalid,
                 "Auth callout signing key is unknown".to_owned(),
             ));
         }
@@ -193,7 +200,7 @@ impl TokenRules {
         if key != service.key() && !allowed.any(|allowed| allowed == key || allowed == "*") {
             let why =
                 format!("Account {key:?} not permitted as valid account option for auth callout");
-            return Err(Refusal::Token(why));
+            return Err(Refusal::Token(LoginFault::CalloutInvalid, why));
         }
         let (known, account) = self.account(key, claim.now)?;
         let (rights, source) = rights(user, account)?;
@@ -234,15 +241,16 @@ impl TokenRules {
         now: Duration,
     ) -> Result<&(KnownAccount, Arc<TrustedAccount>), Refusal> {
         if !self.allows(key) {
-            return Err(Refusal::Token(format!(
-                "Account {key} not listed as operator pinned account"
-            )));
+            return Err(Refusal::Token(
+                LoginFault::Restricted,
+                format!("Account {key} not listed as operator pinned account"),
+            ));
         }
         let why = match self.accounts.get(key) {
             None if self.trust.preloads.contains_key(key) => "account validation failed",
             None => "account missing",
             Some((_, account)) if account.claims.base.has_expired(seconds(now)) => {
-                "account expired"
+                account_errors::EXPIRED
             }
             Some((_, account)) if account.claims.base.not_before > seconds(now) => {
                 "account validation failed"
@@ -323,13 +331,16 @@ pub(super) fn admit(
         let address = claim
             .address
             .map(|address| address.to_canonical().to_string());
-        return Err(Refusal::Forbidden(format!(
-            "Bad src Ip {}",
-            address.unwrap_or_default()
-        )));
+        return Err(Refusal::Forbidden(
+            LoginFault::Restricted,
+            format!("Bad src Ip {}", address.unwrap_or_default()),
+        ));
     }
     let Some(left) = time_left(&rights.times, &rights.times_location, claim.now) else {
-        return Err(Refusal::Forbidden("Outside connect times".to_owned()));
+        return Err(Refusal::Forbidden(
+            LoginFault::Restricted,
+            "Outside connect times".to_owned(),
+        ));
     };
     describe(user, rights, source, claim.now.saturating_add(left))
 }
@@ -340,7 +351,12 @@ fn with_grants(
     user: &Signed<User>,
     source: &PermissionSource,
 ) -> Result<Option<model::Permissions>, Refusal> {
-    let refused = |why: String| Refusal::Forbidden(format!("User JWT has invalid grants: {why}"));
+    let refused = |why: String| {
+        Refusal::Forbidden(
+            LoginFault::InvalidToken,
+            format!("User JWT has invalid grants: {why}"),
+        )
+    };
     let Some(grants) = Grants::of_tags(&user.claims.tags).map_err(refused)? else {
         return Ok(own);
     };
@@ -402,7 +418,10 @@ fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(),
         .claims
         .has_revoked(&user.base.subject, user.base.issued_at)
     {
-        true => Err(Refusal::Credentials("User authentication revoked")),
+        true => Err(Refusal::Token(
+            LoginFault::RevokedToken,
+            "User authentication revoked".to_owned(),
+        )),
         false => Ok(()),
     }
 }
@@ -421,7 +440,7 @@ fn rights(
     let issuer = &user.base.issuer;
     if !account.knows(issuer) {
         let why = "User JWT issuer is not known".to_owned();
-        return Err(Refusal::Token(why));
+        return Err(Refusal::Token(LoginFault::InvalidToken, why));
     }
     let is_own = *issuer == account.claims.base.subject;
     let scope = signing_keys(account).get(issuer).filter(|_| !is_own);
@@ -430,7 +449,7 @@ fn rights(
     };
     if user.claims.rights != Rights::default() {
         let why = "User JWT is not valid: scoped users require no permissions or limits set";
-        return Err(Refusal::Token(why.to_owned()));
+        return Err(Refusal::Token(LoginFault::InvalidToken, why.to_owned()));
     }
     let names = AccountNames {
         name: &account.claims.base.name,
@@ -438,7 +457,12 @@ fn rights(
     };
     expand(&scope.template, user, names)
         .map(|rights| (rights, PermissionSource::Role(scope.role.as_str().into())))
-        .map_err(|why| Refusal::Token(format!("User JWT generated invalid permissions: {why}")))
+        .map_err(|why| {
+            Refusal::Token(
+                LoginFault::InvalidToken,
+                format!("User JWT generated invalid permissions: {why}"),
+            )
+        })
 }
 
 /// A user may come by types that this server does not know. If it may come by no other, it is
@@ -455,9 +479,12 @@ fn check_connection_type(allowed: &[String], used: ConnectionType) -> Result<(),
         true => Ok(()),
         false if known.is_empty() => {
             let why = format!("invalid connection types {allowed:?}");
-            Err(Refusal::Token(why))
+            Err(Refusal::Token(LoginFault::InvalidToken, why))
         }
-        false => Err(Refusal::Credentials("Connection type not allowed")),
+        false => Err(Refusal::Token(
+            LoginFault::Restricted,
+            "Connection type not allowed".to_owned(),
+        )),
     }
 }
 

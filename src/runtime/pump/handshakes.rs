@@ -17,7 +17,6 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::go_text::go_error;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::log::{Level, Record};
@@ -231,6 +230,7 @@ impl ShardIo {
     }
 
     fn refuse(&mut self, id: ConnectionId, refusal: Refusal) {
+        let cause = refusal.failure();
         let reason = match refusal {
             Refusal::Upgrade(text) => {
                 if let Some(address) = self
@@ -262,7 +262,6 @@ impl ShardIo {
             }
             Refusal::TlsTimeout => {
                 self.shard.note(id, Level::Debug, "TLS handshake timeout");
-                self.shard.count_failure(id, failed_handshake("timeout"));
                 CloseReason::TlsHandshakeFailure
             }
             Refusal::Tls(failure) => {
@@ -276,13 +275,10 @@ impl ShardIo {
                 };
                 let text = format!("TLS handshake error: {}", failure.text);
                 self.shard.note(id, level, &text);
-                let mut counted = failed_handshake(&failure.text);
-                counted.reason = counted.reason.expected_if(failure.is_probe);
-                self.shard.count_failure(id, counted);
                 CloseReason::TlsHandshakeFailure
             }
         };
-        self.shard.hang_up(id, reason);
+        self.shard.refuse(id, reason, cause);
     }
 
     fn tell_refused(&mut self) {
@@ -297,9 +293,4 @@ impl ShardIo {
             self.log.push(Record::new(Level::Warn, text));
         }
     }
-}
-
-fn failed_handshake(why: &str) -> Failure {
-    let reason = Reason::new(Outcome::RefusedConnection, "tls_handshake");
-    Failure::new(reason, "the TLS handshake has failed").with_detail(why)
 }

@@ -16,6 +16,7 @@ use crate::driver::buffers::{BUFFERS, Lent};
 use crate::inbox::{Kept, Part, Received, SocketEnd};
 use crate::socket::Socket;
 use rustix::io::Errno;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::ids::ConnectionId;
 use trunkline_base::limits::{HELPING_STEPS, INGEST_STEPS, LONG_HELPING_STEPS, SHARED_TAIL_BYTES};
 use trunkline_base::log::Level;
@@ -411,6 +412,13 @@ fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason
         StreamEnd::Malformed(text) => (Level::Error, format!("read error: {text}")),
     };
     shard.note(id, level, &text);
+    // Some TLS libraries leave with an alert.
+    let reason = Reason::new(Outcome::Disconnected, "invalid_frame");
+    let failure = Failure::new(
+        reason.expected_if(level == Level::Debug),
+        "a frame of TLS, WebSocket or S2 cannot be read",
+    );
+    shard.count_failure(id, failure.with_detail(&text));
     CloseReason::ReadError
 }
 

@@ -38,14 +38,16 @@ use tokio::time::timeout;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::claims::authorization::{
-    Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
+    DENIED, Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
 };
 use trunkline_configuration::model::{OidcIssuer, OidcProvider, Resolver, TrustedAccount};
 use trunkline_net::tasks;
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::headers;
-use trunkline_routing::auth::{CalloutRequest, Check, CheckResult};
+use trunkline_routing::auth::{
+    CalloutRequest, Check, CheckResult, LoginFault, Refusal, account_errors,
+};
 use trunkline_runtime::directive::{Directive, LookupJob};
 use trunkline_runtime::doorbell::Doorbells;
 use trunkline_shards::account_loader::Fetch;
@@ -171,8 +173,11 @@ impl Lookup {
     async fn check(&self, check: Check) -> CheckResult {
         match check {
             Check::Callout(request) => {
-                let late =
-                    |_| Err("Authorization callout response not received in time".to_owned());
+                let late = |_| {
+                    Err(unanswered(
+                        "Authorization callout response not received in time",
+                    ))
+                };
                 let result = timeout(request.timeout, self.call_out(request)).await;
                 CheckResult::Callout(result.unwrap_or_else(late))
             }
@@ -185,18 +190,22 @@ impl Lookup {
         }
     }
 
-    async fn call_out(&self, request: Box<CalloutRequest>) -> Result<Box<Grant>, String> {
+    async fn call_out(&self, request: Box<CalloutRequest>) -> Result<Box<Grant>, Refusal> {
         let CalloutRequest {
             delegation,
             about,
             timeout,
             claimant,
         } = *request;
-        let mut request = self.requesters.begin(delegation.account, 1)?;
+        let mut request = self
+            .requesters
+            .begin(delegation.account, 1)
+            .map_err(unanswered)?;
         request.take_turn().await;
         if claimant.strong_count() == 0 {
-            return Err("The client has gone".to_owned());
+            return Err(unanswered("The client has gone"));
         }
+        let invalid = |why| Refusal::Token(LoginFault::CalloutInvalid, why);
         let service = delegation
             .xkey
             .as_deref()
@@ -204,12 +213,15 @@ impl Lookup {
             .transpose();
         let exchange = Exchange {
             server: &self.keys,
-            service: service.map_err(|error| format!("Invalid xkey of the callout: {error}"))?,
+            service: service
+                .map_err(|error| invalid(format!("Invalid xkey of the callout: {error}")))?,
             user: KeyPair::new_user().public_key(),
         };
         let now = unix_seconds();
         let valid = (now, now.saturating_add_unsigned(timeout.as_secs() + 1));
-        let body = exchange.request(&delegation.issuer, about, valid)?;
+        let body = exchange
+            .request(&delegation.issuer, about, valid)
+            .map_err(invalid)?;
         let headers = match exchange.service {
             Some(_) => headers::with(
                 b"",
@@ -218,9 +230,18 @@ impl Lookup {
             ),
             None => Vec::new(),
         };
-        request.send(SUBJECT, headers, body).await?;
-        let response = request.response().await?;
-        exchange.grant(&response, unix_seconds()).map(Box::new)
+        request
+            .send(SUBJECT, headers, body)
+            .await
+            .map_err(unanswered)?;
+        let response = request.response().await.map_err(unanswered)?;
+        match exchange.grant(&response, unix_seconds()) {
+            Ok(grant) => Ok(Box::new(grant)),
+            Err(why) if response.is_empty() || why.starts_with(DENIED) => {
+                Err(Refusal::Token(LoginFault::CalloutDenied, why))
+            }
+            Err(why) => Err(invalid(why)),
+        }
     }
 
     async fn fetch(&self, source: Arc<TokenSource>, fetch: Fetch) -> Fetched {
@@ -250,7 +271,7 @@ impl Lookup {
         };
         Fetched {
             fetch,
-            result: asked.unwrap_or_else(|_| Err("fetching jwt timed out".to_owned())),
+            result: asked.unwrap_or_else(|_| Err(account_errors::TIMED_OUT.to_owned())),
             is_new: true,
         }
     }
@@ -279,4 +300,8 @@ impl Lookup {
         request.send(&subject, Vec::new(), Vec::new()).await?;
         Ok(request)
     }
+}
+
+fn unanswered(why: impl Into<String>) -> Refusal {
+    Refusal::Token(LoginFault::CalloutUnavailable, why.into())
 }

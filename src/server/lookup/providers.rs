@@ -21,7 +21,7 @@ use trunkline_net::https;
 use trunkline_net::tls_files::ThisMachine;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::tls::acceptor::World;
-use trunkline_routing::auth::TokenCheck;
+use trunkline_routing::auth::{LoginFault, Refusal, TokenCheck};
 use ureq::Agent;
 
 /// A key that its issuer has withdrawn is accepted for so long at most, while the issuer answers.
@@ -31,6 +31,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(5);
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+const NOT_FETCHED: &str = "the keys cannot be fetched";
 
 /// The configured issuers.
 pub(super) struct Providers {
@@ -114,7 +115,7 @@ impl Providers {
 
     /// # Errors
     /// Why the token is not valid, for the log.
-    pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), String> {
+    pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), Refusal> {
         let (mut state, wanted) = self.watch(&check.provider);
         let verify = |state: &State| {
             state
@@ -131,10 +132,17 @@ impl Providers {
                 verdict = verify(&known);
             }
         }
+        let refused = |why: &str| Refusal::of_oidc(LoginFault::InvalidToken, why);
         verdict.map_err(|invalid| match (invalid, known.fault) {
-            (Invalid::Other(why), _) => why,
-            (Invalid::UnknownKey, None) => "no key of its issuer has signed it".to_owned(),
-            (Invalid::UnknownKey, Some(fault)) => format!("its key is unknown, and {fault}"),
+            (Invalid::Other(why), _) => refused(&why),
+            (Invalid::UnknownKey, None) => refused("no key of its issuer has signed it"),
+            (Invalid::UnknownKey, Some(fault)) => {
+                let why = format!("its key is unknown, and {fault}");
+                match fault.starts_with(NOT_FETCHED) {
+                    true => Refusal::of_oidc(LoginFault::ProviderUnavailable, &why),
+                    false => refused(&why),
+                }
+            }
         })
     }
 }
@@ -176,7 +184,7 @@ async fn keep_fetching(
                     state.fault = keys.warning.as_ref().map(|it| format!("the key set {it}"));
                     state.keys = Rc::new(keys);
                 }
-                Err(why) => state.fault = Some(format!("the keys cannot be fetched: {why}")),
+                Err(why) => state.fault = Some(format!("{NOT_FETCHED}: {why}")),
             }
             if state.fault != before {
                 let (level, what) = match &state.fault {

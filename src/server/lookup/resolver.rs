@@ -7,6 +7,7 @@ use trunkline_configuration::model::{Resolver, Trust, TrustedAccount};
 use trunkline_net::https;
 use trunkline_net::tls_files::ThisMachine;
 use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_routing::auth::account_errors::NOT_FETCHED;
 use ureq::Agent;
 
 /// A URL without its user and password, and these as the value of the header `Authorization`.
@@ -160,7 +161,7 @@ impl TokenSource {
 
     fn get(&self, url: &str) -> Result<String, String> {
         let (shown, _) = split_login(url);
-        let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{shown:?}>: {why}");
+        let failed = |why: &dyn std::fmt::Display| format!("{NOT_FETCHED} <{shown:?}>: {why}");
         let mut response = self.call(url).map_err(|error| failed(&error))?;
         if response.status() != 200 {
             return Err(failed(&response.status()));

@@ -49,6 +49,17 @@ pub(super) enum Broken {
     Failed(String),
 }
 
+impl Broken {
+    /// Whether a probe, a restart or a reload ends an accepted connection in this way.
+    pub(super) fn is_expected(&self) -> bool {
+        match self {
+            Broken::Closed | Broken::Unreachable(_) | Broken::Unexpected => true,
+            Broken::Refused(_) | Broken::Unwanted(_) => false,
+            Broken::Failed(why) => !why.starts_with("TLS"),
+        }
+    }
+}
+
 /// The certificate of the other server, after a TLS handshake.
 type Shown = Result<Option<PeerCertificate>, Broken>;
 

@@ -39,7 +39,12 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
             shared.log(Level::Debug, text);
         }
         Err(broken) => {
-            shared.log_of_stranger(format!("{address} - Gateway refused: {broken}"));
+            shared.note_refusal(
+                "Gateway",
+                address,
+                &broken.to_string(),
+                broken.is_expected(),
+            );
             if matches!(broken, Broken::Unwanted(_) | Broken::Unexpected) {
                 // A peer that reads nothing does not get the text.
                 let _ = timeout(CONNECT_WITHIN, connection.refuse(&broken.to_string())).await;

@@ -52,7 +52,9 @@ enum Failure {
 pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
-    let (text, is_told) = match welcome(&shared, &mut connection).await {
+    let welcomed = welcome(&shared, &mut connection).await;
+    let is_expected = matches!(&welcomed, Err(Failure::Broken(broken)) if broken.is_expected());
+    let (text, is_told) = match welcomed {
         Ok(Welcomed::Route(facts)) => return shared.hand_over(connection, *facts),
         Ok(Welcomed::Replicas(agreed)) => {
             if let Err(broken) = replica_link::hand_over(&shared, connection, *agreed) {
@@ -71,7 +73,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
         Err(Failure::Refused(refusal)) => (refusal.to_string(), true),
         Err(Failure::Told(text)) => (text, true),
     };
-    shared.log_of_stranger(format!("{address} - Route refused: {text}"));
+    shared.note_refusal("Route", address, &text, is_expected);
     if is_told {
         // A peer that reads nothing does not get the text.
         let _ = timeout(CONNECT_WITHIN, connection.refuse(&text)).await;

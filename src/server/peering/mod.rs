@@ -54,6 +54,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
 use trunkline_base::clock::Now;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
@@ -146,7 +147,14 @@ impl Peering {
                 secrets,
             } = dependencies;
             let (mail, directives) = unbounded_channel();
-            let shared = Rc::new(Shared::new(setup, mail, secrets, clock, logger));
+            let shared = Rc::new(Shared::new(
+                setup,
+                mail,
+                bells.clone(),
+                secrets,
+                clock,
+                logger,
+            ));
             spawn_local(deliver(directives, bells));
             spawn_local(Rc::clone(&shared).hear_shards(news));
             spawn_local(Rc::clone(&shared).dial_when_due());
@@ -190,6 +198,7 @@ struct Shared {
     topology: RefCell<Topology>,
     tls: RefCell<Certificates>,
     mail: UnboundedSender<(ShardId, Directive)>,
+    bells: Doorbells,
     names: Names,
     /// For the task that dials, and for the one that reports.
     has_changed: [Notify; 2],
@@ -209,6 +218,7 @@ impl Shared {
     fn new(
         setup: Setup,
         mail: UnboundedSender<(ShardId, Directive)>,
+        bells: Doorbells,
         mut secrets: Secrets,
         clock: Clock,
         logger: Logger,
@@ -227,6 +237,7 @@ impl Shared {
             topology: RefCell::new(setup.topology),
             tls: RefCell::new(setup.tls),
             mail,
+            bells,
             names: Names::default(),
             has_changed: [Notify::new(), Notify::new()],
             passwords: Arc::new(Semaphore::new(1)),
@@ -354,6 +365,25 @@ impl Shared {
         self.log(level, text);
     }
 
+    /// Logs and counts a connection that becomes no link. `what` is the kind of link.
+    fn note_refusal(&self, what: &str, address: SocketAddr, why: &str, is_expected: bool) {
+        self.log_of_stranger(format!("{address} - {what} refused: {why}"));
+        let (name, text) = match why {
+            handshakes::NOT_AUTHORIZED => (
+                "link_authentication",
+                "the credentials of a route or gateway are wrong",
+            ),
+            _ => (
+                "link_handshake",
+                "the handshake of a route or gateway has failed",
+            ),
+        };
+        let reason = Reason::new(Outcome::RefusedConnection, name).expected_if(is_expected);
+        let mut failure = Failure::new(reason, text).with_detail(why);
+        failure.whom.client = address.ip().to_string();
+        self.bells.count_failure(failure);
+    }
+
     fn log(&self, level: Level, text: String) {
         self.logger.log(Record::new(level, text));
     }
@@ -377,6 +407,9 @@ impl Shared {
                 }
                 Order::LameDuck => {
                     accepting.iter().flatten().for_each(JoinHandle::abort);
+                    let reason = Reason::new(Outcome::RefusedConnection, "link_handshakes");
+                    let text = "too many handshakes of routes or gateways are under way";
+                    self.bells.count_failure(Failure::new(reason, text));
                     self.enter_lame_duck();
                 }
             }

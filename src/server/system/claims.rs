@@ -4,7 +4,7 @@
 //! nats-server, no service stores a token that no trusted operator has signed.
 
 use super::cluster::CLOSED_AT_ONCE;
-use super::envelope::{json, object};
+use super::envelope::{SystemRefusal, json, object};
 use super::handler::{Publication, RequestHandler};
 use crate::lookup::token_files;
 use serde::Serialize;
@@ -222,6 +222,11 @@ pub(super) async fn ask_supervisor(
 /// The same for a requester. Returns the body of its answer.
 async fn change_claims(handler: &RequestHandler, change: ClaimsChange) -> Option<Vec<u8>> {
     let answer = ask_supervisor(handler, change).await?;
+    if answer.error.is_some() {
+        handler
+            .envelope
+            .count_refusal(SystemRefusal::AccountUpdate, &answer.line());
+    }
     // A lower limit of connections holds before the answer, unless very many have to go.
     let context = handler.context.current();
     if let Some((account, _)) = context.account_named(&answer.account) {

@@ -4,16 +4,19 @@
 use serde::Serialize;
 use std::cell::RefCell;
 use std::time::SystemTime;
+use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
 use trunkline_monitor::MonitorContext;
 use trunkline_protocols::events::{EventServer, rfc3339};
+use trunkline_runtime::doorbell::Doorbells;
 
 /// Writes envelopes. Each describes the current state of the server.
 #[derive(Debug)]
 pub(super) struct EnvelopeWriter {
     sequence: Sequence,
     names: RefCell<Secrets>,
+    bells: Doorbells,
 }
 
 /// The content of an envelope.
@@ -31,6 +34,16 @@ pub(super) enum Content {
     BadRequest(String),
 }
 
+/// Why a request to the system account has no success.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SystemRefusal {
+    Failed,
+    NoData,
+    BadRequest,
+    Busy,
+    AccountUpdate,
+}
+
 #[derive(Serialize)]
 struct Fault<'a> {
     code: u16,
@@ -40,10 +53,11 @@ struct Fault<'a> {
 
 impl EnvelopeWriter {
     /// `names` generates the names of events.
-    pub(super) fn new(sequence: Sequence, names: Secrets) -> EnvelopeWriter {
+    pub(super) fn new(sequence: Sequence, names: Secrets, bells: Doorbells) -> EnvelopeWriter {
         EnvelopeWriter {
             sequence,
             names: RefCell::new(names),
+            bells,
         }
     }
 
@@ -72,19 +86,45 @@ impl EnvelopeWriter {
         json(&self.stamp(context, &EnvelopeWriter::time(context)))
     }
 
-    /// A complete answer.
+    /// Counts a request that is refused with the error `detail`.
+    pub(super) fn count_refusal(&self, refusal: SystemRefusal, detail: &str) {
+        let (name, text) = match refusal {
+            SystemRefusal::Failed => ("system_failed", "an order to $SYS has failed"),
+            SystemRefusal::NoData => ("system_no_data", "a request to $SYS has found nothing"),
+            SystemRefusal::BadRequest => ("system_bad_request", "a request to $SYS is not valid"),
+            SystemRefusal::Busy => ("system_busy", "too many requests to $SYS wait"),
+            SystemRefusal::AccountUpdate => (
+                "account_update",
+                "an account JWT cannot be updated or deleted",
+            ),
+        };
+        // Tools ask all servers for something that only some have.
+        let is_expected = refusal == SystemRefusal::NoData;
+        let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
+        self.bells
+            .count_failure(Failure::new(reason, text).with_detail(detail));
+    }
+
+    /// A complete answer. An error counts as a failure.
     pub(super) fn answer(&self, context: &MonitorContext, content: &Content) -> Vec<u8> {
         let mut fields = vec![("server", self.server(context))];
-        let fault = |code, description| json(&Fault { code, description });
+        let fault = |refusal, code, description| {
+            self.count_refusal(refusal, description);
+            json(&Fault { code, description })
+        };
         match content {
             Content::Data(data) => fields.push(("data", data.clone())),
             Content::Done => {}
-            Content::Failed(text) => fields.push(("error", fault(500, text))),
+            Content::Failed(text) => {
+                fields.push(("error", fault(SystemRefusal::Failed, 500, text)))
+            }
             Content::NoData(text) => {
                 fields.push(("data", b"null".to_vec()));
-                fields.push(("error", fault(500, text)));
+                fields.push(("error", fault(SystemRefusal::NoData, 500, text)));
             }
-            Content::BadRequest(text) => fields.push(("error", fault(400, text))),
+            Content::BadRequest(text) => {
+                fields.push(("error", fault(SystemRefusal::BadRequest, 400, text)))
+            }
         }
         object(&fields)
     }

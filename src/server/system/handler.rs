@@ -4,7 +4,7 @@
 
 use super::catalogue::{self, OfAccount, Service};
 use super::claims::{self, AskClaims};
-use super::envelope::{Content, EnvelopeWriter, json, object};
+use super::envelope::{Content, EnvelopeWriter, SystemRefusal, json, object};
 use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
 use super::token_sync::TOKENS_INBOX;
@@ -191,6 +191,7 @@ impl RequestHandler {
             && let Err(why) = client_in(&message.body)
         {
             self.log_error(&format!("Error unmarshalling kick client request: {why}"));
+            self.envelope.count_refusal(SystemRefusal::BadRequest, &why);
             return None;
         }
         let content = match self.read(&form_of(service), &message.body) {

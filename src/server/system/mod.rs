@@ -226,7 +226,11 @@ impl SystemService {
         let (answered, answers) = mpsc::unbounded_channel();
         let handler = RequestHandler::new(
             context,
-            EnvelopeWriter::new(dependencies.events, dependencies.secrets),
+            EnvelopeWriter::new(
+                dependencies.events,
+                dependencies.secrets,
+                dependencies.bells.clone(),
+            ),
             dependencies.reload,
             dependencies.claims,
         );
@@ -454,6 +458,9 @@ impl SystemService {
             _ => &mut self.waiting,
         };
         if let Err((_, message)) = queues.add((service, message), context.system_account()) {
+            self.handler
+                .envelope
+                .count_refusal(envelope::SystemRefusal::Busy, "");
             self.refusals += 1;
             self.log_refusals();
             if conversation.unwritten() < UNWRITTEN_REFUSALS_MAX && !message.reply.is_empty() {

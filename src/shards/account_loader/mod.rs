@@ -40,6 +40,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::claims::is_public_key;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{Account, TrustedAccount};
+use trunkline_routing::auth::account_errors;
 
 /// Accounts that clients may wait for at the same time, and clients that may wait.
 const LOADS_MAX: usize = 16_384;
@@ -170,7 +171,7 @@ impl<W> AccountLoader<W> {
     /// Loads an account for a client, unless too many wait.
     pub fn want(&mut self, key: &str, waiter: W) {
         if self.loads.len() >= LOADS_MAX || self.waiter_count >= WAITERS_MAX {
-            let why = "too many logins wait for their accounts".to_owned();
+            let why = account_errors::TOO_MANY.to_owned();
             return self.ready.push((waiter, Err(why)));
         }
         self.load(key, Some(waiter));
@@ -329,7 +330,7 @@ impl<W> AccountLoader<W> {
             Ok(token) => {
                 let has_expired = token.claims.base.has_expired(self.now);
                 self.arrived.insert(key.to_owned(), token);
-                has_expired.then(|| "account expired".to_owned())
+                has_expired.then(|| account_errors::EXPIRED.to_owned())
             }
             Err(why) => Some(why),
         };

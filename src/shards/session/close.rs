@@ -2,13 +2,16 @@
 
 use std::fmt;
 use trunkline_protocols::protocol::reply::ErrorReply;
+use trunkline_routing::auth::LoginFault;
 
 /// nats-server's close reasons, as far as they can happen here (`monitor.go`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CloseReason {
     ClientClosed,
+    /// A reload has changed or removed the user or the link. nats-server shows the reason above.
+    Reconfigured,
     AuthenticationTimeout,
-    AuthenticationFailure,
+    AuthenticationFailure(LoginFault),
     SlowConsumerPendingBytes,
     SlowConsumerWriteDeadline,
     WriteError,
@@ -61,12 +64,15 @@ pub enum CloseReason {
     SessionUnavailable,
 }
 
+// Each operation of a session returns one.
+const _: () = assert!(size_of::<Result<(), CloseReason>>() == 1);
+
 impl CloseReason {
     /// The error that the client gets before the connection is closed, if it gets one.
     pub fn error_reply(self) -> Option<ErrorReply<'static>> {
         match self {
             CloseReason::AuthenticationTimeout => Some(ErrorReply::AuthenticationTimeout),
-            CloseReason::AuthenticationFailure
+            CloseReason::AuthenticationFailure(_)
             | CloseReason::ProxyNotTrusted
             | CloseReason::ProxyRequired => Some(ErrorReply::AuthorizationViolation),
             CloseReason::StaleConnection => Some(ErrorReply::StaleConnection),
@@ -86,6 +92,7 @@ impl CloseReason {
             CloseReason::AccountExpired => Some(ErrorReply::AccountExpired),
             CloseReason::CredentialsRevoked => Some(ErrorReply::UserRevoked),
             CloseReason::ClientClosed
+            | CloseReason::Reconfigured
             | CloseReason::SignerGone
             | CloseReason::SlowConsumerPendingBytes
             | CloseReason::SlowConsumerWriteDeadline
@@ -140,9 +147,9 @@ impl CloseReason {
     /// The status by which a WebSocket is closed (nats-server `wsEnqueueCloseMessage`).
     pub fn websocket_status(self) -> u16 {
         match self {
-            CloseReason::ClientClosed => 1000,
+            CloseReason::ClientClosed | CloseReason::Reconfigured => 1000,
             CloseReason::AuthenticationTimeout
-            | CloseReason::AuthenticationFailure
+            | CloseReason::AuthenticationFailure(_)
             | CloseReason::SlowConsumerPendingBytes
             | CloseReason::SlowConsumerWriteDeadline
             | CloseReason::MaximumConnectionsExceeded
@@ -184,9 +191,9 @@ impl CloseReason {
 impl fmt::Display for CloseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            CloseReason::ClientClosed => "Client Closed",
+            CloseReason::ClientClosed | CloseReason::Reconfigured => "Client Closed",
             CloseReason::AuthenticationTimeout => "Authentication Timeout",
-            CloseReason::AuthenticationFailure | CloseReason::SignerGone => {
+            CloseReason::AuthenticationFailure(_) | CloseReason::SignerGone => {
                 "Authentication Failure"
             }
             CloseReason::UserExpired | CloseReason::AccountExpired => "Authentication Expired",

@@ -11,11 +11,28 @@ use trunkline_base::budget::price;
 use trunkline_base::failures::{Failure, Outcome, Reason, kept};
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::account::Accounts;
+use trunkline_routing::auth::LoginFault;
 
 /// A client's permissions forbid a publish, or a subscription.
 pub(super) fn forbidden(outcome: Outcome, subject: &[u8]) -> Failure {
     let reason = Reason::new(outcome, "permissions_violation");
     Failure::new(reason, "permissions violation").of_message(subject, b"")
+}
+
+/// The rules of a link keep a message or a subscription out. The other server may not know them,
+/// so that is expected.
+pub(super) fn filtered_by_link(outcome: Outcome, subject: &[u8]) -> Failure {
+    let reason = Reason::new(outcome, "link_permissions").expected_if(true);
+    Failure::new(reason, "the link does not carry the subject").of_message(subject, b"")
+}
+
+/// A message is dropped for a subject that is not valid, or not for its sender.
+pub(super) fn misaddressed(subject: &[u8]) -> Failure {
+    dropped(
+        "invalid_subject",
+        "their subjects are reserved, or not valid",
+    )
+    .of_message(subject, b"")
 }
 
 /// A subscription that is refused for a reason other than permissions.
@@ -75,12 +92,14 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
     use CloseReason as C;
     let (is_link, is_stranger) = (!peer.is_client(), !peer.is_known());
     let (name, is_expected) = match reason {
-        C::ClientClosed | C::ReadError | C::WriteError | C::ServerShutdown | C::Kicked => {
-            return None;
-        }
-        C::DuplicateRoute | C::RouteRemoved => return None,
-        // The runtime counts it, which can tell a health probe from a client.
-        C::TlsHandshakeFailure => return None,
+        C::ClientClosed | C::ReadError | C::WriteError | C::ServerShutdown => return None,
+        // Another link to the same server stays.
+        C::DuplicateRoute => return None,
+        // An operator has asked for these.
+        C::Kicked => ("kicked", true),
+        C::Reconfigured | C::RouteRemoved => ("reconfigured", true),
+        // A handshake that fails brings its own failure.
+        C::TlsHandshakeFailure => ("certificate_withdrawn", false),
         // Slow clients have troubles of their own.
         C::SlowConsumerPendingBytes | C::SlowConsumerWriteDeadline => ("slow_consumer", !is_link),
         // Phones and laptops vanish.
@@ -93,7 +112,8 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         C::UserExpired => ("user_expired", !is_stranger),
         C::AccountExpired => ("account_expired", false),
         C::AuthenticationTimeout => ("authentication_timeout", false),
-        C::AuthenticationFailure | C::SignerGone => ("authentication_failure", false),
+        C::AuthenticationFailure(fault) => return Some(peer.failure_of_login(fault)),
+        C::SignerGone => ("signing_key_removed", false),
         C::CredentialsRevoked => ("credentials_revoked", false),
         C::ProxyNotTrusted | C::ProxyRequired => ("proxy", false),
         C::BadClientProtocolVersion | C::NoRespondersRequiresHeaders => ("bad_connect", false),
@@ -113,6 +133,9 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
     };
     let text = match reason {
         C::ConnectionThrottled => "too many TLS handshakes in a second".to_owned(),
+        C::Reconfigured | C::RouteRemoved => "a reload has changed the user or the link".to_owned(),
+        C::TlsHandshakeFailure => "the certificate is revoked, or no longer pinned".to_owned(),
+        C::SignerGone => "the account has removed the key that has signed the user".to_owned(),
         _ => reason.to_string().to_lowercase(),
     };
     let reason = Reason::new(outcome_of_close(peer), name).expected_if(is_expected);
@@ -157,14 +180,21 @@ impl Endpoint {
         failures.add(self.hit_by(failure), context.now);
     }
 
+    pub(crate) fn failure_of_login(&self, fault: LoginFault) -> Failure {
+        let (name, text) = fault.name_and_text();
+        Failure::new(Reason::new(outcome_of_close(self), name), text)
+    }
+
     /// The failure that the end of its connection is, if it is one. `client` describes the peer.
+    /// A `cause` is more exact than the reason, and counts in its place.
     pub fn failure_of_close(
         &self,
         reason: CloseReason,
+        cause: Option<Failure>,
         client: Option<Description<'_>>,
         accounts: &Accounts,
     ) -> Option<Failure> {
-        let mut failure = self.hit_by(of_close(reason, self)?);
+        let mut failure = self.hit_by(cause.or_else(|| of_close(reason, self))?);
         if let Some(client) = client.filter(|_| !self.is_known()) {
             failure.whom.user = kept(client.user());
             if reason == CloseReason::MaximumAccountConnectionsExceeded {

@@ -103,7 +103,7 @@ use trunkline_base::sequence::Sequence;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::account::Change;
-use trunkline_routing::auth::{Check, CheckResult, Purpose};
+use trunkline_routing::auth::{Check, CheckResult, LoginFault, Purpose};
 use trunkline_routing::interest::{Memo, Usage};
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
@@ -440,6 +440,12 @@ impl Shard {
         self.sessions.settle();
     }
 
+    /// Closes a connection for a cause that its session does not know.
+    pub fn refuse(&mut self, id: ConnectionId, reason: CloseReason, cause: Failure) {
+        self.sessions.close_for(id, reason.into(), Some(cause));
+        self.sessions.settle();
+    }
+
     /// The check of a connection has ended.
     pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
         if let CheckResult::Inquiry(answered) = &result {
@@ -457,8 +463,10 @@ impl Shard {
 
     /// So many checks wait that this one would be too late.
     pub fn unchecked(&mut self, id: ConnectionId) {
-        self.sessions.close(id, CloseReason::AuthenticationTimeout);
-        self.sessions.settle();
+        if let Some(endpoint) = self.endpoint(id) {
+            let cause = endpoint.failure_of_login(LoginFault::Overloaded);
+            self.refuse(id, CloseReason::AuthenticationTimeout, cause);
+        }
     }
 
     /// Does what is due.

@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::Failure;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Log;
 use trunkline_routing::auth::{Check, Purpose};
@@ -170,6 +171,25 @@ impl Sessions {
     }
 
     pub(super) fn close_with(&mut self, id: ConnectionId, ending: Ending<'_>) {
+        let cause = match self.slots.get(id) {
+            Some(session @ Session::Client(client))
+                if ending.reason == CloseReason::AuthenticationTimeout =>
+            {
+                let fault = client.fault_if_late();
+                fault.map(|fault| session.endpoint().failure_of_login(fault))
+            }
+            _ => None,
+        };
+        self.close_for(id, ending, cause);
+    }
+
+    /// Each session ends here. Without a `cause`, the reason of the ending decides on the failure.
+    pub(super) fn close_for(
+        &mut self,
+        id: ConnectionId,
+        ending: Ending<'_>,
+        cause: Option<Failure>,
+    ) {
         if self.slots.get(id).is_none() {
             return;
         }
@@ -182,6 +202,7 @@ impl Sessions {
         if let Some(session) = self.slots.get(id)
             && let Some(failure) = (session.endpoint()).failure_of_close(
                 reason,
+                cause,
                 session.describe(),
                 &self.settings.accounts,
             )

@@ -15,6 +15,7 @@ mod ledger;
 mod lists;
 mod metrics;
 mod parity;
+mod refusals;
 mod reload;
 mod replicas;
 mod rude_clients;

@@ -21,6 +21,7 @@ mod running;
 
 use super::{Publication, Rest, StreamEffect};
 use crate::consumer::Moment;
+use crate::failures::Failures;
 use std::any::Any;
 use std::fmt::Debug;
 use trunkline_base::clock::Now;
@@ -52,6 +53,9 @@ pub trait Service: Any + Debug + Send {
 
     /// The next thing that the host must do for the service.
     fn poll_effect(&mut self) -> Option<StreamEffect>;
+
+    /// The work that the service has refused or dropped. The stream takes it after each run.
+    fn failures(&mut self) -> Option<&mut Failures>;
 
     /// When [`Service::run`] has something to do, if no event comes first.
     fn next_time(&self, time: Moment) -> Now;

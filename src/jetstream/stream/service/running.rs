@@ -39,10 +39,17 @@ impl<'a> ServiceRunner<'a> {
             // They leave first, because the service may remove their messages.
             return Rest::More;
         }
-        self.with_service(quota, time, clients, |service, context| {
+        let rest = self.with_service(quota, time, clients, |service, context| {
             service.run(account, context)
-        })
-        .unwrap_or(Rest::Idle)
+        });
+        if let Some(failures) = self.service.as_mut().and_then(|it| it.failures())
+            && !failures.is_empty()
+        {
+            for failure in failures.take() {
+                self.core.replies.failures.add(failure);
+            }
+        }
+        rest.unwrap_or(Rest::Idle)
     }
 
     /// Takes a message of a subscription of the service. The stream must run then.

@@ -28,6 +28,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::failures::{self, Outcome, Reason};
 use trunkline_configuration::config::tls::HandshakeFirst;
 use websocket::Upgrade;
 
@@ -119,6 +120,37 @@ pub enum Refusal {
     Tls(Failure),
     /// The request for a WebSocket is refused, for this reason.
     Upgrade(String),
+}
+
+impl Refusal {
+    /// The refusal as the monitor counts it. The probes of load balancers cause the expected ones.
+    pub fn failure(&self) -> failures::Failure {
+        let refused = |name, text, is_probe| {
+            let reason = Reason::new(Outcome::RefusedConnection, name);
+            failures::Failure::new(reason.expected_if(is_probe), text)
+        };
+        let of_tls = |is_probe| refused("tls_handshake", "the TLS handshake has failed", is_probe);
+        match self {
+            Refusal::ProxyHeader(why) => {
+                let text = "the PROXY header is missing or not valid";
+                refused("proxy_header", text, why.ends_with("EOF")).with_detail(why)
+            }
+            Refusal::Throttled => {
+                let text = "too many TLS handshakes in a second";
+                refused("connection_rate_limit", text, false)
+            }
+            Refusal::TlsTimeout => of_tls(false).with_detail("timeout"),
+            Refusal::Tls(failure) => of_tls(failure.is_probe).with_detail(&failure.text),
+            Refusal::Upgrade(why) if why.starts_with("origin not allowed") => {
+                let text = "the origin of the WebSocket is not allowed";
+                refused("websocket_origin", text, false).with_detail(why)
+            }
+            Refusal::Upgrade(why) => {
+                let text = "the request for a WebSocket is missing or not valid";
+                refused("websocket_upgrade", text, true).with_detail(why)
+            }
+        }
+    }
 }
 
 /// A connection whose session has not begun.

@@ -306,7 +306,7 @@ impl Client {
         let is_same = old.as_ref().map(|it| it.written()) == new.as_ref().map(|it| it.written());
         match is_same && !self.intake.is_checking() {
             true => Ok(()),
-            false => Err(CloseReason::ClientClosed),
+            false => Err(CloseReason::Reconfigured),
         }
     }
 }

@@ -21,8 +21,8 @@ use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_routing::auth::{
-    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, Name,
-    OIDC_TOKEN_BYTES_MAX, Refusal, ReloadVerdict, Verdict,
+    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, LoginFault,
+    Name, OIDC_TOKEN_BYTES_MAX, Refusal, ReloadVerdict, Verdict,
 };
 
 /// How much longer than its callout a session waits. So the callout says why the login fails.
@@ -54,6 +54,7 @@ pub(super) enum Stage {
 struct PendingCheck {
     awaited: Awaited,
     purpose: Purpose,
+    fault_if_late: LoginFault,
     /// Dropping it cancels the check.
     _claimant: Arc<Claimant>,
 }
@@ -142,6 +143,11 @@ impl Client {
             .directory(self.user.endpoint.kind)
             .has_oidc();
         context.settings.control_line_max + usize::from(has_oidc) * 2 * OIDC_TOKEN_BYTES_MAX
+    }
+
+    /// The cause of a timeout of the login, if the client waits for a check.
+    pub(crate) fn fault_if_late(&self) -> Option<LoginFault> {
+        self.login.check.as_ref().map(|check| check.fault_if_late)
     }
 
     /// The client has said who it is.
@@ -334,6 +340,7 @@ impl Client {
         self.login.check = Some(Box::new(PendingCheck {
             awaited,
             purpose,
+            fault_if_late: check.fault_if_late(),
             _claimant: claimant,
         }));
         self.intake.begin_check();
@@ -355,8 +362,7 @@ impl Client {
             (Awaited::Password(identity, before), CheckResult::Token(Ok(()))) => {
                 self.conclude((&identity, &before), true, purpose, context)
             }
-            (Awaited::Password(..), CheckResult::Token(Err(why))) => {
-                let refusal = Refusal::Forbidden(format!("OIDC token refused: {why}"));
+            (Awaited::Password(..), CheckResult::Token(Err(refusal))) => {
                 Err(self.user.refuse_claim(refusal, context))
             }
             (Awaited::Account, CheckResult::Account(found)) => {
@@ -365,14 +371,14 @@ impl Client {
             (Awaited::Callout(delegation), CheckResult::Callout(Ok(grant))) => {
                 self.accept((delegation, grant), None, purpose, context)
             }
-            (Awaited::Callout(delegation), CheckResult::Callout(Err(why))) => Err(self
+            (Awaited::Callout(delegation), CheckResult::Callout(Err(refusal))) => Err(self
                 .user
-                .refuse_delegated(Refusal::Token(why), delegation.account, context)),
+                .refuse_delegated(refusal, delegation.account, context)),
             (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(found)) => {
                 self.accept((delegation, grant), Some(found), purpose, context)
             }
             // The result of another kind of check proves nothing.
-            _ => Err(CloseReason::AuthenticationFailure),
+            _ => Err(CloseReason::AuthenticationFailure(LoginFault::Credentials)),
         }?;
         self.go_on(context)
     }
@@ -396,7 +402,7 @@ impl Client {
         let identity = match verdict {
             ReloadVerdict::Unproven => return self.prove(purpose, context),
             ReloadVerdict::Gone if purpose == Purpose::Confirmation => {
-                return Err(CloseReason::ClientClosed);
+                return Err(CloseReason::Reconfigured);
             }
             ReloadVerdict::Same if is_right => identity.clone(),
             ReloadVerdict::Changed(identity) if is_right => identity,
@@ -458,9 +464,10 @@ impl Client {
     fn enter(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if self.user.endpoint.kind.is_leaf() && identity.has_grants() {
             let why = "A leaf node cannot be a user with grants: give them to its own clients";
-            return Err(self
-                .user
-                .refuse(Refusal::Forbidden(why.to_owned()), context));
+            return Err(self.user.refuse(
+                Refusal::Forbidden(LoginFault::Restricted, why.to_owned()),
+                context,
+            ));
         }
         self.user.act_as(identity, context)?;
         self.begin_flow_rules(context);

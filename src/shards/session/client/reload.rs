@@ -18,7 +18,9 @@ use crate::session::settings::Settings;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use trunkline_base::cold::SortCold;
-use trunkline_routing::auth::{Eviction, Identity, Permissions, Refusal, ReloadVerdict};
+use trunkline_routing::auth::{
+    Eviction, Identity, LoginFault, Permissions, Refusal, ReloadVerdict,
+};
 use trunkline_routing::interest::SubscriptionId;
 
 /// New permissions that have not taken effect.
@@ -83,7 +85,8 @@ impl Client {
             Eviction::AccountGone => CloseReason::AccountExpired,
             Eviction::BearerForbidden => {
                 let detail = "Bearer User JWT not allowed".to_owned();
-                self.user.refuse(Refusal::Token(detail), context)
+                self.user
+                    .refuse(Refusal::Token(LoginFault::InvalidToken, detail), context)
             }
         }
     }

@@ -287,7 +287,11 @@ impl ConnectedUser {
         events::report_refused_in_account(self, account, &why, context);
         match refusal {
             Refusal::ProxyRequired => self.refuse(refusal, context),
-            _ => self.refuse(Refusal::Credentials(""), context),
+            _ => {
+                // The log has the cause already.
+                self.refuse(Refusal::Credentials(""), context);
+                CloseReason::AuthenticationFailure(refusal.fault())
+            }
         }
     }
 
@@ -298,7 +302,9 @@ impl ConnectedUser {
         events::report_refused(self, reason, context);
         match &refusal {
             Refusal::Credentials("") => {}
-            Refusal::Forbidden(detail) => context.log.add(Level::Error, self.endpoint.line(detail)),
+            Refusal::Forbidden(_, detail) => {
+                context.log.add(Level::Error, self.endpoint.line(detail))
+            }
             other => context.log.debug(|| self.endpoint.line(&other.to_string())),
         }
         let user = self.profile.claimed_user();
@@ -435,9 +441,9 @@ impl ConnectedUser {
 fn reason_of(refusal: &Refusal) -> CloseReason {
     match refusal {
         Refusal::Credentials(_)
-        | Refusal::Token(_)
-        | Refusal::Forbidden(_)
-        | Refusal::NoAccount { .. } => CloseReason::AuthenticationFailure,
+        | Refusal::Token(..)
+        | Refusal::Forbidden(..)
+        | Refusal::NoAccount { .. } => CloseReason::AuthenticationFailure(refusal.fault()),
         Refusal::ProxyNotTrusted => CloseReason::ProxyNotTrusted,
         Refusal::ProxyRequired => CloseReason::ProxyRequired,
     }

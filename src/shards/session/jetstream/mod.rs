@@ -16,6 +16,7 @@
 mod frames;
 mod switch;
 
+use super::failures;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
@@ -87,6 +88,10 @@ impl Receiver for Streams<'_> {
             // No permission was checked for the subject of what a stream says.
             _ if arrival.sender.origin() == Origin::Stream && !jetstream.is_for_messages(id) => {
                 clients.router.counters.dropped_no_interest += 1;
+                let mut failure = failures::misaddressed(message.subject.as_bytes());
+                // Its other subscribers still get the message.
+                failure.reason = failure.reason.expected_if(true);
+                context.requests.failures.add(failure, context.now);
             }
             (None, false) => jetstream.take(id, message, self.time, &mut clients),
             (Some(ticket), false) => {

@@ -17,6 +17,7 @@ mod holds;
 mod message_batch;
 mod outlet;
 
+use super::failures;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use holds::{Holds, is_far};
@@ -374,6 +375,8 @@ fn give<'a>(
     // The transform of an import may make a subject that is none.
     let Some(subject) = Subject::new(message.subject) else {
         context.router.counters.dropped_no_interest += 1;
+        let failure = failures::misaddressed(message.subject);
+        context.requests.failures.add(failure, context.now);
         if let Some(ticket) = message.trace {
             context.traces.report_stream(ticket, None, context.router);
         }

@@ -2,6 +2,7 @@
 
 use super::{Port, is_for_session_stores, is_reserved};
 use crate::session::client::mqtt::agent::is_for_api_answers;
+use crate::session::failures;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
 use trunkline_base::failures::Failure;
@@ -39,6 +40,7 @@ impl Outlet for PortOutlet<'_, '_> {
         let (port, to) = (&mut *self.port, message.to);
         if is_for_session_stores(to) && !message.is_of_service && !is_for_api_answers(to) {
             router.counters.dropped_no_interest += 1;
+            self.count(failures::misaddressed(to));
             return false;
         }
         let own = (port.account, port.id.slot);

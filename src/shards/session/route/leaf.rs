@@ -417,6 +417,8 @@ impl Route {
             .as_mut()
             .and_then(|leaf| leaf.client.user_mut().granted.as_mut());
         let Some(granted) = granted.filter(|_| !is_withheld) else {
+            let failure = failures::filtered_by_link(Outcome::Dropped, subject);
+            self.endpoint.count(failure, context);
             context.router.counters.dropped_no_interest += 1;
             return false;
         };
@@ -469,6 +471,10 @@ impl Route {
         let is_admitted = link.is_some_and(|link| link.terms.admits(account, pattern, queue));
         context.router.charge(steps);
         if !is_admitted {
+            if announced.weight > 0 {
+                let failure = failures::filtered_by_link(Outcome::RefusedSubscription, text);
+                self.endpoint.count(failure, context);
+            }
             context.log.debug(|| {
                 self.endpoint
                     .line(&format!("Not permitted to subscribe to {}", quoted(text)))
@@ -576,7 +582,7 @@ impl Route {
         let (account, settings) = (leaf.account(), context.settings);
         // A server with JetStream has dropped the subscriptions of a hub for its own domain.
         if self.facts.is_dialled && before.options.joined_domain != settings.options.joined_domain {
-            return Err(CloseReason::ClientClosed);
+            return Err(CloseReason::Reconfigured);
         }
         let payload_max = leaf.user().member.rules.payload_max;
         match self.facts.is_dialled {

@@ -228,6 +228,7 @@ impl Route {
         let is_usual = is_from_gateway && self.facts.is_trunkline;
         if let Some(to) = to {
             if own.is_none_or(|own| own.cluster() != to.cluster()) {
+                // No failure: the requester is in another cluster, which gets its own copy.
                 router.counters.dropped_no_interest += 1;
                 return;
             }
@@ -242,7 +243,9 @@ impl Route {
         );
         if may_be_marked(subject) || may_be_marked(reply) {
             router.counters.dropped_no_interest += 1;
-            return;
+            return self
+                .endpoint
+                .count(failures::misaddressed(subject), context);
         }
         // Routes would pass the mark on, and lead replies to a cluster of the leaf node's choice.
         let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);

@@ -81,6 +81,7 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
 use trunkline_protocols::wire::tls::revocation;
+use trunkline_routing::auth::LoginFault;
 use trunkline_routing::interest::Memo;
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
@@ -186,13 +187,13 @@ impl Route {
             LinkOrder::Close(Dismissal::Replaced) => return Err(CloseReason::DuplicateRoute),
             LinkOrder::Close(Dismissal::Removed) if self.kind != LinkKind::Route => {
                 self.log(Level::Info, "Removed from the configuration", context);
-                return Err(CloseReason::ClientClosed);
+                return Err(CloseReason::Reconfigured);
             }
             LinkOrder::Close(Dismissal::Removed) => return Err(CloseReason::RouteRemoved),
             LinkOrder::Close(Dismissal::Renamed) => return Err(CloseReason::ClusterNameConflict),
             LinkOrder::Close(Dismissal::Unauthorized) => {
                 self.log(Level::Error, "authentication error", context);
-                return Err(CloseReason::AuthenticationFailure);
+                return Err(CloseReason::AuthenticationFailure(LoginFault::Credentials));
             }
             LinkOrder::Close(Dismissal::Revoked) => {
                 self.log(Level::Info, revocation::DISCONNECTED, context);

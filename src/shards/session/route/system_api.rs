@@ -4,11 +4,14 @@
 //! permissions of the link's user.
 
 use super::Route;
+use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use trunkline_base::budget::price;
+use trunkline_base::failures::Outcome;
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, NOT_ENABLED_FOR_ACCOUNT};
+use trunkline_jetstream::failures::of_error;
 use trunkline_jetstream::stream::refusal;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::Groups;
@@ -69,6 +72,10 @@ impl Route {
             }
             _ => {
                 context.router.counters.dropped_no_interest += 1;
+                if !is_of_other {
+                    let failure = failures::filtered_by_link(Outcome::Dropped, message.subject);
+                    self.endpoint.count(failure, context);
+                }
                 return;
             }
         };
@@ -94,11 +101,13 @@ impl Route {
             None if is_loaded_on_demand => CLUSTER_NOT_AVAILABLE,
             _ => NOT_ENABLED_FOR_ACCOUNT,
         };
+        let failure = of_error(Outcome::RefusedRequest, &error).of_message(message.subject, b"");
         match call.filter(|_| !message.reply().is_empty()) {
             Some(call) => {
                 services.say(router, system, message.reply(), b"", &refusal(&call, error))
             }
             None => router.counters.dropped_no_interest += 1,
         }
+        self.endpoint.count(failure, context);
     }
 }

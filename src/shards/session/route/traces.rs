@@ -5,9 +5,11 @@
 
 use super::Route;
 use super::messages::Way;
+use crate::session::failures;
 use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_base::budget::price;
+use trunkline_base::failures::Outcome;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_base::subject::is_publishable;
@@ -167,6 +169,8 @@ impl Route {
         {
             let text = format!("Publish Violation - Subject {}", quoted(&destination));
             self.endpoint.log_seldom(&text, context);
+            let failure = failures::forbidden(Outcome::RefusedPublish, &destination);
+            self.endpoint.count(failure, context);
             return Treatment::Drop;
         }
         Treatment::Traced(Box::new(Traced {

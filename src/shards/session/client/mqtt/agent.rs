@@ -482,6 +482,7 @@ impl Role for Agent {
         if uplink.connections > 0 || uplink.stores.iter().any(has_work) {
             self.used_at = now;
         } else if now.since(self.used_at) >= idle_max {
+            // No failure: the agent has no devices and no work.
             return Err(CloseReason::ClientClosed);
         }
         // A pause of this server does not count as a silence of the session store.

@@ -454,7 +454,7 @@ impl Client {
         if let Some(device) = &mut self.device {
             device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, why));
         }
-        CloseReason::ClientClosed
+        CloseReason::Reconfigured
     }
 
     /// Does what is due.
@@ -583,6 +583,7 @@ impl Device {
             self.terms.expiry_seconds = seconds.min(connect::expiry_max(options_of(context)));
         }
         self.will.take_if(|_| reason == Reason::SUCCESS);
+        // No failure: the client has sent `DISCONNECT`.
         CloseReason::ClientClosed
     }
 
@@ -679,10 +680,10 @@ impl Device {
 /// The reason code for a close. `None` if the client has ended the connection, or does not read.
 fn code_of(why: CloseReason, is_lame_duck: bool) -> Option<Reason> {
     Some(match why {
-        CloseReason::ClientClosed => return None,
+        CloseReason::ClientClosed | CloseReason::Reconfigured => return None,
         _ if why.is_beyond_sending() => return None,
         CloseReason::AuthenticationTimeout
-        | CloseReason::AuthenticationFailure
+        | CloseReason::AuthenticationFailure(_)
         | CloseReason::ProxyNotTrusted
         | CloseReason::ProxyRequired
         | CloseReason::CredentialsRevoked

@@ -1,0 +1,58 @@
+//! The refusals of this thread as failures for the monitor. *Control path.*
+//!
+//! Invariant: an error becomes a response only through [`FailureCounter::refuse`].
+
+use super::response::{self, JSON, Response, set, whole};
+use hyper::StatusCode;
+use std::net::IpAddr;
+use trunkline_base::failures::{Failure, Outcome, Reason};
+use trunkline_runtime::doorbell::Doorbells;
+
+/// Counts the failures that hit the client of one connection.
+#[derive(Clone)]
+pub(super) struct FailureCounter {
+    pub(super) bells: Doorbells,
+    pub(super) host: IpAddr,
+}
+
+impl FailureCounter {
+    pub(super) fn count(&self, mut failure: Failure) {
+        failure.whom.client = self.host.to_string();
+        self.bells.count_failure(failure);
+    }
+
+    /// Counts a connection that this thread closes.
+    pub(super) fn count_close(&self, name: &'static str, text: &'static str, is_expected: bool) {
+        let reason = Reason::new(Outcome::Disconnected, name).expected_if(is_expected);
+        self.count(Failure::new(reason, text));
+    }
+
+    /// Counts a request that gets this status, with the error `detail`.
+    pub(super) fn count_status(&self, status: StatusCode, detail: &str) {
+        let (name, is_expected) = match status {
+            // A login with an nkey begins with this status. The session counts wrong credentials.
+            StatusCode::UNAUTHORIZED => ("http_unauthorized", true),
+            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => ("http_not_found", true),
+            StatusCode::PRECONDITION_FAILED => ("http_precondition", true),
+            StatusCode::FORBIDDEN => ("http_forbidden", false),
+            StatusCode::PAYLOAD_TOO_LARGE => ("http_too_large", false),
+            StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => ("http_timeout", false),
+            _ if status.is_client_error() => ("http_bad_request", false),
+            _ => ("http_unavailable", false),
+        };
+        let reason = Reason::new(Outcome::RefusedRequest, name).expected_if(is_expected);
+        self.count(Failure::new(reason, format!("HTTP {status}")).with_detail(detail));
+    }
+
+    /// Counts an error, and makes its response.
+    pub(super) fn refuse(&self, error: response::Failure) -> Response {
+        if !error.is_counted {
+            self.count_status(error.status, &error.text);
+        }
+        let mut response = whole(error.status, JSON, error.json() + "\n");
+        if let Some((name, value)) = error.header {
+            set(&mut response, name, &value);
+        }
+        response
+    }
+}

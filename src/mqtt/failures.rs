@@ -1,0 +1,77 @@
+//! The work that a session store refuses or drops, as failures for the monitor. *Control path.*
+//!
+//! The shard of a device counts the refusal of its connection.
+
+use trunkline_base::failures::{Failure, Outcome, Reason};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StoreFailure {
+    NoRoom,
+    TooLarge,
+    InvalidTopic,
+    InvalidFilter,
+    NoRoomForFilter,
+    NoRoomForCopy,
+    QueueFull,
+    SessionEnded,
+    Expired,
+}
+
+impl StoreFailure {
+    /// The failure of a message or a filter. `subject` is empty if it is not at hand.
+    #[cold]
+    pub(crate) fn of(self, subject: &[u8]) -> Failure {
+        use Outcome::{Dropped, RefusedPublish, RefusedSubscription};
+        let (outcome, name, text) = match self {
+            Self::NoRoom => (
+                RefusedPublish,
+                "mqtt_no_room",
+                "the disk, the account or the index is full",
+            ),
+            Self::TooLarge => (
+                RefusedPublish,
+                "max_payload",
+                "the headers for MQTT exceed max_payload",
+            ),
+            Self::InvalidTopic => (
+                RefusedPublish,
+                "invalid_subject",
+                "the MQTT topic is not valid",
+            ),
+            Self::InvalidFilter => (
+                RefusedSubscription,
+                "invalid_subject",
+                "invalid topic filter",
+            ),
+            Self::NoRoomForFilter => (
+                RefusedSubscription,
+                "mqtt_no_room",
+                "the MQTT session has no room",
+            ),
+            Self::NoRoomForCopy => (
+                Dropped,
+                "mqtt_no_room",
+                "there is no room for the MQTT messages of another server",
+            ),
+            Self::QueueFull => (
+                Dropped,
+                "max_session_bytes",
+                "the queue of an MQTT session exceeds max_session_bytes",
+            ),
+            Self::SessionEnded => (
+                Dropped,
+                "mqtt_session_ended",
+                "their MQTT session or shared subscription has ended",
+            ),
+            Self::Expired => (
+                Dropped,
+                "mqtt_message_expired",
+                "they have expired in the queue of an MQTT session",
+            ),
+        };
+        // Clients choose when their sessions and their messages end.
+        let is_expected = matches!(self, Self::SessionEnded | Self::Expired);
+        let reason = Reason::new(outcome, name).expected_if(is_expected);
+        Failure::new(reason, text).of_message(subject, b"")
+    }
+}

@@ -1,0 +1,88 @@
+//! The cause of a failed login, as the monitor shows it. *Control path.*
+//!
+//! A client learns only that it is refused. An operator must be able to tell a wrong password from
+//! a service that is down.
+
+/// Why a login has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LoginFault {
+    Credentials,
+    InvalidToken,
+    ExpiredToken,
+    RevokedToken,
+    Restricted,
+    UnknownAccount,
+    ExpiredAccount,
+    ResolverUnavailable,
+    CalloutUnavailable,
+    CalloutDenied,
+    CalloutInvalid,
+    ProviderUnavailable,
+    Overloaded,
+}
+
+/// The texts with which the search for an account fails. The log has them in nats-server's words.
+pub mod account_errors {
+    pub const EXPIRED: &str = "account expired";
+    /// The URL and the error follow.
+    pub const NOT_FETCHED: &str = "could not fetch";
+    pub const TIMED_OUT: &str = "fetching jwt timed out";
+    pub const TOO_MANY: &str = "too many logins wait for their accounts";
+}
+
+impl LoginFault {
+    /// The name of the failure, and a text that names no user.
+    pub fn name_and_text(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Credentials => (
+                "authentication_failure",
+                "the credentials are wrong or missing",
+            ),
+            Self::InvalidToken => ("invalid_token", "the token of the user is not valid"),
+            Self::ExpiredToken => ("token_expired", "the token of the user has expired"),
+            Self::RevokedToken => ("credentials_revoked", "the token of the user is revoked"),
+            Self::Restricted => (
+                "login_restricted",
+                "the user may not connect in this way, from there or at this time",
+            ),
+            Self::UnknownAccount => (
+                "unknown_account",
+                "the resolver has no valid token of the account",
+            ),
+            Self::ExpiredAccount => ("account_expired", "the token of the account has expired"),
+            Self::ResolverUnavailable => (
+                "resolver_unavailable",
+                "the account resolver does not answer",
+            ),
+            Self::CalloutUnavailable => (
+                "callout_unavailable",
+                "the auth callout service does not answer",
+            ),
+            Self::CalloutDenied => (
+                "callout_denied",
+                "the auth callout service has refused the login",
+            ),
+            Self::CalloutInvalid => (
+                "callout_invalid",
+                "the answer of the auth callout service is not valid",
+            ),
+            Self::ProviderUnavailable => (
+                "oidc_unavailable",
+                "the keys of the OIDC provider cannot be fetched",
+            ),
+            Self::Overloaded => ("logins_overloaded", "too many logins wait for their checks"),
+        }
+    }
+
+    /// The cause for an error of the search for an account.
+    pub(super) fn of_account(error: &str) -> LoginFault {
+        match error {
+            account_errors::EXPIRED => Self::ExpiredAccount,
+            account_errors::TIMED_OUT => Self::ResolverUnavailable,
+            account_errors::TOO_MANY => Self::Overloaded,
+            _ if error.ends_with("404 Not Found") => Self::UnknownAccount,
+            _ if error.starts_with(account_errors::NOT_FETCHED) => Self::ResolverUnavailable,
+            _ => Self::UnknownAccount,
+        }
+    }
+}
