@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "Clients of {{ or $labels.stream_name $labels.account \"a server\" }} fail: {{ $labels.failure }}"
       - alert: TrunklineBacklogGrows
-        expr: max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"backlog_growing"}[2m]))
+        expr: max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"backlog_growing|overtaken"}[2m]))
         for: 10m
         annotations:
           summary: "Consumer {{ $labels.consumer_name }} of {{ $labels.stream_name }} falls behind"
@@ -51,7 +51,7 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.server_name }} differs from those of its cluster"
       - alert: TrunklineMisconfigured
-        expr: trunkline_trouble{kind=~"metadata|shared_domain|filter_unmatched|nothing_kept|reload_refused"}
+        expr: trunkline_trouble{kind=~"metadata|shared_domain|filter_unmatched|starts_ahead|unclaimed|nothing_kept|reload_refused"}
         for: 5m
         annotations:
           summary: "{{ $labels.server_name }}: {{ $labels.kind }} {{ $labels.stream_name }}"
@@ -80,7 +80,7 @@ groups:
       - alert: TrunklineConsumerStuck
         expr: >
           max without (level, kind, instance, server_name) (max_over_time(
-          trunkline_trouble{kind=~"no_client|pulls_refused|max_ack_pending|redelivering|terminating|ack_floor|dead_letters"}[30s]))
+          trunkline_trouble{kind=~"no_client|pulls_refused|max_ack_pending|redelivering|terminating|flow_control|ack_floor|dead_letters"}[30s]))
         for: 5m
         labels: {level: warning}
         annotations:

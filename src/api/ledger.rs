@@ -19,6 +19,10 @@ pub enum Cause {
     Released,
     /// An interest stream had no consumer for it when it came.
     Unwanted,
+    /// The last consumer that needed it was ephemeral, or a user has deleted or changed it.
+    Abandoned,
+    /// The server has deleted the last durable consumer that needed it.
+    InactiveThreshold,
     MaxMsgs,
     MaxBytes,
     MaxMsgsPerSubject,
@@ -35,9 +39,11 @@ pub enum Cause {
 }
 
 impl Cause {
-    pub const ALL: [Cause; 13] = [
+    pub const ALL: [Cause; 15] = [
         Cause::Released,
         Cause::Unwanted,
+        Cause::Abandoned,
+        Cause::InactiveThreshold,
         Cause::MaxMsgs,
         Cause::MaxBytes,
         Cause::MaxMsgsPerSubject,
@@ -58,9 +64,9 @@ impl Cause {
     pub fn loses_work(self, is_queue: bool) -> bool {
         match self {
             Cause::MaxMsgs | Cause::MaxBytes | Cause::MaxAge => true,
-            Cause::MaxDeliver | Cause::Origin => true,
+            Cause::MaxDeliver | Cause::Origin | Cause::InactiveThreshold => true,
             Cause::MaxMsgsPerSubject | Cause::Ttl => is_queue,
-            Cause::Released | Cause::Unwanted => false,
+            Cause::Released | Cause::Unwanted | Cause::Abandoned => false,
             Cause::Rollup | Cause::Purged | Cause::Deleted => false,
             // The stream's list of losses has it.
             Cause::Damaged => false,
@@ -104,16 +110,28 @@ pub struct LostTo {
     pub messages: u64,
     /// The messages lost since the last whole day without such a loss.
     pub recent: u64,
+    /// Those of the recent ones that a worker still had, and has acknowledged after all.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub acknowledged_late: u64,
     /// In nanoseconds since the Unix epoch.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub last_at: u64,
 }
 
 impl LostTo {
+    /// The recent ones that no worker has finished.
+    pub fn unfinished(&self) -> u64 {
+        self.recent.saturating_sub(self.acknowledged_late)
+    }
+
     /// The time since the last of them. `wall` is the time of day.
     pub fn age(&self, wall: u64) -> Duration {
         Duration::from_nanos(wall.saturating_sub(self.last_at))
     }
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 fn write_time<S: Serializer>(nanos: &u64, serializer: S) -> Result<S::Ok, S::Error> {
@@ -150,15 +168,24 @@ impl LostWork {
                 cause,
                 messages,
                 recent: messages,
+                acknowledged_late: 0,
                 last_at: wall,
             });
         };
         if known.age(wall) >= LOSS_RECENT_FOR {
             known.recent = 0;
+            known.acknowledged_late = 0;
         }
         known.messages = known.messages.saturating_add(messages);
         known.recent = known.recent.saturating_add(messages);
         known.last_at = wall;
+    }
+
+    /// A message that counts as lost has got its ack.
+    pub fn acknowledge_late(&mut self, cause: Cause) {
+        if let Some(known) = self.0.iter_mut().find(|known| known.cause == cause) {
+            known.acknowledged_late = known.recent.min(known.acknowledged_late + 1);
+        }
     }
 
     /// Leaves out the causes whose last loss came before a time.

@@ -109,6 +109,8 @@ pub enum Stall {
     Forbidden(Box<str>),
     /// No client pulls, or subscribes to its deliveries.
     NoClient,
+    /// Its subscriber does not answer flow control.
+    FlowControl,
     /// `max_ack_pending` is reached, and no ack comes.
     AckPending,
     /// Most of its pending messages are delivered again and again.

@@ -16,6 +16,8 @@ const STEP_SECONDS = 1;
 const CAUSES = {
   released: "No longer needed by a consumer",
   unwanted: "Wanted by no consumer",
+  abandoned: "Left by a deleted or changed consumer",
+  inactive_threshold: "Left by a consumer that was deleted as inactive",
   max_msgs: "Removed by max_msgs",
   max_bytes: "Removed by max_bytes",
   max_msgs_per_subject: "Removed by max_msgs_per_subject",
@@ -43,7 +45,8 @@ const Ways = ({ ledger, total, ways, children }) => html`<section aria-label="Le
     <dt>${title}</dt><dd>${messages.toLocaleString()}<span class="bar"><span style=${{ width: `${messages / total * 100}%` }}></span></span></dd>
   </div>`)}</dl>
   ${ledger.lost.map((/** @type {Row} */ one) => html`<p key=${one.cause} class="critical">
-    Lost work since its creation: ${some(one.messages, "message")}, the last at ${time(one.last_at)}. ${CAUSES[one.cause] ?? one.cause}.</p>`)}
+    Lost work since its creation: ${some(one.messages, "message")}, the last at ${time(one.last_at)}. ${CAUSES[one.cause] ?? one.cause}.
+    ${one.acknowledged_late && ` Workers have acknowledged ${count(one.acknowledged_late)} of them after all.`}</p>`)}
 </section>`;
 
 /** @type {(props: {ledger: Row}) => View} */

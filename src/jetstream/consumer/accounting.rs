@@ -46,16 +46,27 @@ impl Consumer {
         self.count_if_lost(cause, 1, time);
     }
 
-    /// So many messages have ended unfinished. That is a loss if a client relies on getting each.
+    /// A message has ended unfinished while it was pending.
+    pub(super) fn count_unacknowledged(&mut self, sequence: Sequence, cause: Cause, time: Moment) {
+        if self.is_loss(cause) {
+            self.progress.ledger_mut().lose(cause, 1, time);
+            self.progress.ledger_mut().await_late_ack(sequence, cause);
+        }
+    }
+
+    /// So many messages have ended unfinished.
     #[inline]
-    pub(super) fn count_if_lost(&mut self, cause: Cause, count: u64, time: Moment) {
-        let is_queue = self.terms.releases;
-        if cause.loses_work(is_queue)
-            && (self.config.is_durable() || is_queue && self.awaits_acks())
-            && count > 0
-        {
+    fn count_if_lost(&mut self, cause: Cause, count: u64, time: Moment) {
+        if self.is_loss(cause) && count > 0 {
             self.progress.ledger_mut().lose(cause, count, time);
         }
+    }
+
+    /// An unfinished message is a loss only if a client relies on getting each.
+    #[inline]
+    fn is_loss(&self, cause: Cause) -> bool {
+        let is_queue = self.terms.releases;
+        cause.loses_work(is_queue) && (self.config.is_durable() || is_queue && self.awaits_acks())
     }
 
     /// Whether it could tell how many of the messages up to `last` it had yet to get, if they went

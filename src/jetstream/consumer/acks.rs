@@ -153,6 +153,12 @@ impl Consumer {
         if sequence >= self.cursor.next() {
             return;
         }
+        if ending == Ending::Acknowledged
+            && self.has_lost_work()
+            && self.progress.pending().get(sequence).is_none()
+        {
+            self.progress.ledger_mut().take_late_ack(sequence, now);
+        }
         if self.config.ack_policy != AckPolicy::Explicit {
             let is_terminated = ending == Ending::Terminated
                 && self.progress.pending().get(sequence).is_some()
@@ -253,7 +259,11 @@ impl Consumer {
     /// Returns the deliveries of the message, if it was pending.
     pub(super) fn give_up_without_letter(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
         let deliveries = self.progress.give_up(sequence, now)?;
-        self.count_if_lost(ledger::Cause::MaxDeliver, 1, self.progress.moment(now));
+        self.count_unacknowledged(
+            sequence,
+            ledger::Cause::MaxDeliver,
+            self.progress.moment(now),
+        );
         Some(deliveries)
     }
 

@@ -25,20 +25,23 @@ pub enum Removal {
     /// With many others.
     Purge(Cause),
     /// With all others that a newer message replaces.
-    Rollup,
+    Rollup(Cause),
 }
 
 impl Removal {
     #[inline]
     pub fn cause(self) -> Cause {
         match self {
-            Removal::Single(cause) | Removal::Displaced(cause) | Removal::Purge(cause) => cause,
-            Removal::Rollup => Cause::Rollup,
+            Removal::Single(cause)
+            | Removal::Displaced(cause)
+            | Removal::Purge(cause)
+            | Removal::Rollup(cause) => cause,
         }
     }
+
     /// Whether a newer message has caused it.
     pub fn is_displacement(self) -> bool {
-        matches!(self, Removal::Displaced(_) | Removal::Rollup)
+        matches!(self, Removal::Displaced(_) | Removal::Rollup(_))
     }
 
     /// Whether an advisory tells that the message was pending. nats-server has none for purges.
@@ -112,7 +115,7 @@ impl Consumer {
             return;
         };
 
-        self.count_if_lost(why.cause(), 1, time);
+        self.count_unacknowledged(sequence, why.cause(), time);
         if !entry.is_due() && !self.config.is_push() {
             // A client has worked on it until now.
             self.activity.seen(time.now);

@@ -44,6 +44,7 @@ impl Consumer {
             Side::Pull(requests) => !requests.is_empty(),
             Side::Push(receiver) => receiver.is_listening,
         };
+        let is_window_closed = has_client && matches!(&self.side, Side::Push(it) if !it.has_room());
         let [delivered, acked] = self.activity.quiet_since().map(|since| now.since(since));
         let floor_stall = self.floor_stall(now);
         let deliveries = self
@@ -65,6 +66,8 @@ impl Consumer {
         let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= patience {
             Some(Stall::NoClient)
+        } else if has_work && is_window_closed && delivered.min(acked) >= patience {
+            Some(Stall::FlowControl)
         } else if has_work && self.is_full() && is_overdue {
             Some(Stall::AckPending)
         } else if self.progress.pending().redelivered() * 2 > self.progress.pending().len()

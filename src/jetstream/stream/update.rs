@@ -12,6 +12,7 @@ use crate::config::extensions::OF_STREAMS;
 use crate::config::{StreamConfig, memory_of};
 use crate::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
 use std::collections::BTreeMap;
+use trunkline_api::ledger::Cause;
 use trunkline_log::Filter;
 
 impl Stream {
@@ -46,7 +47,7 @@ impl Stream {
             let trim = TrimSubjects::default();
             self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
             self.jobs.push(&mut self.core, Job::Trim);
-            self.core.interest_ended(Filter::all());
+            self.core.interest_ended(Filter::all(), Cause::Released);
         }
     }
 

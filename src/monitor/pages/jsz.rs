@@ -82,7 +82,7 @@ impl Wanted {
         let account = query.text("acc").to_owned();
         let accounts = query.boolean("accounts")?;
         let streams = query.boolean("streams")?;
-        let consumers = query.boolean("consumers")?;
+        let consumers = query.boolean("consumers")? || query.boolean("ledger")? && !streams;
         let direct_consumers = query.boolean("direct-consumers")?;
         let config = query.boolean("config")?;
         let page = Some(query.page()?);

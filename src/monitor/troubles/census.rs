@@ -54,6 +54,8 @@ pub struct Census {
     pub letters: Vec<Letters>,
     /// Those that no row has: of streams that are offline, of dead letters, and of ledgers.
     pub(super) troubles: Vec<Trouble>,
+    /// The keys of the consumers whose ledgers have lost work.
+    losing: BTreeSet<String>,
     /// When the trends got their last point.
     trend_at: Option<Now>,
 }
@@ -97,6 +99,8 @@ pub struct Stream {
     leader: String,
     #[serde(skip)]
     shares: StreamShares,
+    #[serde(skip)]
+    first_unclaimed: Option<u64>,
     /// Its own, or else the worst of its consumers.
     pub trouble: Option<Trouble>,
 }
@@ -197,6 +201,7 @@ impl Stream {
                     .map(|cluster| cluster.leader.clone())
                     .unwrap_or_default(),
                 shares: StreamShares::new(info),
+                first_unclaimed: None,
                 trouble: None,
             },
         }
@@ -222,7 +227,7 @@ impl Consumer {
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
             room: Room::of(stream, info),
-            shares: ConsumerShares::new(info),
+            shares: ConsumerShares::new(stream, info),
             trouble: stream_rules::of_consumer(stream, info)
                 .map(|found| found.of(account, &info.stream, &info.name)),
         };
@@ -298,6 +303,13 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             let found: Vec<Trouble> = found.filter(|one| !context.is_dismissed(one)).collect();
             let trouble = found.first().cloned();
             census.troubles.extend(lost_work(account, info, &own));
+            row.shown.first_unclaimed = stream_rules::first_unclaimed(info, &own);
+            for one in own
+                .iter()
+                .filter(|one| one.ledger.as_ref().is_some_and(|it| !it.lost.is_empty()))
+            {
+                census.losing.insert(row_key(account, name, &one.name));
+            }
             let own = own.iter().filter(|info| !info.config.direct);
             let mut own: Vec<_> = own.map(|one| Consumer::row(account, info, one)).collect();
             if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
@@ -435,6 +447,21 @@ impl Census {
         }
     }
 
+    /// Whether failures are a trouble only if a ledger says so. That knows which losses are meant,
+    /// ordered, dismissed, or made good by a late ack.
+    pub(super) fn is_judged_by_ledger(&self, of_failures: &Trouble) -> bool {
+        let Trouble {
+            account,
+            stream,
+            consumer,
+            failure,
+            ..
+        } = of_failures;
+        failure == "dropped.removed_before_ack"
+            || failure == "given_up.max_deliver"
+                && self.losing.contains(&row_key(account, stream, consumer))
+    }
+
     /// Whether nearly all attempts of a kind fail in the stream that a failure has hit.
     pub(super) fn is_failing(&self, whom: &Whom, attempt: Attempt) -> bool {
         let mut streams = self.streams.iter().map(|row| &row.shown);
@@ -464,10 +491,7 @@ impl Census {
     /// A row without a trouble shows that of its failures. A stream without one shows the worst of
     /// its consumers, or else that of its dead letters.
     fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
-        // The ledger tells of these, unless a user has dismissed them.
-        let lost = self.troubles.iter().filter(|one| one.lost.is_some());
-        let lost: BTreeSet<_> = lost.map(Trouble::failure_key).collect();
-        failures.retain(|one| !lost.contains(&one.failure_key()));
+        failures.retain(|one| !self.is_judged_by_ledger(one));
         failures.sort_cold_by_key(|one| Reverse(one.level));
         let key = |one: &Trouble| row_key(&one.account, &one.stream, &one.consumer);
         let mut failures: HashMap<_, _> =
@@ -511,6 +535,14 @@ impl Census {
         for Row { key, shown, .. } in &mut self.streams {
             let last = known.get(&**key);
             shown.shares.follow(last.map(|it| &it.shares), now);
+            // A stream and its consumers are not counted at one moment, so it must be so twice.
+            if let Some(sequence) = shown.first_unclaimed
+                && last.is_some_and(|last| last.first_unclaimed == Some(sequence))
+                && shown.trouble.is_none()
+            {
+                shown.trouble =
+                    Some(stream_rules::unclaimed(sequence).of(&shown.account, &shown.name, ""));
+            }
             let new = last.and_then(|last| shown.last_seq.checked_sub(last.last_seq));
             let rate = new
                 .filter(|_| millis > 0)

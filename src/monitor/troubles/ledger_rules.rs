@@ -5,6 +5,7 @@ use crate::go_json::uptime;
 use std::time::Duration;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::Retention;
 use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
 use trunkline_jetstream::ledger::{Cause, LOSS_RECENT_FOR, LostTo, LostWork};
 
@@ -15,7 +16,11 @@ const CRITICAL_FOR: Duration = Duration::from_secs(3600);
 pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Trouble> {
     let lost = info.ledger.iter().flat_map(|it| recent(stream, &it.lost));
     let (mut troubles, mut dropped) = (Vec::new(), Vec::new());
-    for lost in lost {
+    for lost in lost.filter(|lost| lost.unfinished() > 0) {
+        let lost = &LostTo {
+            recent: lost.unfinished(),
+            ..*lost
+        };
         match lost.cause {
             Cause::MaxDeliver => {
                 let (count, max) = (some(lost.recent, "message"), info.config.max_deliver);
@@ -46,7 +51,8 @@ pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<
     for lost in lost {
         if lost.cause == Cause::Origin {
             let text = format!(
-                "has skipped up to {}, {}: its origin had removed them before they were copied",
+                "has skipped up to {}, {}: its origin had removed them before they were copied, \
+                 or was made anew",
                 some(lost.recent, "message"),
                 last(stream, lost)
             );
@@ -56,7 +62,9 @@ pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<
 
         let ledgers = consumers.iter().filter_map(|one| one.ledger.as_ref());
         let of_consumers = ledgers.flat_map(|ledger| recent(stream, &ledger.lost));
-        let counted = of_consumers.filter(|other| other.cause == lost.cause);
+        // Only in a work queue do both count a job.
+        let is_queue = stream.config.retention == Retention::WorkQueue;
+        let counted = of_consumers.filter(|other| is_queue && other.cause == lost.cause);
         let recent = (lost.recent).saturating_sub(counted.map(|other| other.recent).sum());
         jobs.extend((recent > 0).then_some(LostTo { recent, ..*lost }));
     }
@@ -125,6 +133,10 @@ fn limit(stream: &StreamInfo, cause: Cause) -> String {
             let age = Some(config.max_age.duration()).filter(|age| !age.is_zero());
             ("max_age", age.map(|age| GoDuration(age).to_string()))
         }
+        Cause::InactiveThreshold => {
+            return "the inactive_threshold of a durable consumer".to_owned();
+        }
+        Cause::MaxDeliver => return "the max_deliver of a deleted consumer".to_owned(),
         _ => return "their TTL".to_owned(),
     };
     match value {

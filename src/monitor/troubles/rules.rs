@@ -161,7 +161,7 @@ impl Trouble {
     }
 
     /// Equal for a ledger's trouble and for that of the same failures.
-    pub(super) fn failure_key(&self) -> [String; 4] {
+    fn failure_key(&self) -> [String; 4] {
         [&self.failure, &self.account, &self.stream, &self.consumer].map(String::clone)
     }
 
@@ -205,7 +205,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     let attempts_since = |first| attempts.saturating_sub(history.borrow().connected_at(first));
     // These have the refusals of all clients, and so replace those of single ones.
     of_failures.extend(failures::of_logins(&failed, attempts_since, own, now));
-    all.extend(prefer_ledgers(&census.troubles, of_failures));
+    all.extend(prefer_ledgers(census, of_failures));
     let of_streams = census
         .streams
         .iter()
@@ -255,18 +255,22 @@ fn excuse_restarts(context: &MonitorContext, census: &Census, all: &mut Vec<Trou
 
 /// Both lists together. Where they tell of the same loss, the ledger has the whole count, and the
 /// failure has a message as an example.
-fn prefer_ledgers(of_census: &[Trouble], of_failures: Vec<Trouble>) -> Vec<Trouble> {
+fn prefer_ledgers(census: &Census, of_failures: Vec<Trouble>) -> Vec<Trouble> {
     let mut of_failures: BTreeMap<_, _> = of_failures
         .into_iter()
         .map(|one| (one.failure_key(), one))
         .collect();
-    let mut all = of_census.to_vec();
+    let mut all = census.troubles.clone();
     for one in all.iter_mut().filter(|one| one.lost.is_some()) {
         one.sequence = of_failures
             .remove(&one.failure_key())
             .and_then(|same| same.sequence);
     }
-    all.extend(of_failures.into_values());
+    all.extend(
+        of_failures
+            .into_values()
+            .filter(|one| !census.is_judged_by_ledger(one)),
+    );
     all
 }
 

@@ -4,9 +4,10 @@ use super::rules::Trouble;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::Retention;
 use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
 use trunkline_jetstream::json::Time;
-use trunkline_jetstream::ledger::{Attempt, Cause};
+use trunkline_jetstream::ledger::{Attempt, ByCause, Cause};
 
 /// A share is that of the last one to two steps of this length.
 const STEP: Duration = Duration::from_secs(150);
@@ -24,27 +25,34 @@ pub(super) fn is_most(part: u64, whole: u64) -> bool {
 }
 
 /// Some counts of a ledger, with what they were a few minutes ago.
-#[derive(Clone, Copy, Debug, Default)]
-struct Window {
+#[derive(Clone, Copy, Debug)]
+struct Window<const N: usize> {
     /// When the ledger has begun.
     since: Time,
-    counts: [u64; 3],
+    counts: [u64; N],
     /// At the start of the last step, and of this one.
-    earlier: [[u64; 3]; 2],
+    earlier: [[u64; N]; 2],
     step_began: Option<Now>,
 }
 
-impl Window {
-    fn new(since: Time, counts: [u64; 3]) -> Window {
+impl<const N: usize> Default for Window<N> {
+    fn default() -> Self {
+        Window::new(Time::default(), [0; N])
+    }
+}
+
+impl<const N: usize> Window<N> {
+    fn new(since: Time, counts: [u64; N]) -> Self {
         Window {
             since,
             counts,
-            ..Window::default()
+            earlier: [[0; N]; 2],
+            step_began: None,
         }
     }
 
     /// Takes over the earlier counts from the census before.
-    fn follow(&mut self, before: Option<&Window>, now: Now) {
+    fn follow(&mut self, before: Option<&Self>, now: Now) {
         if let Some(before) = before.filter(|before| before.since == self.since) {
             self.earlier = before.earlier;
             self.step_began = before.step_began;
@@ -55,7 +63,7 @@ impl Window {
         }
     }
 
-    fn growth(&self) -> [u64; 3] {
+    fn growth(&self) -> [u64; N] {
         std::array::from_fn(|place| self.counts[place].saturating_sub(self.earlier[0][place]))
     }
 }
@@ -63,9 +71,9 @@ impl Window {
 #[derive(Debug, Default)]
 pub(super) struct StreamShares {
     /// All publishes that were acknowledged, the unwanted ones, and the duplicates.
-    published: Window,
-    succeeded: Window,
-    failed: Window,
+    published: Window<3>,
+    succeeded: Window<3>,
+    failed: Window<3>,
     are_losses_meant: bool,
 }
 
@@ -122,16 +130,22 @@ impl StreamShares {
     }
 }
 
-/// The deliveries of a consumer, its redeliveries, and its terminated messages.
+/// The deliveries of a consumer, its redeliveries, its terminated messages, and its
+/// [`overtaken`] ones.
 #[derive(Debug, Default)]
-pub(super) struct ConsumerShares(Window);
+pub(super) struct ConsumerShares(Window<4>);
 
 impl ConsumerShares {
-    pub(super) fn new(info: &ConsumerInfo) -> ConsumerShares {
+    pub(super) fn new(stream: &StreamInfo, info: &ConsumerInfo) -> ConsumerShares {
         let Some(ledger) = &info.ledger else {
             return ConsumerShares::default();
         };
-        let counts = [ledger.deliveries, ledger.redeliveries, ledger.terminated];
+        let counts = [
+            ledger.deliveries,
+            ledger.redeliveries,
+            ledger.terminated,
+            overtaken(stream, info, &ledger.removed),
+        ];
         ConsumerShares(Window::new(ledger.since, counts))
     }
 
@@ -140,7 +154,15 @@ impl ConsumerShares {
     }
 
     pub(super) fn trouble(&self) -> Option<Trouble> {
-        let [deliveries, again, terminated] = self.0.growth();
+        let [deliveries, again, terminated, overtaken] = self.0.growth();
+        if is_most(overtaken, overtaken + deliveries) {
+            let text = format!(
+                "has missed {overtaken} messages lately: a TTL, a rollup or max_msgs_per_subject \
+                 has removed them first"
+            );
+            return Some(Trouble::warning("overtaken", text));
+        }
+
         let messages = deliveries.saturating_sub(again).max(terminated);
         if is_nearly_all(terminated, messages) {
             let text = format!(
@@ -156,6 +178,20 @@ impl ConsumerShares {
             );
             Trouble::warning("redelivering", text)
         })
+    }
+}
+
+/// The unfinished messages of a durable consumer that are no lost work by their cause, because they
+/// may have been outdated. In a bucket, and with one message for each subject, they surely were.
+fn overtaken(stream: &StreamInfo, info: &ConsumerInfo, removed: &ByCause) -> u64 {
+    let config = &stream.config;
+    let is_meant = is_on(&config.metadata, MEANT_LOSSES_KEY)
+        || config.name.starts_with("KV_")
+        || config.max_msgs_per_subject == 1;
+    match config.retention {
+        _ if is_meant || !info.config.is_durable() => 0,
+        Retention::Limits => removed.of(Cause::Ttl) + removed.of(Cause::MaxMsgsPerSubject),
+        Retention::Interest | Retention::WorkQueue => removed.of(Cause::Rollup),
     }
 }
 

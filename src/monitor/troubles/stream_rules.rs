@@ -8,7 +8,7 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::subject::intersection;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
-use trunkline_jetstream::config::extensions::{OF_CONSUMERS, OF_STREAMS};
+use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, OF_CONSUMERS, OF_STREAMS, is_on};
 use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
 use trunkline_jetstream::host::Unhealthy;
@@ -19,6 +19,8 @@ use trunkline_log::{Loss, LossCause};
 const FULL_PERCENT: u64 = 99;
 /// So many deliveries without an ack are no retries any more, unless the user plans for them.
 const DELIVERIES_CRITICAL: u32 = 5;
+/// An application may publish its first jobs so long before it creates their consumer.
+const UNCLAIMED_FOR: Duration = Duration::from_secs(60);
 
 /// A replica that lacks so many entries is behind. A busy one has some dozens on their way.
 const LAG_MIN: u64 = 200;
@@ -64,6 +66,8 @@ pub(crate) fn of_stream(
         ];
         return found.into_iter().flatten().collect();
     }
+    let are_losses_meant = is_on(&info.config.metadata, MEANT_LOSSES_KEY);
+    let consumers = if are_losses_meant { &[] } else { consumers };
     let durable = consumers.iter().filter(|one| one.config.is_durable());
     let by_age = durable
         .into_iter()
@@ -169,6 +173,7 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
         _ if info.config.sealed => return None,
         (Discard::New, _) => "refuses new messages",
         (_, Retention::Limits) => return None,
+        _ if is_on(&info.config.metadata, MEANT_LOSSES_KEY) => return None,
         _ => "drops messages that are not handled",
     };
     Some(match fullness(info).filter(|used| *used >= NEAR_PERCENT)? {
@@ -272,11 +277,48 @@ fn unmatched_filter(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trou
     Some(Trouble::warning("filter_unmatched", text))
 }
 
+/// A consumer passes over new messages, because it waits for a later sequence.
+fn starts_ahead(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
+    let start = consumer.config.opt_start_seq;
+    let last = stream.state.last_seq;
+    (start.saturating_sub(1) > last && stream.state.last_time > consumer.created).then(|| {
+        let text =
+            format!("passes over new messages: it starts at {start}, and its stream is at {last}");
+        Trouble::warning("starts_ahead", text)
+    })
+}
+
+/// The first job of a work queue, if that has waited for a while and no consumer will get it.
+pub(super) fn first_unclaimed(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<u64> {
+    let state = &info.state;
+    let is_past = |one: &ConsumerInfo| {
+        one.num_pending + one.num_ack_pending as u64 == 0
+            || one.ack_floor.stream_seq >= state.first_seq
+    };
+    // Jobs that were given up have a trouble of their own.
+    let has_lost = |one: &ConsumerInfo| one.ledger.as_ref().is_none_or(|it| !it.lost.is_empty());
+    let is_unclaimed = info.config.retention == Retention::WorkQueue
+        && !info.config.allow_msg_schedules
+        && state.messages > 0
+        && age(state.first_time, info.time) >= UNCLAIMED_FOR
+        && consumers.iter().all(|one| is_past(one) && !has_lost(one));
+    is_unclaimed.then_some(state.first_seq)
+}
+
+pub(super) fn unclaimed(sequence: u64) -> Trouble {
+    Trouble {
+        sequence: Some(sequence),
+        ..Trouble::warning("unclaimed", "has jobs that no consumer will get")
+    }
+}
+
 pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Trouble> {
     let (left, unacked) = (info.num_pending, info.num_ack_pending);
     let Some(stall) = &info.stall else {
         let of_settings = OF_CONSUMERS.warning(&info.config.metadata).map(of_metadata);
-        return of_settings.or_else(|| unmatched_filter(stream, info));
+        return of_settings
+            .or_else(|| unmatched_filter(stream, info))
+            .or_else(|| starts_ahead(stream, info));
     };
     let trouble = match stall {
         Stall::Paused => {
@@ -299,6 +341,13 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
                 ),
             )
         }
+        Stall::FlowControl => Trouble::warning(
+            "flow_control",
+            format!(
+                "gets no answer to its flow control, with {} left",
+                messages(left)
+            ),
+        ),
         Stall::AckPending => Trouble::critical(
             "max_ack_pending",
             format!(

@@ -199,6 +199,7 @@ async def of_known_troubles(stage):
     broker = await stage.broker("east-1", f'{STORE}\nconsole {{ listen: "127.0.0.1:-1" }}')
     client = await stage.client(broker)
     await add_stream(client, "JOBS", "jobs", 3, retention="workqueue", max_msgs_per_subject=1)
+    await must(client, "STREAM.PURGE.JOBS")
     await add_stream(client, "LOG", "log")
     for number in range(4):
         await add_consumer(client, "LOG", f"z{number}", filter_subject="typo")

@@ -394,3 +394,123 @@ fn a_durable_consumer_without_acks_loses_what_it_has_not_read() {
     store_many(&mut client, "s", 10);
     assert_trouble(server.server(), "dropped|S|c|has lost 7 unfinished");
 }
+
+#[test]
+fn an_interest_stream_tells_the_jobs_of_an_inactive_consumer_from_those_of_a_deleted_one() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s"],"retention":"interest""#);
+    client.add_consumer("S", "c", EXPLICIT);
+    store_many(&mut client, "s", 7);
+    client.must("CONSUMER.DELETE.S.c", "");
+    client.add_consumer("S", "c", EXPLICIT);
+    store_many(&mut client, "s", 30);
+    client.add_consumer(
+        "S",
+        "c",
+        &format!(r#"{EXPLICIT},"inactive_threshold":100000000"#),
+    );
+
+    let wanted = json!({"removed": {"abandoned": 7, "inactive_threshold": 30}});
+    assert_ledger(&server, "S", "/ledger", &wanted);
+    assert_trouble(
+        server.server(),
+        "dropped|S||has lost 30 unfinished messages to the inactive",
+    );
+}
+
+#[test]
+fn lost_work_outlasts_its_consumer() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""subjects":["s"],"max_msgs":5"#);
+    client.add_consumer("S", "c", EXPLICIT);
+    store_many(&mut client, "s", 30);
+    client.must("CONSUMER.DELETE.S.c", "");
+    assert_trouble(server.server(), "dropped|S||has lost 25 unfinished");
+}
+
+#[test]
+fn a_delete_marker_does_not_hide_that_a_job_has_expired() {
+    let (server, mut client) = start();
+    let markers = r#""allow_msg_ttl":true,"subject_delete_marker_ttl":3600000000000"#;
+    client.add_stream(
+        "S",
+        &format!(r#""retention":"workqueue","max_age":1000000000,{markers}"#),
+    );
+    client.store("S", b"");
+    // The marker reaches `max_age` too.
+    assert_ledger(&server, "S", "/ledger", &json!({"removed": {"max_age": 2}}));
+}
+
+#[test]
+fn a_job_that_its_worker_acknowledges_after_its_removal_is_no_trouble() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""retention":"workqueue","max_msgs_per_subject":12"#);
+    client.add_consumer("S", "c", EXPLICIT);
+    store_many(&mut client, "S", 12);
+    let jobs = client.fetch("S", "c", 12, TEST_TIMEOUT);
+    store_many(&mut client, "S", 12);
+    finish(&mut client, "S", "c", 12);
+    for job in jobs[1..].iter().chain(&jobs[1..]) {
+        client.ack(job, "+ACK");
+    }
+    assert_trouble(
+        server.server(),
+        "dropped|S|c|has lost 1 unfinished message ",
+    );
+
+    client.ack(&jobs[0], "+ACK");
+    assert!(wait_until(TEST_TIMEOUT, || troubles(server.server()).is_empty()));
+}
+
+#[test]
+fn a_mirror_tells_of_an_origin_that_was_made_anew_but_not_of_old_gaps() {
+    let (mut server, mut client) = start();
+    client.add_stream("O", r#""subjects":["o"]"#);
+    store_many(&mut client, "o", 6);
+    client.must("STREAM.MSG.DELETE.O", r#"{"seq":4}"#);
+    client.add_stream("M", r#""mirror":{"name":"O"}"#);
+    assert_ledger(&server, "M", "/ledger", &json!({"held": 5, "lost": []}));
+
+    client.must("STREAM.DELETE.O", "");
+    client.add_stream("O", r#""subjects":["o"]"#);
+    store_many(&mut client, "o", 8);
+    server.restart("TERM");
+    assert_trouble(
+        server.server(),
+        "origin_skipped|M||has skipped up to 6 messages",
+    );
+}
+
+#[test]
+fn a_source_counts_the_duplicates_that_it_drops() {
+    let (server, mut client) = start();
+    for origin in ["A", "B"] {
+        client.add_stream(origin, r#""max_msgs":9"#);
+        client.request(origin, &["Nats-Msg-Id: 1"], b"");
+    }
+    client.add_stream(
+        "S",
+        r#""sources":[{"name":"A"},{"name":"B"}],"duplicate_window":120000000000"#,
+    );
+    assert_ledger(
+        &server,
+        "S",
+        "/ledger",
+        &json!({"held": 1, "duplicates": 1}),
+    );
+}
+
+#[test]
+fn consumers_that_get_none_or_few_of_their_messages_are_a_trouble() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""max_msgs_per_subject":5"#);
+    client.add_consumer("S", "slow", EXPLICIT);
+    client.add_consumer(
+        "S",
+        "ahead",
+        r#""deliver_policy":"by_start_sequence","opt_start_seq":5000"#,
+    );
+    store_many(&mut client, "S", 30);
+    assert_trouble(server.server(), "overtaken|S|slow|has missed 25 messages");
+    assert_trouble(server.server(), "starts_ahead|S|ahead|");
+}

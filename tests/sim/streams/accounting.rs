@@ -120,13 +120,17 @@ impl Ledger {
         let plan = &self.plan;
         match cause {
             Cause::Released => plan.retention != Retention::Limits,
-            Cause::Unwanted => plan.retention == Retention::Interest,
+            Cause::Unwanted | Cause::Abandoned => plan.retention == Retention::Interest,
             Cause::MaxMsgs => plan.max_messages.is_some() && !plan.discards_new,
             Cause::MaxBytes => plan.max_bytes.is_some(),
             Cause::MaxMsgsPerSubject => plan.max_per_subject.is_some(),
             Cause::MaxAge => self.expiry.is_some(),
             Cause::Rollup | Cause::Purged | Cause::Deleted => plan.changes > 0,
-            Cause::Ttl | Cause::Damaged | Cause::MaxDeliver | Cause::Origin => false,
+            Cause::InactiveThreshold
+            | Cause::Ttl
+            | Cause::Damaged
+            | Cause::MaxDeliver
+            | Cause::Origin => false,
         }
     }
 
@@ -173,7 +177,13 @@ impl Ledger {
             exactly(cause, shown.removed.of(cause), 0)?;
         }
         for lost in shown.lost.all() {
-            if self.plan.retention != Retention::WorkQueue || !self.may_lose(lost.cause) {
+            // Other streams lose only what their deleted consumers have lost.
+            let is_possible = match (self.plan.retention, lost.cause) {
+                (Retention::WorkQueue, cause) => self.may_lose(cause),
+                (_, Cause::MaxDeliver) => self.consumers.iter().any(|it| it.plan.max_deliver > 0),
+                (_, cause) => self.may_lose(cause) && !self.consumers.is_empty(),
+            };
+            if !is_possible {
                 return Err(format!("the model has no {lost:?}"));
             }
         }
@@ -207,7 +217,7 @@ impl Ledger {
         }
         for lost in shown.lost.all() {
             let is_given_up = lost.cause == Cause::MaxDeliver && plan.max_deliver > 0;
-            if plan.policy == Policy::None || !(is_given_up || self.may_lose(lost.cause)) {
+            if !(is_given_up || self.may_lose(lost.cause)) {
                 return Err(format!("the model has no {lost:?}"));
             }
         }

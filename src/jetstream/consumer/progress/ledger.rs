@@ -7,13 +7,17 @@
 use crate::advisory::Event;
 use crate::consumer::Moment;
 use crate::json::{self, Time};
+use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_api::ledger::{ByCause, Cause, ConsumerLedger, LostWork};
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 /// An abandoned consumer of a full stream loses a message with each publish.
 const SAVED_EVERY: Duration = Duration::from_secs(1);
 const TOLD_EVERY: Duration = Duration::from_secs(10);
+/// A late ack counts for so many of the last messages that were lost while they were pending.
+const WITH_WORKERS_MAX: usize = 1024;
 
 /// How a message stops being pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +67,15 @@ struct Lost {
     /// The last cause, and the messages of which no advisory has told.
     untold: Option<(Cause, u64)>,
     tell_from: Now,
+    /// The lost messages that a worker may still have, the oldest loss first.
+    with_workers: VecDeque<(Sequence, Cause)>,
+}
+
+impl Lost {
+    fn save_soon(&mut self, now: Now) {
+        let earliest = self.saved_at.map(|at| at.min(now).after(SAVED_EVERY));
+        self.save_at = self.save_at.or_else(|| earliest.max(Some(now)));
+    }
 }
 
 /// Only the progress counts deliveries and their endings.
@@ -150,14 +163,37 @@ impl Ledger {
     pub(in crate::consumer) fn lose(&mut self, cause: Cause, count: u64, time: Moment) {
         let lost = self.lost.get_or_insert_default();
         lost.work.add(cause, count, time.wall);
-
-        let earliest = (lost.saved_at).map(|at| at.min(time.now).after(SAVED_EVERY));
-        lost.save_at = lost.save_at.or_else(|| earliest.max(Some(time.now)));
+        lost.save_soon(time.now);
 
         // Each message that reaches `max_deliver` has an advisory of its own.
         if cause != Cause::MaxDeliver {
             let before = lost.untold.map_or(0, |(_, count)| count);
             lost.untold = Some((cause, before + count));
+        }
+    }
+
+    /// A message was pending when it was lost.
+    #[cold]
+    pub(in crate::consumer) fn await_late_ack(&mut self, sequence: Sequence, cause: Cause) {
+        let with_workers = &mut self.lost.get_or_insert_default().with_workers;
+        if with_workers.len() == WITH_WORKERS_MAX {
+            with_workers.pop_front();
+        }
+        with_workers.push_back((sequence, cause));
+    }
+
+    /// An ack has come for a message that may be lost.
+    #[inline]
+    pub(in crate::consumer) fn take_late_ack(&mut self, sequence: Sequence, now: Now) {
+        if let Some(lost) = &mut self.lost
+            && let Some(place) = lost
+                .with_workers
+                .iter()
+                .position(|(own, _)| *own == sequence)
+            && let Some((_, cause)) = lost.with_workers.remove(place)
+        {
+            lost.work.acknowledge_late(cause);
+            lost.save_soon(now);
         }
     }
 

@@ -56,6 +56,7 @@ use fast::FastBatches;
 use quota::Arrival;
 use rewrites::Rewrites;
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::buffers::KEPT_BYTES;
 use trunkline_log::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use view::View;
@@ -88,6 +89,8 @@ pub(super) struct Admission {
     pub(super) acks: PublishAcks,
     /// Messages refused as too busy, of which the host has not heard.
     pub(super) busy_refusals: u64,
+    /// While a delete marker is being stored: why the message ends that it replaces.
+    pub(super) marker_cause: Option<Cause>,
 }
 
 /// The stream that a message is for, as the checks see it.
@@ -166,6 +169,7 @@ impl Admission {
             backlog: Backlog::default(),
             acks: PublishAcks::new(&config.name, &server.domain),
             busy_refusals: 0,
+            marker_cause: None,
         }
     }
 
@@ -422,6 +426,7 @@ impl Admission {
             last_id: _,
             acks: _,
             busy_refusals: _,
+            marker_cause: _,
         } = self;
         ids.check_invariants();
         copied_ids.iter().for_each(|it| it.check_invariants());

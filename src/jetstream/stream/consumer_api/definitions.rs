@@ -20,6 +20,7 @@ use crate::stream::saved::{
 use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_api::ledger::LostWork;
 use trunkline_log::{Doubt, Filter, SavedState};
 
@@ -139,7 +140,7 @@ impl Definitions<'_> {
         if let Some((before, after)) = filters
             && self.core.consumers.refilter(name, &before, &after)
         {
-            self.core.interest_ended(before);
+            self.core.interest_ended(before, Cause::Abandoned);
         }
         self.core.save(&config_of(name));
         self.note_redefined(name);
@@ -148,6 +149,19 @@ impl Definitions<'_> {
     /// Removes a consumer. Returns whether it was there. If messages were kept only for it, they
     /// go, but for those of a work queue.
     pub(in crate::stream) fn remove_consumer(&mut self, name: &str) -> bool {
+        self.remove_consumer_for(name, Cause::Abandoned)
+    }
+
+    /// The same at its `inactive_threshold`, which is the usual end of an ephemeral consumer.
+    pub(in crate::stream) fn remove_inactive_consumer(&mut self, name: &str) {
+        let cause = match self.core.consumers.get(name) {
+            Some(consumer) if consumer.config().is_durable() => Cause::InactiveThreshold,
+            _ => Cause::Abandoned,
+        };
+        self.remove_consumer_for(name, cause);
+    }
+
+    fn remove_consumer_for(&mut self, name: &str, cause: Cause) -> bool {
         if self.core.consumers.get(name).is_some() || self.is_offline_consumer(name) {
             self.note_redefined(name);
             if let Some(watch) = self.watch.as_mut().filter(|it| it.redefined.contains(name)) {
@@ -158,13 +172,16 @@ impl Definitions<'_> {
             return self.forget_offline_consumer(name);
         };
         if consumer.has_lost_work() {
+            self.core
+                .ledger
+                .inherit(&consumer.ledger().lost, self.core.time.wall);
             self.core.log.remove_state(&lost_work_of(name));
         }
         self.core.log.remove_state(&config_of(name));
         self.core.log.remove_state(name.as_bytes());
         let filter = self.core.consumers.remove(name, &self.core.log);
         self.core
-            .interest_ended(filter.expect("the consumer was there"));
+            .interest_ended(filter.expect("the consumer was there"), cause);
         true
     }
 
@@ -197,7 +214,7 @@ impl Definitions<'_> {
             self.core.log.remove_state(state);
         }
         self.core.save(STREAM);
-        self.core.interest_ended(Filter::all());
+        self.core.interest_ended(Filter::all(), Cause::Abandoned);
         true
     }
 

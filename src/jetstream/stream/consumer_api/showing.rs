@@ -11,9 +11,10 @@ use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
 use crate::stream::admission::Declined;
 use crate::stream::core::Core;
+use crate::stream::sourcing::Mark;
 use crate::stream::{Request, Rest};
 use std::fmt::Debug;
-use trunkline_api::ledger::Attempt;
+use trunkline_api::ledger::{Attempt, Cause};
 use trunkline_log::Sequence;
 
 /// The answer to a request that has created, changed or asked for a consumer.
@@ -26,6 +27,8 @@ pub(in crate::stream) struct ShowConsumer {
     answer: &'static str,
     /// A source asks, and wants to know which stream of this name answers.
     tells_identity: bool,
+    /// The last message that the mirror or the source that asks has copied.
+    copied: Option<Mark>,
 }
 
 /// What the request has done.
@@ -51,6 +54,7 @@ impl ShowConsumer {
             to: request.reply.into(),
             answer: request.call.answer,
             tells_identity: expected_identity(request).is_some(),
+            copied: Mark::among(request.headers),
         }
     }
 
@@ -92,7 +96,10 @@ impl ShowConsumer {
             _ if self.tells_identity => {
                 stream.answer(&self.to, &identity_headers(stream.created), &payload)
             }
-            _ => stream.answer(&self.to, b"", &payload),
+            _ => {
+                let headers = self.copied.and_then(|mark| mark.reuse_headers(stream));
+                stream.answer(&self.to, &headers.unwrap_or_default(), &payload);
+            }
         }
         if self.change == Change::Created {
             stream.consumers.start(&self.name);
@@ -150,7 +157,7 @@ impl ResetConsumer {
             // The answer rests on it.
             consumer.note(log, outputs);
         });
-        stream.interest_ended(filter);
+        stream.interest_ended(filter, Cause::Abandoned);
         Ok(next)
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::consumer::config::ConsumerConfig;
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, Sequence};
 
 /// Removes the matching messages of a range that no consumer needs.
@@ -13,6 +14,7 @@ pub(in crate::stream) struct Release {
     /// A [worker](ConsumerConfig::is_worker) has released them. In a work queue that is final, also
     /// if another worker takes over their subject before they are removed.
     pub(in crate::stream) is_of_worker: bool,
+    pub(in crate::stream) cause: Cause,
 }
 
 impl Release {
@@ -22,6 +24,7 @@ impl Release {
             next: first,
             last,
             is_of_worker: false,
+            cause: Cause::Released,
         }
     }
 

@@ -10,6 +10,7 @@ use crate::stream::consumers::Release;
 use crate::stream::scan::Slice;
 use std::collections::VecDeque;
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_log::buffers::shrink;
 use trunkline_log::{Filter, Sequence};
 
@@ -152,10 +153,11 @@ impl Core {
 
     /// A consumer may want fewer messages of this filter than before. A stream with interest
     /// retention removes those that no other one needs. A work queue keeps them.
-    pub(in crate::stream) fn interest_ended(&mut self, filter: Filter) {
+    pub(in crate::stream) fn interest_ended(&mut self, filter: Filter, cause: Cause) {
         if self.config.retention == Retention::Interest {
             let state = self.state();
-            self.release(filter, state.first, state.last);
+            let all = Release::new(filter, state.first, state.last);
+            self.begin(AtomicJob::Release(Release { cause, ..all }));
         }
     }
 

@@ -7,7 +7,9 @@
 
 use super::{Core, Role};
 use crate::json::{self, Time};
-use trunkline_api::ledger::{Attempt, Attempts, ByCause, Cause, LostWork, StreamLedger};
+use trunkline_api::ledger::{
+    Attempt, Attempts, ByCause, Cause, LOSS_RECENT_FOR, LostWork, StreamLedger,
+};
 use trunkline_log::{Log, SavedState};
 
 /// The state with the work that the stream itself has lost.
@@ -37,7 +39,7 @@ impl Ledger {
     #[inline]
     pub(in crate::stream) fn removed(&mut self, cause: Cause, count: u64, wall: u64) {
         self.removed.add(cause, count);
-        if self.is_work_queue && cause.loses_work(true) {
+        if self.is_work_queue && cause.loses_work(true) || cause == Cause::InactiveThreshold {
             self.lose(cause, count, wall);
         }
     }
@@ -59,6 +61,24 @@ impl Ledger {
         self.skipped = self.skipped.saturating_add(count);
         if is_loss {
             self.lose(Cause::Origin, count, wall);
+        }
+    }
+
+    /// A schedule has reached `max_age` before its time.
+    pub(in crate::stream) fn lose_schedule(&mut self, wall: u64) {
+        // A work queue counts it like each of its messages.
+        self.lose(Cause::MaxAge, u64::from(!self.is_work_queue), wall);
+    }
+
+    /// Takes over the recent losses of a consumer that is deleted. A work queue has counted its
+    /// removed jobs itself, and keeps the given-up ones for the next consumer.
+    pub(in crate::stream) fn inherit(&mut self, work: &LostWork, wall: u64) {
+        for lost in work.all() {
+            if !self.is_work_queue && lost.age(wall) < LOSS_RECENT_FOR {
+                let own = self.lost.all().iter().find(|own| own.cause == lost.cause);
+                let last_at = own.map_or(0, |own| own.last_at).max(lost.last_at);
+                self.lose(lost.cause, lost.unfinished(), last_at);
+            }
         }
     }
 

@@ -21,6 +21,7 @@ pub(in crate::stream) struct Purge {
     /// So many more before the end stay. First the end moves back past them.
     keep: u64,
     purged: u64,
+    cause: Cause,
     /// The client that waits for the answer, and its type.
     to: Option<(Box<[u8]>, &'static str)>,
 }
@@ -56,19 +57,21 @@ impl Purge {
             },
             keep,
             purged: 0,
+            cause: Cause::Purged,
             to: Some(to),
             filter,
         }
     }
 
     /// Removes what a rollup replaces: all matching messages before it.
-    pub(in crate::stream) fn before(sequence: Sequence, filter: Filter) -> Purge {
+    pub(in crate::stream) fn before(sequence: Sequence, filter: Filter, cause: Cause) -> Purge {
         Purge {
             filter,
             next: 0,
             end: sequence,
             keep: 0,
             purged: 0,
+            cause,
             to: None,
         }
     }
@@ -77,7 +80,7 @@ impl Purge {
     pub(in crate::stream) fn between(first: Sequence, last: Sequence) -> Purge {
         Purge {
             next: first,
-            ..Purge::before(last.saturating_add(1), Filter::all())
+            ..Purge::before(last.saturating_add(1), Filter::all(), Cause::Deleted)
         }
     }
 
@@ -91,8 +94,8 @@ impl Purge {
             return Ok(Rest::of_search(log));
         }
         let why = match self.is_rollup() {
-            true => Why::Rollup,
-            false => Why::Purge(Cause::Purged),
+            true => Why::Rollup(self.cause),
+            false => Why::Purge(self.cause),
         };
         let takes_oldest = self.filter.is_all() && self.next <= stream.state().first;
         if takes_oldest && self.end > stream.state().last {
@@ -148,7 +151,7 @@ impl Release {
             return Ok(Rest::Idle);
         }
         if self.filter.is_all() && self.next < self.last {
-            let dropped = stream.drop_segments(Why::Purge(Cause::Released), |stream, segment| {
+            let dropped = stream.drop_segments(Why::Purge(self.cause), |stream, segment| {
                 let is_within = self.next <= segment.first && segment.last <= self.last;
                 is_within && stream.consumers.are_past(&stream.log, segment.last)
             });
@@ -176,7 +179,7 @@ impl Release {
                     let claims = claims.get_or_insert_with(|| {
                         (stream.consumers).claims(&stream.log, sequence, last, is_done)
                     });
-                    self.next = release_alike(stream, sequence, claims, is_done)? + 1;
+                    self.next = release_alike(stream, sequence, claims, is_done, self.cause)? + 1;
                 }
                 Found::More(next) if next <= self.last => {
                     self.next = next;
@@ -196,14 +199,15 @@ fn release_alike(
     sequence: Sequence,
     claims: &Claims,
     is_done: bool,
+    cause: Cause,
 ) -> Result<Sequence, Unread> {
     match claims.at(sequence) {
         (Claim::Needed, last) => Ok(last),
-        (Claim::Free, last) => stream.remove_unclaimed(sequence, last, Cause::Released),
+        (Claim::Free, last) => stream.remove_unclaimed(sequence, last, cause),
         (Claim::Unsure, _) => {
             need_entry(&stream.log, sequence)?;
             if !stream.consumers.need(&stream.log, sequence, is_done) {
-                stream.remove(sequence, Removal::Plain, Why::Purge(Cause::Released))?;
+                stream.remove(sequence, Removal::Plain, Why::Purge(cause))?;
             }
             Ok(sequence)
         }

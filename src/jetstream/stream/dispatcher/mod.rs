@@ -52,7 +52,7 @@ impl<'a> Dispatcher<'a> {
             self.post_dead_letters();
         }
         for name in std::mem::take(&mut self.core.consumers.inactive) {
-            Definitions::new(self.core, self.watch).remove_consumer(&name);
+            Definitions::new(self.core, self.watch).remove_inactive_consumer(&name);
         }
         // A removal gives a turn to each consumer that hears of it.
         match rest {

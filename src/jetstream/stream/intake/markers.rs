@@ -23,6 +23,13 @@ impl Intake<'_> {
         cause: Cause,
     ) -> Result<(), Unread> {
         need_entry(&self.core.log, sequence)?;
+        let is_schedule = self.core.timers.schedules.contains(sequence);
+        // A TTL is how a user ends a schedule that repeats.
+        let cause = if is_schedule && cause == Cause::Ttl {
+            Cause::Released
+        } else {
+            cause
+        };
         if let Some(seconds) = self.core.config.marker_seconds()
             && self.is_last_of_subject(sequence)
         {
@@ -32,12 +39,17 @@ impl Intake<'_> {
                 _ => Vec::new(),
             };
             if let Some(subject) = Subject::new(&subject) {
+                self.admission.marker_cause = Some(cause);
                 self.publish_marker(subject, seconds);
+                self.admission.marker_cause = None;
             }
         }
         // A marker has removed it already, if the stream has taken the marker.
         self.core
             .remove(sequence, Removal::Plain, Why::Single(cause))?;
+        if is_schedule && cause == Cause::MaxAge {
+            self.core.ledger.lose_schedule(self.core.time.wall);
+        }
         Ok(())
     }
 

@@ -27,6 +27,7 @@ use crate::errors::{self, ApiError};
 use crate::failures;
 use crate::stream::core::Ledger;
 use std::fmt::Debug;
+use trunkline_api::ledger::Cause;
 use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
 use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
@@ -85,7 +86,7 @@ impl Intake<'_> {
     }
 
     #[cold]
-    fn count_duplicate(&mut self, message: &Publication<'_>) {
+    pub(super) fn count_duplicate(&mut self, message: &Publication<'_>) {
         self.core.ledger.duplicate();
         self.count_failure(message, failures::duplicate());
     }
@@ -332,12 +333,13 @@ impl Intake<'_> {
                 Rollup::Subject => Filter::only(subject),
                 Rollup::All => Filter::all(),
             };
-            self.core
-                .begin(AtomicJob::Rollup(Box::new(Purge::before(sequence, filter))));
+            let cause = self.admission.marker_cause.unwrap_or(Cause::Rollup);
+            let purge = Purge::before(sequence, filter, cause);
+            self.core.begin(AtomicJob::Rollup(Box::new(purge)));
         }
         if let Some(scheduler) = checked.ends {
             // The schedule has published its last message, or a client ends it.
-            let purge = Purge::before(sequence + 1, Filter::only(scheduler));
+            let purge = Purge::before(sequence + 1, Filter::only(scheduler), Cause::Released);
             self.core.begin(AtomicJob::Rollup(Box::new(purge)));
         }
         if checked.is_wanted {

@@ -61,6 +61,7 @@ struct Answer {
     name: String,
     config: Option<AnsweredConfig>,
     delivered: Delivered,
+    num_pending: u64,
 }
 
 #[derive(Default, Deserialize)]
@@ -131,7 +132,9 @@ impl Feed {
             && is_all(&source.filter_subject)
             && transforms.iter().all(|it| is_all(&it.source));
         let count = passed.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
-        if position == 0 || count == 0 || !wants_all {
+        let has_begun =
+            position > 0 || self.has_reached_end && self.since.or(source.opt_start_time).is_none();
+        if !has_begun || count == 0 || !wants_all {
             return false;
         }
 
@@ -316,6 +319,7 @@ impl Sourcing {
                 name,
                 config: Some(config),
                 delivered,
+                num_pending,
                 ..
             }) => {
                 let is_durable = config.ack_policy == AckPolicy::FlowControl;
@@ -339,6 +343,8 @@ impl Sourcing {
                     }
                     Ok(subject) => {
                         self.place(stream, id, delivered.stream_seq, identity);
+                        self.note_reuse(stream, id, message.headers);
+                        self.feed(id).has_reached_end |= num_pending == 0;
                         self.begin_reading(stream, id, name, subject, is_durable);
                     }
                     Err(error) => self.fail(stream, id, error),
@@ -394,6 +400,7 @@ impl Sourcing {
         let feed = self.feeds.get_mut(&id).expect("it has asked");
         (feed.position, feed.identity, feed.since) = (0, String::new(), None);
         feed.mark = None;
+        feed.has_reached_end = true;
         self.positions.change(id, feed);
         let name = &feed.source.name;
         let text = format!(

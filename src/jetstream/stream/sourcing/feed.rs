@@ -48,6 +48,12 @@ pub(super) struct Feed {
     pub(super) lag: u64,
     pub(super) heard_at: Option<Now>,
     pub(super) has_caught_up: bool,
+    /// It has had all messages of its origin once, so a later gap is none of the origin's past.
+    pub(super) has_reached_end: bool,
+    /// Of a source: its position is from before a restart or an election.
+    pub(super) is_resumed: bool,
+    /// Of a mirror: the ledger has the sequences that a new origin uses a second time.
+    pub(super) has_counted_reuse: bool,
     pub(super) has_consistent_origin: bool,
     /// Such an origin has refused it. Until it has a consumer, it asks as one that answers no gets.
     pub(super) is_refused_gets: bool,
@@ -123,6 +129,9 @@ impl Feed {
             lag: 0,
             heard_at: None,
             has_caught_up: false,
+            has_reached_end: false,
+            is_resumed: false,
+            has_counted_reuse: false,
             has_consistent_origin: false,
             is_refused_gets: false,
         }

@@ -21,6 +21,8 @@ use trunkline_protocols::protocol::headers;
 
 /// Its value is the sequence and the time of a [`Mark`].
 const COPIED: &str = "Trunkline-Copied";
+/// In the answer to a mirror: how many of its sequences an origin that was made anew uses again.
+const REUSED: &str = "Trunkline-Reused";
 
 /// The last message that a feed has copied. No earlier one is younger than `time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +54,17 @@ impl Mark {
 
     pub(in crate::stream) fn is_before(self, created: Time) -> bool {
         u64::try_from(created.nanos()).is_ok_and(|created| self.time < created)
+    }
+
+    /// The headers for a mirror that will pass over the first messages of this origin.
+    pub(in crate::stream) fn reuse_headers(self, origin: &Core) -> Option<Vec<u8>> {
+        let state = origin.state();
+        let is_new = self.is_before(origin.created)
+            && self.is_outdated_by(&state, origin.config.mirror.is_some());
+        let count = self
+            .sequence
+            .saturating_sub(origin.config.first_seq.saturating_sub(1));
+        is_new.then(|| headers::with(b"", REUSED, count.to_string().as_bytes()))
     }
 
     /// Whether an origin has started again since, and has no message from before. An empty mirror
@@ -107,6 +120,23 @@ impl Feed {
 }
 
 impl Sourcing {
+    /// Counts the messages that a mirror passes over, by the headers of its origin's answer.
+    pub(super) fn note_reuse(&mut self, stream: &mut Core, id: FeedId, block: &[u8]) {
+        let value = headers::iter(block).find(|(name, _)| *name == REUSED.as_bytes());
+        let count = value.and_then(|(_, value)| str::from_utf8(value).ok()?.parse::<u64>().ok());
+        let feed = self.feed(id);
+        let was_counted = std::mem::replace(&mut feed.has_counted_reuse, count.is_some());
+        if let Some(count) = count.filter(|_| !was_counted) {
+            stream.ledger.skipped(count, true, stream.time.wall);
+            let text = format!(
+                "skips the first {count} messages of {:?}: that stream was made anew, and uses \
+                 sequences that the mirror has. Create the mirror again",
+                feed.source.name
+            );
+            self.effects.push_back(StreamEffect::Warn(text));
+        }
+    }
+
     /// Takes a source back to a delivery of a new history. Returns whether its consumer goes on
     /// there: a durable one has begun behind its last ack, but others have left messages out.
     #[cold]

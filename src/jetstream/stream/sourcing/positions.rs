@@ -144,6 +144,9 @@ impl Positions {
         }
         if let Some(known) = self.retired.remove(&feed.key()) {
             (feed.position, feed.identity, feed.mark) = known;
+            feed.is_resumed = true;
+            // It has met its origin before that had lost any message.
+            feed.has_reached_end = feed.position == 0 && !feed.identity.is_empty();
             return;
         }
         // As in nats-server: the stream may have had the older messages of this origin already.

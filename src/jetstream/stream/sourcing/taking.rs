@@ -9,7 +9,8 @@ use super::history::Mark;
 use super::silence::TRY_EVERY;
 use crate::consumer::{DeliveryNumbers, read_ack};
 use crate::errors::{self, ApiError};
-use crate::stream::admission::{Declined, Origin, below};
+use crate::json::Time;
+use crate::stream::admission::{Accepted, Declined, Origin, below};
 use crate::stream::core::Core;
 use crate::stream::effects::FeedId;
 use crate::stream::headers::copy_for_origin;
@@ -195,9 +196,14 @@ impl Sourcing {
             Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
         }
         if sequence > position + 1 {
-            // An origin may have had gaps before the feed came to them.
-            feed.count_skipped(intake.core, position, sequence - 1, feed.has_caught_up);
+            // An origin may have had gaps before the feed came to them. After a restart, only the
+            // time of the message behind a gap tells.
+            let is_younger = Time::since_epoch(numbers.time) > intake.core.created;
+            let was_following =
+                feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_younger;
+            feed.count_skipped(intake.core, position, sequence - 1, was_following);
         }
+        feed.has_reached_end |= numbers.pending == 0;
         (feed.position, feed.lag) = (sequence, numbers.pending);
         let time = numbers.time.max(feed.mark.map_or(0, |mark| mark.time));
         feed.mark = Some(Mark { sequence, time });
@@ -322,9 +328,11 @@ impl Feed {
             ..message
         };
         if !self.is_mirror {
-            return intake
-                .accept_transformed(&message, quota, Origin::Source)
-                .map(drop);
+            let accepted = intake.accept_transformed(&message, quota, Origin::Source)?;
+            if matches!(accepted, Accepted::Duplicate(_)) {
+                intake.count_duplicate(&message);
+            }
+            return Ok(());
         }
         if numbers.stream_sequence > intake.core.log.next_sequence() {
             intake.core.log.skip_to(numbers.stream_sequence);

@@ -121,6 +121,11 @@ impl Schedules {
         }
     }
 
+    #[inline]
+    pub(in crate::stream) fn contains(&self, sequence: Sequence) -> bool {
+        self.known.contains_key(&sequence)
+    }
+
     /// Whether the last message of a subject has a schedule. `None` if there is no message.
     pub(in crate::stream) fn has(&self, subject: &[u8], log: &Log) -> Option<bool> {
         let (_, state) = log.subject(subject)?;
