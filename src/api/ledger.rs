@@ -187,13 +187,6 @@ impl LostWork {
             known.acknowledged_late = known.recent.min(known.acknowledged_late + 1);
         }
     }
-
-    /// Leaves out the causes whose last loss came before a time.
-    pub fn since(mut self, time: Time) -> LostWork {
-        self.0
-            .retain(|lost| Time::since_epoch(lost.last_at) >= time);
-        self
-    }
 }
 
 /// The kinds of work whose failures applications expect, as long as other attempts succeed.

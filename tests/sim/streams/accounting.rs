@@ -49,9 +49,6 @@ pub(super) struct Losses {
     changed_at: Now,
     /// No later server may show less.
     stored: u64,
-    /// The clock was set back, so a loss is dated before the creation of its consumer. A start
-    /// takes such a loss for that of a deleted consumer.
-    is_backdated: bool,
 }
 
 impl Losses {
@@ -63,8 +60,7 @@ impl Losses {
         if total(lost) != self.shown {
             (self.shown, self.changed_at) = (total(lost), now);
         }
-        let least = if self.is_backdated { 0 } else { self.stored };
-        within("stored lost work", self.shown, least..)
+        within("stored lost work", self.shown, self.stored..)
     }
 }
 
@@ -152,7 +148,6 @@ impl Ledger {
             else {
                 continue;
             };
-            self.consumers[index].losses.is_backdated |= shown.backdated.contains(name);
             self.bound_consumer(&self.consumers[index], counts)
                 .and_then(|()| self.consumers[index].losses.follow(&counts.lost, self.now))
                 .map_err(|text| format!("{name}: {text}"))?;

@@ -12,8 +12,6 @@ use trunkline::shard::survey::{SurveyPage, SurveyQuery};
 pub(super) struct Shown {
     pub(super) stream: StreamLedger,
     pub(super) consumers: BTreeMap<String, ConsumerLedger>,
-    /// The consumers with a loss that is dated before their creation.
-    pub(super) backdated: Vec<String>,
 }
 
 /// The error names the count that differs from the model.
@@ -41,18 +39,12 @@ impl Shown {
             let SurveyPage::Consumers(infos) = shard.answer(&of_consumers) else {
                 unreachable!("a page fits its query");
             };
-            let backdated = infos.iter().filter_map(|it| {
-                let lost = &it.ledger.as_ref()?.lost;
-                (lost.clone().since(it.created) != *lost).then(|| it.name.clone())
-            });
-            let backdated = backdated.collect();
             let ledgers = infos
                 .into_iter()
                 .filter_map(|it| Some((it.name, *it.ledger?)));
             Some(Shown {
                 stream,
                 consumers: ledgers.collect(),
-                backdated,
             })
         })
     }

@@ -360,10 +360,11 @@ fn restore_consumer(
         stream.damage.offline_consumers.remove(name);
         stream.save(STREAM);
     }
-    // A release without a ledger leaves the state of a deleted consumer behind.
+    // A release without a ledger leaves the state of a deleted consumer behind. Its namesake then
+    // shows these losses: their dates prove nothing, because the clock may have been set back.
     let lost = states.get(&lost_work_of(name)[..]);
     let lost = lost.and_then(|saved| LostWork::read(&saved.value));
-    if let Some(lost) = lost.map(|lost| lost.since(own.created)) {
+    if let Some(lost) = lost {
         consumer.restore_lost_work(lost);
     }
     // The limits may remove messages before its first turn.

@@ -8,6 +8,7 @@ use super::cluster::Cluster;
 use super::ledger::{Ledger, Tally};
 use super::plan::{Checked, Mutant, Plan, Rule};
 use crate::streams::shown::{Compared, Shown, exactly, total, within};
+use trunkline::jetstream::json::Time;
 use trunkline::jetstream::ledger::Cause;
 
 /// `max_msgs` of `L`.
@@ -37,7 +38,10 @@ fn compare_leaders(
         };
         if plan.mutant == Mutant::ForgetLosses {
             for counts in shown.consumers.values_mut() {
-                counts.lost = counts.lost.clone().since(counts.since);
+                let mut times = counts.lost.all().iter().map(|it| it.last_at);
+                if times.all(|at| Time::since_epoch(at) < counts.since) {
+                    counts.lost = Default::default();
+                }
             }
         }
         compare(&shown).map_err(|text| {
