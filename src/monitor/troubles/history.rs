@@ -14,6 +14,7 @@ use trunkline_base::failures::{Failure, FailureTable, Outcome, Reason, Recent, R
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
 use trunkline_routing::router::Counters;
+use trunkline_routing::services::ServiceCounters;
 
 pub(super) const STEP_SECONDS: u64 = 5;
 const SAMPLES_MAX: usize = 720;
@@ -111,8 +112,11 @@ fn slow(shards: &[ShardCounts]) -> [u64; 2] {
     [Totals::of(shards).slow.clients, dropped.sum()]
 }
 
-/// The counters of a router that are failures, each with its name and its text.
-fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 2] {
+/// The counters of a shard that are failures, each with its name and its text.
+fn drops_of(
+    counters: &Counters,
+    services: ServiceCounters,
+) -> [(u64, &'static str, &'static str); 4] {
     // No `..`, so that a new counter must be judged here.
     let Counters {
         dropped_link_full,
@@ -133,7 +137,21 @@ fn drops_of(counters: &Counters) -> [(u64, &'static str, &'static str); 2] {
         from_links: _,
         to_links: _,
     } = *counters;
+    let ServiceCounters {
+        requests_refused,
+        responses_congested,
+    } = services;
     [
+        (
+            requests_refused,
+            "import_limit",
+            "too many requests to another account wait for their responses",
+        ),
+        (
+            responses_congested,
+            "import_congested",
+            "they were responses to another account, and a shard was too busy",
+        ),
         (
             dropped_link_full,
             "link_full",
@@ -160,11 +178,12 @@ impl History {
         let before = self.connected.iter().rfind(|(at, _)| *at <= time);
         before.map_or(0, |(_, count)| *count)
     }
+
     fn note_drops(&mut self, shards: &[ShardCounts], now: Now) {
         let mut sums: BTreeMap<_, u64> = BTreeMap::new();
         for (count, name, text) in shards
             .iter()
-            .flat_map(|it| drops_of(&it.counts.snapshot.routed))
+            .flat_map(|it| drops_of(&it.counts.snapshot.routed, it.counts.snapshot.services))
         {
             *sums
                 .entry((Reason::new(Outcome::Dropped, name), text))
