@@ -202,9 +202,11 @@ async fn talk(
     let mut connection = pin!(connection);
     loop {
         let before = permit.idle_period();
-        let is_over = timeout(IDLE_MAX, &mut connection).await.is_ok();
-        if is_over || before.is_some() && permit.idle_period() == before {
-            return Ok(());
+        if let Ok(ended) = timeout(IDLE_MAX, &mut connection).await {
+            return ended.map_err(io::Error::other);
+        }
+        if before.is_some() && permit.idle_period() == before {
+            return Err(io::ErrorKind::TimedOut.into());
         }
     }
 }

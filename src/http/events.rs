@@ -56,10 +56,8 @@ impl EventStream {
                 Ok(Err(failure)) => self.batch += &closed(failure),
                 Err(_) => self.batch += ": heartbeat\n\n",
             }
-            let sent = sender
-                .send_timeout(std::mem::take(&mut self.batch).into(), STUCK_MAX)
-                .await;
-            if sent.is_err() || matches!(outcome, Ok(Err(_))) {
+            if !send(&mut self.batch, sender, &self.session).await || matches!(outcome, Ok(Err(_)))
+            {
                 return;
             }
         }
@@ -91,6 +89,20 @@ impl EventStream {
         self.count += 1;
         self.batch += &format!("id: {}\ndata: {event}\n\n", self.count);
     }
+}
+
+/// Sends the events in `batch`. Returns whether the client still reads.
+pub(super) async fn send(batch: &mut String, sender: &Sender<Bytes>, session: &Session) -> bool {
+    let sent = sender
+        .send_timeout(std::mem::take(batch).into(), STUCK_MAX)
+        .await;
+    if sent.is_err() && !sender.is_closed() {
+        let text = "a client does not read its server-sent events";
+        session
+            .failures
+            .count_close("http_slow_reader", text, false);
+    }
+    sent.is_ok()
 }
 
 /// The last event, which says why no more come.

@@ -32,7 +32,7 @@ pub(super) struct Reading {
 }
 
 pub(super) struct StreamReader {
-    session: Session,
+    pub(super) session: Session,
     reading: Reading,
     inbox: Word,
     /// Counts its consumers and its pulls, for their names.

@@ -2,7 +2,7 @@
 //! so a browser that connects again goes on where it was.
 
 use super::api::text;
-use super::events::{BATCH_BYTES, closed, event_of};
+use super::events::{BATCH_BYTES, closed, event_of, send};
 use super::message::Word;
 use super::reader::{Reading, StreamReader};
 use super::response::{self, Failure, Response};
@@ -14,7 +14,6 @@ use hyper::http::request::Parts;
 use serde_json::json;
 use std::time::Duration;
 use tokio::sync::mpsc::{Sender, channel};
-use trunkline_net::connection_permits::STUCK_MAX;
 use trunkline_protocols::events::rfc3339;
 
 /// Checks a request. `Last-Event-ID` comes before `from`.
@@ -94,10 +93,7 @@ async fn send_all(reader: &mut StreamReader, sender: &Sender<Bytes>) {
             Ok(None) => batch += ": heartbeat\n\n",
             Err(failure) => batch += &closed(failure),
         }
-        let sent = sender
-            .send_timeout(std::mem::take(&mut batch).into(), STUCK_MAX)
-            .await;
-        if sent.is_err() || next.is_err() {
+        if !send(&mut batch, sender, &reader.session).await || next.is_err() {
             return;
         }
     }

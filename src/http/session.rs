@@ -3,6 +3,7 @@
 //! Invariant: a session serves one request at a time, so each `-ERR` belongs to that request.
 
 use super::HttpClient;
+use super::failures::FailureCounter;
 use super::message::{Content, Word, has_status};
 use super::response::Failure;
 use futures_lite::future::poll_once;
@@ -23,6 +24,7 @@ pub(super) const EVENTS: usize = 1;
 pub(super) struct Session {
     conversation: Conversation,
     pub(super) info: Info,
+    pub(super) failures: FailureCounter,
     /// The secret token of its reply subjects, and the prefix under which it has subscribed.
     inbox: String,
     prefix: Option<Word>,
@@ -70,6 +72,7 @@ impl Session {
         let mut session = Session {
             conversation,
             info: Info::default(),
+            failures: client.failures.clone(),
             inbox,
             prefix: None,
             requests: 0,

@@ -224,7 +224,7 @@ impl Adapter {
 
     pub(super) fn ping(&mut self, message: &Publication<'_>) {
         let Ok(ping) = Ping::decode(message.payload) else {
-            return;
+            return self.count_failure(Failed::Decoding, "");
         };
         let mut answer = Outcome::default();
         match self.clients.by_connection.get(&ping.connection_id).copied() {

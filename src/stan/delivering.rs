@@ -3,6 +3,7 @@
 //! A group has one pull at a time, for as many messages as its members have room for. A message
 //! whose ack wait is over makes room, and the consumer fills that with the same message.
 
+use super::failures::Failed;
 use super::groups::ConsumerInfo;
 use super::mapping::REPLY_HEADER;
 use super::subjects::AdapterSubscription;
@@ -266,7 +267,10 @@ impl Adapter {
     }
 
     pub(super) fn take_ack(&mut self, member: u64, payload: &[u8]) {
-        let (Some(number), Ok(ack)) = (self.groups.of_member(member), Ack::decode(payload)) else {
+        let Ok(ack) = Ack::decode(payload) else {
+            return self.count_failure(Failed::Decoding, "");
+        };
+        let Some(number) = self.groups.of_member(member) else {
             return;
         };
         self.groups.touch(number);

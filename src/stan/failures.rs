@@ -13,6 +13,8 @@ pub(super) enum Failed {
     /// A ping or a close of a client that is not registered.
     Registration,
     Heartbeats,
+    /// A ping or an ack, which gets no error.
+    Decoding,
     /// A stream has not answered a publish.
     Storing,
 }
@@ -39,6 +41,11 @@ impl Adapter {
                 Disconnected,
                 "stan_heartbeats",
                 "the client answers no heartbeats",
+            ),
+            Failed::Decoding => (
+                RefusedRequest,
+                "stan_malformed",
+                "a ping or an ack is not valid",
             ),
             Failed::Storing => (
                 RefusedPublish,

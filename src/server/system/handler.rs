@@ -190,8 +190,7 @@ impl RequestHandler {
         if matches!(service, Service::Kick | Service::Warn)
             && let Err(why) = client_in(&message.body)
         {
-            self.log_error(&format!("Error unmarshalling kick client request: {why}"));
-            self.envelope.count_refusal(SystemRefusal::BadRequest, &why);
+            self.refuse_in_log(&format!("Error unmarshalling kick client request: {why}"));
             return None;
         }
         let content = match self.read(&form_of(service), &message.body) {
@@ -401,14 +400,14 @@ impl RequestHandler {
         let options = match REQUEST.read(&message.body) {
             Ok(options) => options,
             Err(why) => {
-                self.log_error(&format!(
+                self.refuse_in_log(&format!(
                     "Error unmarshalling account connections request message: {why}"
                 ));
                 return None;
             }
         };
         if options.arguments.contains_key("acc") && options.text("acc") != name {
-            self.log_error("Error unmarshalled account does not match subject");
+            self.refuse_in_log("Error unmarshalled account does not match subject");
             return None;
         }
         let account = self.account_named(name)?;
@@ -441,7 +440,7 @@ impl RequestHandler {
             ],
         };
         if body.is_empty() {
-            self.log_error("request requires a body");
+            self.refuse_in_log("request requires a body");
             return None;
         }
         let options = REQUEST.read(body);
@@ -449,13 +448,13 @@ impl RequestHandler {
         let (options, queue) = match options.map(|options| (queue(&options), options)) {
             Ok((Ok(queue), options)) => (options, queue),
             Ok((Err(why), _)) => {
-                self.log_error(&format!(
+                self.refuse_in_log(&format!(
                     "Error unmarshalling account nsubs request message: {why}"
                 ));
                 return None;
             }
             Err(why) => {
-                self.log_error(&format!(
+                self.refuse_in_log(&format!(
                     "Error unmarshalling account nsubs request message: {why}"
                 ));
                 return None;
@@ -593,6 +592,12 @@ impl RequestHandler {
     /// Returns the result, or logs the error.
     pub(super) fn or_log<T>(&self, outcome: Result<T, String>) -> Option<T> {
         outcome.map_err(|why| self.log_error(&why)).ok()
+    }
+
+    /// Refuses a request that nats-server leaves without an answer too.
+    fn refuse_in_log(&self, text: &str) {
+        self.envelope.count_refusal(SystemRefusal::BadRequest, text);
+        self.log_error(text);
     }
 
     pub(super) fn log_error(&self, text: &str) {

@@ -94,6 +94,10 @@ impl Device {
         while let Some(Some(id)) =
             (context.router.outboxes).with_window(slot, |window, _, into| window.drop_expired(into))
         {
+            let text = "they have expired in the queue of an MQTT session";
+            let mut failure = failures::dropped("mqtt_message_expired", text);
+            failure.reason = failure.reason.expected_if(true);
+            user.endpoint.count(failure, context);
             self.tell_store(
                 user,
                 To::SenderOf(id),
