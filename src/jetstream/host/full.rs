@@ -13,6 +13,7 @@ use crate::errors::STREAM_TOO_MANY_REQUESTS;
 use crate::interest::InterestId;
 use crate::stream::service::{Service, Traffic};
 use crate::stream::{Publication, StreamSubscription};
+use trunkline_base::failures::Outcome;
 
 /// The answer to a pull or a direct get for which there is no room.
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
@@ -120,7 +121,9 @@ impl StreamHost {
         if let Role::Requested(StreamSubscription::Service(it)) = role
             && !it.traffic.is_refused_with_status()
         {
-            return;
+            let failure =
+                crate::failures::of_error(Outcome::RefusedRequest, &STREAM_TOO_MANY_REQUESTS);
+            return self.context.responder.failures.add(failure);
         }
         match self.streams[key].config() {
             Some(config) if role == Role::Messages => {

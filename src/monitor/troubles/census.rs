@@ -481,9 +481,13 @@ impl Census {
         }
 
         for Row { shown, .. } in &mut self.consumers {
-            if shown.trouble.is_none() {
-                let found = shown.shares.trouble();
-                shown.trouble = found.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
+            let found = shown.shares.trouble();
+            let found = found.map(|one| one.of(&shown.account, &shown.stream, &shown.name));
+            match shown.trouble {
+                Some(_) => self
+                    .troubles
+                    .extend(found.filter(|one| one.kind != "redelivering")),
+                None => shown.trouble = found,
             }
         }
     }

@@ -116,9 +116,9 @@ fn is_asked_in_vain(sum: &Recent) -> bool {
         && sum.busy_steps >= STEPS_TO_GO_ON
 }
 
-/// Most new connections are refused, although each client may have tried only once. For a reason
-/// that is expected, it must be nearly all. `attempts_since` counts the connections that have begun
-/// since a time.
+/// Most new connections are refused or go stale, although each client may have tried only once. For
+/// a reason that is expected, it must be nearly all. `attempts_since` counts the connections that
+/// have begun since a time.
 pub(super) fn of_logins(
     rows: &[Recent],
     attempts_since: impl Fn(Now) -> u64,
@@ -128,7 +128,7 @@ pub(super) fn of_logins(
     let mut sums: BTreeMap<(Reason, &str), Recent> = BTreeMap::new();
     for row in rows {
         let reason = row.failure.reason;
-        if reason.outcome == Outcome::RefusedConnection {
+        if reason.outcome == Outcome::RefusedConnection || reason.name == "stale_connection" {
             let account = &row.failure.whom.account;
             sums.entry((reason, account))
                 .and_modify(|sum| add(sum, row.clone()))
@@ -182,7 +182,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         },
         failure: name_of(failure.reason),
         server: own.to_owned(),
-        unavailable_since: is_unavailability(failure.reason).then_some(sum.first_at),
+        unavailable: is_unavailability(failure.reason).then_some([sum.first_at, sum.last_at]),
         sequence: failure.example.sequence,
         ..trouble.about(format!("Server {own}"))
     };

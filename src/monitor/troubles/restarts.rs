@@ -20,6 +20,8 @@ const BACK_WITHIN: Duration = Duration::from_secs(300);
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
 /// Links and elections take at most so long after a stop or a start.
 const ELECTED_WITHIN: Duration = Duration::from_secs(10);
+/// Clients are refused for at most so long while a server restarts. Anything more is an outage.
+const REFUSING_FOR: Duration = Duration::from_secs(30);
 const REMEMBERED_MAX: usize = 256;
 
 /// The servers that have stopped on purpose lately, by their names.
@@ -35,6 +37,8 @@ struct Restart {
     /// Of the process that has stopped.
     server_id: String,
     stopped_at: Now,
+    /// Of a server that stops again before it has settled, the first stop counts.
+    first_stopped_at: Now,
     back_at: Option<Now>,
 }
 
@@ -44,8 +48,18 @@ impl Restart {
     }
 
     fn is_under_way(&self, now: Now) -> bool {
-        let within = self.back_at.map_or(BACK_WITHIN, |_| SETTLED_WITHIN);
-        now.since(self.changed_at()) < within
+        match self.back_at {
+            Some(back_at) => now.since(back_at) < SETTLED_WITHIN,
+            None => now.since(self.first_stopped_at) < BACK_WITHIN,
+        }
+    }
+
+    /// Whether it explains that a client was refused at this time.
+    fn explains_refusal(&self, at: Now) -> bool {
+        let is_after_return = self
+            .back_at
+            .is_some_and(|back_at| at.since(back_at) >= ELECTED_WITHIN);
+        at >= self.stopped_at && at.since(self.stopped_at) < REFUSING_FOR && !is_after_return
     }
 }
 
@@ -56,9 +70,15 @@ impl Restarts {
             self.began_at = now;
         }
         if self.servers.len() < REMEMBERED_MAX {
+            // Lame duck mode and the stop that ends it come from the same process.
+            let earlier = self
+                .servers
+                .get(name)
+                .filter(|one| one.server_id != server_id);
             let restart = Restart {
                 server_id: server_id.to_owned(),
                 stopped_at: now,
+                first_stopped_at: earlier.map_or(now, |one| one.first_stopped_at),
                 back_at: None,
             };
             self.servers.insert(name.to_owned(), restart);
@@ -81,6 +101,7 @@ impl Restarts {
             .or_insert_with(|| Restart {
                 server_id: String::new(),
                 stopped_at: Now::ZERO,
+                first_stopped_at: Now::ZERO,
                 back_at: Some(now),
             });
     }
@@ -139,7 +160,9 @@ impl Restarts {
                 }
                 "route_down" if !one.cause.is_empty() => is_planned(&one.cause),
                 "route_down" | "no_leader" => is_electing,
-                _ => latest.is_some() && one.unavailable_since >= Some(self.began_at),
+                _ => one.unavailable.is_some_and(|[first, last]| {
+                    first >= self.began_at && under_way.values().any(|it| it.explains_refusal(last))
+                }),
             }
         };
         let mut offline = None;
@@ -172,8 +195,8 @@ mod tests {
             server: name.to_owned(),
             ..Trouble::critical("server_missing", name)
         };
-        let refused = |text, since| Trouble {
-            unavailable_since: Some(at(since)),
+        let refused = |text, seconds: [u64; 2]| Trouble {
+            unavailable: Some(seconds.map(at)),
             ..Trouble::warning("refused", text)
         };
         let mut all = vec![
@@ -181,12 +204,23 @@ mod tests {
             missing("c"),
             Trouble::critical("no_leader", "leader"),
             Trouble::critical("dropped", "loss"),
-            refused("earlier", 99),
-            refused("later", 101),
+            refused("earlier", [99, 101]),
+            refused("later", [101, second]),
         ];
         restarts.excuse(&mut all, None, at(second), at(second));
         all.retain(|one| one.level != Level::Notice);
         Vec::from_iter(all.into_iter().map(|one| one.text)).join(" ")
+    }
+
+    #[test]
+    fn a_server_that_restarts_again_and_again_is_missing() {
+        let mut restarts = Restarts::default();
+        for second in (100..400).step_by(80) {
+            restarts.note_running("b", &second.to_string(), at(second));
+            restarts.note_stop("b", &second.to_string(), at(second));
+        }
+        assert!(unexcused(&restarts, 399).starts_with("c "));
+        assert!(unexcused(&restarts, 400).starts_with("b c "));
     }
 
     #[test]
@@ -195,12 +229,12 @@ mod tests {
         restarts.note_stop("b", "old", at(100));
         restarts.note_running("b", "old", at(100));
         assert_eq!(unexcused(&restarts, 109), "c loss earlier");
-        assert_eq!(unexcused(&restarts, 399), "c leader loss earlier");
+        assert_eq!(unexcused(&restarts, 399), "c leader loss earlier later");
         assert_eq!(unexcused(&restarts, 400), "b c leader loss earlier later");
 
         restarts.note_running("b", "new", at(500));
         assert_eq!(restarts.returned(at(501)), ["b"]);
-        assert_eq!(unexcused(&restarts, 589), "c leader loss earlier");
+        assert_eq!(unexcused(&restarts, 589), "c leader loss earlier later");
         assert_eq!(unexcused(&restarts, 590), "b c leader loss earlier later");
     }
 }

@@ -84,9 +84,9 @@ pub struct Trouble {
     pub(super) last_loss: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) silenced_until: Option<Time>,
-    /// The first of its refusals, if a restart can cause them.
+    /// The first and the last of its refusals, if a restart can cause them.
     #[serde(skip)]
-    pub(super) unavailable_since: Option<Now>,
+    pub(super) unavailable: Option<[Now; 2]>,
 }
 
 impl Trouble {
@@ -113,7 +113,7 @@ impl Trouble {
             lost: None,
             last_loss: String::new(),
             silenced_until: None,
-            unavailable_since: None,
+            unavailable: None,
         }
     }
 

@@ -15,13 +15,15 @@ const STEP: Duration = Duration::from_secs(150);
 /// A share says nothing about fewer cases.
 const COUNT_MIN: u64 = 10;
 const NEARLY_ALL_PERCENT: u64 = 95;
+/// Well above a half, which is the share of one planned retry for each message.
+const MOST_PERCENT: u64 = 60;
 
 pub(super) fn is_nearly_all(part: u64, whole: u64) -> bool {
     part >= COUNT_MIN && part * 100 >= whole * NEARLY_ALL_PERCENT
 }
 
 pub(super) fn is_most(part: u64, whole: u64) -> bool {
-    part >= COUNT_MIN && part * 2 > whole
+    part >= COUNT_MIN && part * 100 >= whole * MOST_PERCENT
 }
 
 /// Some counts of a ledger, with what they were a few minutes ago.

@@ -4,7 +4,7 @@
 //! servers can exchange them in any order (docs/decisions/0058).
 //!
 //! Invariants
-//! - An order covers only what its user has seen. A further loss, or a graver level, shows again.
+//! - A dismissal covers no further loss, and a silence no graver level.
 //! - A silence that is lost shows a trouble again, and never hides one.
 
 use super::rules::{Level, Trouble, key_of};

@@ -13,6 +13,7 @@ use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
 use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::json::Time;
+use trunkline_jetstream::ledger::{Cause, LostTo};
 use trunkline_log::{Loss, LossCause};
 
 /// From here on, the next message hardly fits.
@@ -131,12 +132,15 @@ fn lost(info: &StreamInfo) -> Option<Trouble> {
 }
 
 fn cut_off(info: &StreamInfo) -> Option<Trouble> {
-    let mut origins = info.mirror.as_deref().into_iter().chain(&info.sources);
-    let (name, error) = origins.find_map(|origin| Some((&origin.name, origin.error.as_ref()?)))?;
-    Some(Trouble::warning(
-        "origin_down",
-        format!("cannot copy from {name}: {}", error.description),
-    ))
+    let origins = info.mirror.as_deref().into_iter().chain(&info.sources);
+    let mut failing = origins.filter_map(|origin| Some((&origin.name, origin.error.as_ref()?)));
+    let (name, error) = failing.next()?;
+    let others = match failing.count() {
+        0 => String::new(),
+        count => format!(" and {}", some(count as u64, "other origin")),
+    };
+    let text = format!("cannot copy from {name}{others}: {}", error.description);
+    Some(Trouble::warning("origin_down", text))
 }
 
 fn degraded(info: &StreamInfo) -> Option<Trouble> {
@@ -296,7 +300,14 @@ pub(super) fn first_unclaimed(info: &StreamInfo, consumers: &[ConsumerInfo]) -> 
             || one.ack_floor.stream_seq >= state.first_seq
     };
     // Jobs that were given up have a trouble of their own.
-    let has_lost = |one: &ConsumerInfo| one.ledger.as_ref().is_none_or(|it| !it.lost.is_empty());
+    let may_be_first = |lost: &LostTo| {
+        lost.cause == Cause::MaxDeliver && Time::since_epoch(lost.last_at) >= state.first_time
+    };
+    let has_lost = |one: &ConsumerInfo| {
+        one.ledger
+            .as_ref()
+            .is_none_or(|it| it.lost.all().iter().any(may_be_first))
+    };
     let is_unclaimed = info.config.retention == Retention::WorkQueue
         && !info.config.allow_msg_schedules
         && state.messages > 0

@@ -362,7 +362,12 @@ fn a_term_under_the_ack_policy_all_ends_the_earlier_messages_as_acknowledged() {
 fn workers_that_terminate_all_their_jobs_are_a_trouble() {
     let (server, mut client) = start();
     client.add_stream("S", r#""subjects":["s"]"#);
-    client.add_consumer("S", "c", EXPLICIT);
+    // The trouble of a misspelt setting must not hide it.
+    client.add_consumer(
+        "S",
+        "c",
+        &format!(r#"{EXPLICIT},"metadata":{{"trunkline.typo":"1"}}"#),
+    );
     store_many(&mut client, "s", 12);
     for job in client.fetch("S", "c", 12, TEST_TIMEOUT) {
         client.ack(&job, "+TERM");
