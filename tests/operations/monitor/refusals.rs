@@ -72,6 +72,9 @@ fn a_silent_callout_service_is_told_from_a_wrong_password() {
     let silent = row(node.server(), "refused_connection.callout_unavailable");
     assert_eq!(silent["text"], "the auth callout service does not answer");
     assert_eq!(rows(node.server()).len(), 1, "a login counts once");
+    let metrics = get(node.server().monitor(), "/metrics").expect("the server replies");
+    let labels = r#"reason="authentication_failure",expected="false",cause="callout_unavailable""#;
+    assert!(metrics.text().contains(labels));
     fail_login(&node, Port::Client, &json!({"user": "auth", "pass": "x"}));
     assert_unexpected(node.server(), "refused_connection.authentication_failure");
 }

@@ -37,7 +37,11 @@ pub(super) async fn add(
             ("stream_name", trouble.stream),
             ("consumer_name", trouble.consumer),
         ];
-        labels.extend((!trouble.failure.is_empty()).then_some(("failure", trouble.failure)));
+        if let Some((outcome, name)) = trouble.failure.split_once('.') {
+            let reason = reason_label(outcome, name);
+            labels.push(("failure", format!("{outcome}.{reason}")));
+            labels.extend((reason != name).then(|| ("cause", name.to_owned())));
+        }
         families.add(
             "trunkline_trouble",
             "Something is wrong, as the console shows it",
@@ -59,12 +63,14 @@ pub(super) async fn add(
             .or_default() += count;
     }
     for ((outcome, name, is_expected), count) in named {
-        let labels = vec![
+        let reason = reason_label(outcome.name(), &name);
+        let mut labels = vec![
             server(),
             ("outcome", outcome.name().to_owned()),
-            ("reason", name),
+            ("reason", reason.to_owned()),
             ("expected", is_expected.to_string()),
         ];
+        labels.extend((reason != name).then(|| ("cause", name.clone())));
         let help = "Work that was refused, dropped or given up";
         families.add("trunkline_failures", help, labels, Value::Count(count));
     }
@@ -115,4 +121,26 @@ pub(super) async fn add(
         );
     }
     Ok(())
+}
+
+/// Users' alerts match the wider reasons, so a finer one goes into the label `cause`.
+fn reason_label<'a>(outcome: &str, name: &'a str) -> &'a str {
+    match name {
+        "callout_denied"
+        | "callout_invalid"
+        | "callout_unavailable"
+        | "invalid_token"
+        | "login_restricted"
+        | "logins_overloaded"
+        | "oidc_unavailable"
+        | "resolver_unavailable"
+        | "signing_key_removed"
+        | "token_expired"
+        | "unknown_account" => "authentication_failure",
+        "account_expired" | "credentials_revoked" if outcome == "refused_connection" => {
+            "authentication_failure"
+        }
+        "proxy_header" | "websocket_origin" | "websocket_upgrade" => "protocol_violation",
+        _ => name,
+    }
 }
