@@ -407,9 +407,6 @@ impl Shared {
                 }
                 Order::LameDuck => {
                     accepting.iter().flatten().for_each(JoinHandle::abort);
-                    let reason = Reason::new(Outcome::RefusedConnection, "link_handshakes");
-                    let text = "too many handshakes of routes or gateways are under way";
-                    self.bells.count_failure(Failure::new(reason, text));
                     self.enter_lame_duck();
                 }
             }
@@ -557,6 +554,9 @@ impl Shared {
             handshakes.retain(|handshake| !handshake.is_finished());
             if handshakes.len() >= HANDSHAKES_MAX {
                 handshakes.pop_front().iter().for_each(JoinHandle::abort);
+                let reason = Reason::new(Outcome::RefusedConnection, "link_handshakes");
+                let text = "too many handshakes of routes or gateways are under way";
+                self.bells.count_failure(Failure::new(reason, text));
             }
             handshakes.push_back(spawn_local(greet(Rc::clone(&self), socket, address)));
         }

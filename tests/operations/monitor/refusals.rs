@@ -150,6 +150,15 @@ fn a_route_with_a_wrong_password_is_counted() {
 }
 
 #[test]
+fn a_handshake_that_makes_room_for_a_newer_one_is_counted() {
+    let node =
+        start("cluster { name: c, @route, authorization { user: r, password: p, timeout: 60 } }");
+    let connect = |_| TcpStream::connect(node.address(Port::Route)).expect("the server accepts");
+    let _silent: Vec<_> = (0..=256).map(connect).collect();
+    assert_unexpected(node.server(), "refused_connection.link_handshakes");
+}
+
+#[test]
 fn the_http_gateway_counts_its_refusals() {
     let node = start(r#"http_gateway { listen: "127.0.0.1:-1", no_tls: true }"#);
     let gateway = node.server().gateway();
