@@ -82,7 +82,8 @@ impl StreamBroker {
 
     /// Hands in one read, and runs turns until the shard is idle.
     fn exchange(&mut self, read: &str, mut hear: impl FnMut(&[u8])) {
-        let (shard, mut rest) = (&mut self.shard, read.as_bytes());
+        let shard = &mut self.shard;
+        let mut rest = read.as_bytes();
         while !rest.is_empty() || shard.has_chores() || shard.has_output() {
             shard.grant(u32::MAX);
             shard.drain_lanes(|| Now::ZERO);

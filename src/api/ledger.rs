@@ -110,7 +110,7 @@ pub struct LostTo {
     pub messages: u64,
     /// The messages lost since the last whole day without such a loss.
     pub recent: u64,
-    /// Those of the recent ones that a worker still had, and has acknowledged after all.
+    /// The recently lost messages that a worker still had, and has acknowledged after all.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub acknowledged_late: u64,
     /// In nanoseconds since the Unix epoch.

@@ -25,7 +25,8 @@
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
 //! | `raft_logs` | the catalog of a server in a cluster, and the Raft logs of earlier formats |
-//! | `server_name`, `silences_file` | the server to which such a store belongs |
+//! | `server_name` | the server to which such a store belongs |
+//! | [`silences_file`] | the troubles that users have silenced |
 //! | [`archive_files`] | what the store keeps for the archive |
 //! | [`streaming_files`] | recognises the directory of nats-streaming-server |
 //! | [`offline`] | checks, repairs, detaches and downgrades the store of a stopped server |

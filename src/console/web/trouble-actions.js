@@ -1,4 +1,4 @@
-// What a user can do about a trouble: read its remedy, silence it for a time, or dismiss a loss.
+// The page with a trouble's remedy, and the buttons that silence a trouble or dismiss a loss.
 
 import { html, useEffect, useState } from "./vendor/views.js";
 import { link } from "./address.js";

@@ -189,7 +189,7 @@ mod tests {
         Now::from_duration(Duration::from_secs(seconds))
     }
 
-    /// What is more than a notice, while servers b and c are missing.
+    /// The texts of the troubles that are more than a notice, while servers b and c are missing.
     fn unexcused(restarts: &Restarts, second: u64) -> String {
         let missing = |name: &str| Trouble {
             server: name.to_owned(),

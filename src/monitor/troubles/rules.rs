@@ -35,7 +35,7 @@ const DAY_SECONDS: i64 = 86_400;
 pub enum Level {
     Critical,
     Warning,
-    /// It is planned, or a user has silenced it.
+    /// A trouble that is planned, or that a user has silenced.
     Notice,
 }
 

@@ -126,7 +126,7 @@ pub struct SystemServices {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
     LameDuck,
-    /// It begins to stop on purpose. Only the servers of its cluster hear of that.
+    /// The server begins to stop on purpose, and tells only the servers of its cluster.
     Planned,
     Shutdown,
 }

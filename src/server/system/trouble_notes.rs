@@ -1,5 +1,5 @@
-//! What the servers of a cluster tell each other so that they show the same troubles: planned
-//! restarts, and silences. Only Trunkline has this message.
+//! The message in which the servers of a cluster exchange planned restarts and silences, so that
+//! all show the same troubles. Only Trunkline has this message.
 
 use super::envelope::json;
 use super::silences;

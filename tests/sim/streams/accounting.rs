@@ -19,7 +19,7 @@ use trunkline::jetstream::ledger::{Cause, ConsumerLedger, LostWork, StreamLedger
 /// A consumer's lost work is on a healthy disk after a second, and one more pause of the run.
 const STORED_AFTER: Duration = Duration::from_millis(1_100);
 
-/// What clients have sent to the stream, and heard from it, in this life of the server.
+/// The clients' counts of publishes and of the stream's answers, in this life of the server.
 #[derive(Debug, Default)]
 pub(super) struct StreamTally {
     pub(super) sent: u64,
@@ -31,7 +31,7 @@ pub(super) struct StreamTally {
     pub(super) deleted: u64,
 }
 
-/// The same for a consumer. The sets have sequences.
+/// The clients' record of a consumer's deliveries and acks. The sets have sequences.
 #[derive(Debug, Default)]
 pub(super) struct ConsumerTally {
     pub(super) deliveries: u64,
@@ -64,7 +64,7 @@ impl Losses {
     }
 }
 
-/// What may have removed a message, apart from its consumers.
+/// A removed message with the possible causes, apart from its consumers.
 struct Gone<'a> {
     message: &'a Message,
     by_order: bool,

@@ -152,7 +152,7 @@ impl Definitions<'_> {
         self.remove_consumer_for(name, Cause::Abandoned)
     }
 
-    /// The same at its `inactive_threshold`, which is the usual end of an ephemeral consumer.
+    /// Removes a consumer at its `inactive_threshold`, which is the usual end of an ephemeral one.
     pub(in crate::stream) fn remove_inactive_consumer(&mut self, name: &str) {
         let cause = match self.core.consumers.get(name) {
             Some(consumer) if consumer.config().is_durable() => Cause::InactiveThreshold,

@@ -48,9 +48,9 @@ pub(super) struct Feed {
     pub(super) lag: u64,
     pub(super) heard_at: Option<Now>,
     pub(super) has_caught_up: bool,
-    /// It has had all messages of its origin once, so a later gap is none of the origin's past.
+    /// Whether the feed has once had all messages of its origin, so that any later gap is new.
     pub(super) has_reached_end: bool,
-    /// Of a source: its position is from before a restart or an election.
+    /// Whether the position of a source is from before a restart or an election.
     pub(super) is_resumed: bool,
     /// Of a mirror: the ledger has the sequences that a new origin uses a second time.
     pub(super) has_counted_reuse: bool,

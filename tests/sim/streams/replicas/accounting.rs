@@ -52,7 +52,7 @@ fn compare_leaders(
     Ok(last)
 }
 
-/// The same at rest, when a stream must have a leader.
+/// Compares the leader's ledgers at rest, when a stream must have a leader.
 fn compare_leader(
     plan: &Plan,
     cluster: &Cluster,
@@ -152,7 +152,8 @@ fn bound(
     }: &Shown,
     ledger: &Ledger,
 ) -> Compared {
-    let (removed, doomed) = (&stream.removed, ledger.doomed.len() as u64);
+    let removed = &stream.removed;
+    let doomed = ledger.doomed.len() as u64;
     let released = if plan.is_work_queue {
         removed.of(Cause::Released)
     } else {

@@ -225,7 +225,8 @@ impl World {
 
     /// Compares all messages of `S`, and the ledgers, with what clients know.
     fn judge_at_rest(&mut self, messages: &BTreeMap<u64, String>) -> Checked {
-        let (plan, ledger) = (&self.plan, &mut self.clients.ledger);
+        let plan = &self.plan;
+        let ledger = &mut self.clients.ledger;
         ledger.judge(plan, messages)?;
         if plan.is_accounted() {
             self.accounting
