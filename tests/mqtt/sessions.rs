@@ -33,7 +33,12 @@ fn a_persistent_session_keeps_subscriptions_and_messages_until_a_clean_start() {
         }
         let mut device = hello.at(&node);
         assert!(device.has_session);
-        assert_eq!([device.take().payload, device.take().payload], ["1", "2"]);
+        let mut payloads = [device.take().payload, device.take().payload];
+        // nats-server may give the first one to the connection that has just left, and repeat it.
+        if !OURS.contains(&brand) {
+            payloads.sort();
+        }
+        assert_eq!(payloads, ["1", "2"]);
         device.leave();
         Hello::clean("s").at(&node).leave();
         assert!(!hello.at(&node).has_session);
