@@ -169,7 +169,7 @@ impl Consumer {
             match self.cursor.peek(log) {
                 Next::Message(sequence) if sequence <= acked => {
                     self.cursor.pass(sequence);
-                    self.progress.note_delivery(sequence, Some(1), time.now);
+                    self.progress.recall_delivery(sequence, time.now);
                 }
                 Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
                     return match self.cursor.next() > acked {

@@ -177,6 +177,11 @@ fn run_focused(focus: fn(Plan) -> Plan) {
     }
 }
 
+#[test]
+fn an_ack_from_before_a_crash_counts_no_deliveries() {
+    run_or_panic(7_310_406);
+}
+
 fn run_or_panic(seed: u64) -> Work {
     finish(seed, World::new(seed, Mutant::None))
 }

@@ -93,6 +93,11 @@ impl Ledger {
         self.deliveries += count;
     }
 
+    /// The last delivery was made before the counts began.
+    pub(super) fn delivered_before_start(&mut self) {
+        self.deliveries -= 1;
+    }
+
     /// The last delivery was not the first of its message.
     pub(super) fn delivered_again(&mut self) {
         self.redeliveries += 1;

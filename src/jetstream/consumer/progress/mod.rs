@@ -181,6 +181,12 @@ impl Progress {
         }
     }
 
+    /// Notes a first delivery from before the start, which the ledger does not count as its own.
+    pub(super) fn recall_delivery(&mut self, sequence: Sequence, now: Now) {
+        self.note_delivery(sequence, Some(1), now);
+        self.ledger.delivered_before_start();
+    }
+
     /// Notes the delivery of a copy. Its message counts as removed, and awaits no ack.
     pub(super) fn note_copy(&mut self, sequence: Sequence, now: Now) {
         self.advance(1, sequence, now);
