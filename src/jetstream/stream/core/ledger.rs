@@ -6,6 +6,7 @@
 //! - Lost work is stored in the commit batch of its cause.
 
 use super::{Core, Role};
+use crate::config::Storage;
 use crate::json::{self, Time};
 use trunkline_api::ledger::{
     Attempt, Attempts, ByCause, Cause, LOSS_RECENT_FOR, LostWork, StreamLedger,
@@ -32,6 +33,9 @@ pub(in crate::stream) struct Ledger {
     /// Each message of a work queue is a job, whether or not it has a consumer yet.
     pub(super) is_work_queue: bool,
     lost: LostWork,
+    /// A mirror has met its origin before the first message, so it is to get all of them.
+    /// [`LOST_WORK`] stores that as an empty list.
+    expects_first: bool,
     is_unsaved: bool,
 }
 
@@ -64,6 +68,21 @@ impl Ledger {
         }
     }
 
+    pub(in crate::stream) fn expect_first(&mut self) {
+        self.is_unsaved |= !self.expects_first;
+        self.expects_first = true;
+    }
+
+    pub(in crate::stream) fn expects_first(&self) -> bool {
+        self.expects_first
+    }
+
+    /// Whether messages of an origin were counted as lost at this time of day or later.
+    pub(in crate::stream) fn has_skipped_since(&self, wall: u64) -> bool {
+        let mut losses = self.lost.all().iter();
+        losses.any(|lost| lost.cause == Cause::Origin && lost.last_at >= wall)
+    }
+
     /// A schedule has reached `max_age` before its time.
     pub(in crate::stream) fn lose_schedule(&mut self, wall: u64) {
         // A work queue counts it like each of its messages.
@@ -90,9 +109,9 @@ impl Ledger {
         }
     }
 
-    /// The value of [`LOST_WORK`], if the stream has lost any.
+    /// The value of [`LOST_WORK`], if there is anything to store.
     pub(super) fn state(&self) -> Option<Vec<u8>> {
-        (!self.lost.is_empty()).then(|| json::write(&self.lost))
+        (self.expects_first || !self.lost.is_empty()).then(|| json::write(&self.lost))
     }
 
     fn accepted(&self, log: &Log) -> u64 {
@@ -104,6 +123,7 @@ impl Ledger {
             held_at_start,
             removed,
             lost,
+            expects_first,
             is_unsaved,
             // These are in `accepted`.
             appended_before: _,
@@ -120,7 +140,7 @@ impl Ledger {
             log.state().messages + removed.total(),
             "each message is accounted for: {self:?}"
         );
-        assert!(!is_unsaved || !lost.is_empty());
+        assert!(!is_unsaved || *expects_first || !lost.is_empty());
     }
 }
 
@@ -133,9 +153,18 @@ impl Core {
             held_at_start: self.state().messages,
             appended_before: self.log.appended(),
             is_work_queue: self.ledger.is_work_queue,
+            expects_first: lost.as_ref().is_some_and(LostWork::is_empty),
             lost: lost.unwrap_or_default(),
             ..Ledger::default()
         };
+    }
+
+    /// Since when the stream copies its origins. A memory stream that starts empty begins again.
+    pub(in crate::stream) fn copying_since(&self) -> Time {
+        match self.config.storage == Storage::Memory && self.ledger.held_at_start == 0 {
+            true => Time::since_epoch(self.ledger.since),
+            false => self.created,
+        }
     }
 
     /// A follower, and a stream that is being restored, take removals without their causes.

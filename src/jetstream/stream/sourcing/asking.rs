@@ -113,6 +113,14 @@ impl Feed {
         }
     }
 
+    /// The origin has no further message at present.
+    fn reach_end(&mut self, stream: &mut Core) {
+        self.has_reached_end = true;
+        if self.is_mirror && self.position_in(stream) == 0 {
+            stream.ledger.expect_first();
+        }
+    }
+
     /// Enters the sequences behind `position` and up to `passed` in the ledger. Returns whether
     /// they are lost work, which they are not unless the feed `was_following` its origin.
     ///
@@ -132,8 +140,10 @@ impl Feed {
             && is_all(&source.filter_subject)
             && transforms.iter().all(|it| is_all(&it.source));
         let count = passed.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
+        let has_met_origin =
+            self.has_reached_end || self.is_mirror && stream.ledger.expects_first();
         let has_begun =
-            position > 0 || self.has_reached_end && self.since.or(source.opt_start_time).is_none();
+            position > 0 || has_met_origin && self.since.or(source.opt_start_time).is_none();
         if !has_begun || count == 0 || !wants_all {
             return false;
         }
@@ -344,7 +354,9 @@ impl Sourcing {
                     Ok(subject) => {
                         self.place(stream, id, delivered.stream_seq, identity);
                         self.note_reuse(stream, id, message.headers);
-                        self.feed(id).has_reached_end |= num_pending == 0;
+                        if num_pending == 0 {
+                            self.feed(id).reach_end(stream);
+                        }
                         self.begin_reading(stream, id, name, subject, is_durable);
                     }
                     Err(error) => self.fail(stream, id, error),

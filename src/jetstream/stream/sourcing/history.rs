@@ -21,8 +21,16 @@ use trunkline_protocols::protocol::headers;
 
 /// Its value is the sequence and the time of a [`Mark`].
 const COPIED: &str = "Trunkline-Copied";
-/// In the answer to a mirror: how many of its sequences an origin that was made anew uses again.
+/// In the answer to a mirror: how many of its sequences an origin that was made anew uses again,
+/// and when that origin was created.
 const REUSED: &str = "Trunkline-Reused";
+
+/// Reads the value of [`COPIED`] or [`REUSED`].
+fn two_numbers(block: &[u8], header: &str) -> Option<(u64, u64)> {
+    let (_, value) = headers::iter(block).find(|(name, _)| *name == header.as_bytes())?;
+    let (first, second) = str::from_utf8(value).ok()?.split_once(' ')?;
+    Some((first.parse().ok()?, second.parse().ok()?))
+}
 
 /// The last message that a feed has copied. No earlier one is younger than `time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,12 +43,7 @@ pub(in crate::stream) struct Mark {
 impl Mark {
     /// The one in the headers of a request.
     pub(in crate::stream) fn among(block: &[u8]) -> Option<Mark> {
-        let (_, value) = headers::iter(block).find(|(name, _)| *name == COPIED.as_bytes())?;
-        let (sequence, time) = std::str::from_utf8(value).ok()?.split_once(' ')?;
-        Some(Mark {
-            sequence: sequence.parse().ok()?,
-            time: time.parse().ok()?,
-        })
+        two_numbers(block, COPIED).map(|(sequence, time)| Mark { sequence, time })
     }
 
     pub(super) fn header_line(self) -> String {
@@ -64,7 +67,8 @@ impl Mark {
         let count = self
             .sequence
             .saturating_sub(origin.config.first_seq.saturating_sub(1));
-        is_new.then(|| headers::with(b"", REUSED, count.to_string().as_bytes()))
+        let value = format!("{count} {}", origin.created.nanos());
+        is_new.then(|| headers::with(b"", REUSED, value.as_bytes()))
     }
 
     /// Whether an origin has started again since, and has no message from before. An empty mirror
@@ -122,11 +126,14 @@ impl Feed {
 impl Sourcing {
     /// Counts the messages that a mirror passes over, by the headers of its origin's answer.
     pub(super) fn note_reuse(&mut self, stream: &mut Core, id: FeedId, block: &[u8]) {
-        let value = headers::iter(block).find(|(name, _)| *name == REUSED.as_bytes());
-        let count = value.and_then(|(_, value)| str::from_utf8(value).ok()?.parse::<u64>().ok());
+        let reuse = two_numbers(block, REUSED);
         let feed = self.feed(id);
-        let was_counted = std::mem::replace(&mut feed.has_counted_reuse, count.is_some());
-        if let Some(count) = count.filter(|_| !was_counted) {
+        let was_counted = std::mem::replace(&mut feed.has_counted_reuse, reuse.is_some());
+        if let Some((count, created)) = reuse
+            && !was_counted
+            // They may have been counted before a restart or an election.
+            && !stream.ledger.has_skipped_since(created)
+        {
             stream.ledger.skipped(count, true, stream.time.wall);
             let text = format!(
                 "skips the first {count} messages of {:?}: that stream was made anew, and uses \

@@ -198,7 +198,7 @@ impl Sourcing {
         if sequence > position + 1 {
             // An origin may have had gaps before the feed came to them. After a restart, only the
             // time of the message behind a gap tells.
-            let is_younger = Time::since_epoch(numbers.time) > intake.core.created;
+            let is_younger = Time::since_epoch(numbers.time) > intake.core.copying_since();
             let was_following =
                 feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_younger;
             feed.count_skipped(intake.core, position, sequence - 1, was_following);
