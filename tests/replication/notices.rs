@@ -43,7 +43,16 @@ fn a_planned_restart_is_one_notice_and_a_crash_after_it_is_critical() {
 
     cluster.start_all();
     cluster[stopped].stop("KILL");
-    await_only(&cluster, other, ["critical", "server_missing"]);
+    let mut order = await_only(&cluster, other, ["critical", "server_missing"]);
+
+    order["seconds"] = json!(3600);
+    cluster
+        .admin()
+        .request("$TRUNKLINE.SILENCE", &[], &order.to_string());
+    eventually("the silence does not cover the offline stream", || {
+        let page = cluster[other].page("/dashboard/list?of=troubles&grouped=1&fresh=1");
+        require(page["rows"][0]["kind"] == "stream_offline", page)
+    });
 }
 
 /// The trouble of a paused consumer is silenced while server 2 is down.

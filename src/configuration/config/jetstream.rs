@@ -126,9 +126,14 @@ impl Jetstream {
 }
 
 impl Jetstream {
+    /// The folder of the store, which lies in the configured directory.
+    pub fn store(&self) -> PathBuf {
+        self.directory().join("jetstream")
+    }
+
     /// Where the files are, as nats-server's log and pages show it.
     pub fn shown_directory(&self) -> String {
-        self.directory().join("jetstream").display().to_string()
+        self.store().display().to_string()
     }
 
     /// Bytes for the memory streams of all accounts.

@@ -569,9 +569,11 @@ fn gravest_troubles(
     stream: &StreamInfo,
     consumers: &[ConsumerInfo],
 ) -> BTreeMap<String, Trouble> {
+    let silences = context.trends.silences.borrow();
     let gravest = |consumer: &str, mut all: Vec<Trouble>| {
         all.retain(|one| {
-            !context.is_dismissed(&one.clone().of(account, &stream.config.name, consumer))
+            let named = one.clone().of(account, &stream.config.name, consumer);
+            !silences.cover(&named, context.unix_seconds())
         });
         Some((
             consumer.to_owned(),

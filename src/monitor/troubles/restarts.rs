@@ -70,11 +70,12 @@ impl Restarts {
             self.began_at = now;
         }
         if self.servers.len() < REMEMBERED_MAX {
-            // Lame duck mode and the stop that ends it come from the same process.
+            // Lame duck mode and the stop that ends it come from the same process. That stop
+            // begins the time anew, unless an earlier process has stopped before.
             let earlier = self
                 .servers
                 .get(name)
-                .filter(|one| one.server_id != server_id);
+                .filter(|one| one.server_id != server_id || one.first_stopped_at < one.stopped_at);
             let restart = Restart {
                 server_id: server_id.to_owned(),
                 stopped_at: now,
@@ -216,7 +217,9 @@ mod tests {
     fn a_server_that_restarts_again_and_again_is_missing() {
         let mut restarts = Restarts::default();
         for second in (100..400).step_by(80) {
-            restarts.note_running("b", &second.to_string(), at(second));
+            restarts.note_running("b", &second.to_string(), at(second - 2));
+            // Lame duck mode, and then the stop.
+            restarts.note_stop("b", &second.to_string(), at(second - 1));
             restarts.note_stop("b", &second.to_string(), at(second));
         }
         assert!(unexcused(&restarts, 399).starts_with("c "));

@@ -223,24 +223,33 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
             .cloned(),
     );
     excuse_restarts(context, census, &mut all);
-    // Only a missing server that is shown stands for the troubles that follow from it.
-    let missing = all
-        .iter()
-        .filter(|one| one.kind == "server_missing" && one.cause.is_empty());
-    let mut causes: Vec<String> = missing.map(|one| one.server.clone()).collect();
-    causes.push(RESTART.to_owned());
-    for one in all.iter_mut().filter(|one| !causes.contains(&one.cause)) {
-        one.cause.clear();
-    }
     context
         .trends
         .silences
         .borrow()
         .apply(&mut all, context.unix_seconds());
+    keep_shown_causes(&mut all);
 
     all.sort_cold_by_key(|one| (one.level, one.key()));
     all.dedup_by_key(|one| one.key());
     Ok(all)
+}
+
+/// Only a missing server that is shown stands for the troubles that follow from it. One that is
+/// silenced stands for no critical trouble.
+fn keep_shown_causes(all: &mut [Trouble]) {
+    let mut is_silenced: BTreeMap<String, bool> = all
+        .iter()
+        .filter(|one| one.kind == "server_missing" && one.cause.is_empty())
+        .map(|one| (one.server.clone(), one.silenced_until.is_some()))
+        .collect();
+    is_silenced.insert(RESTART.to_owned(), false);
+    for one in all {
+        let cause = is_silenced.get(&one.cause);
+        if cause.is_none_or(|is_silenced| *is_silenced && one.level == Level::Critical) {
+            one.cause.clear();
+        }
+    }
 }
 
 fn excuse_restarts(context: &MonitorContext, census: &Census, all: &mut Vec<Trouble>) {

@@ -165,13 +165,21 @@ impl Silences {
             .is_some_and(|it| it.covers == Covers::Loss(server_hash(&trouble.last_loss)))
     }
 
+    fn silence_of(&self, trouble: &Trouble, now: u64) -> Option<&Silence> {
+        self.in_force(trouble, now)
+            .filter(|it| matches!(it.covers, Covers::Level(gravest) if trouble.level >= gravest))
+    }
+
+    /// Whether a trouble is dismissed or silenced.
+    pub(crate) fn cover(&self, trouble: &Trouble, now: u64) -> bool {
+        self.is_dismissed(trouble, now) || self.silence_of(trouble, now).is_some()
+    }
+
     /// Removes the dismissed troubles, and makes notices of the silenced ones.
     pub(super) fn apply(&self, troubles: &mut Vec<Trouble>, now: u64) {
         troubles.retain(|one| !self.is_dismissed(one, now));
         for one in troubles {
-            if let Some(silence) = self.in_force(one, now)
-                && matches!(silence.covers, Covers::Level(gravest) if one.level >= gravest)
-            {
+            if let Some(silence) = self.silence_of(one, now) {
                 let until = Duration::from_secs(silence.until.min(now + SECONDS_MAX));
                 one.silenced_until = Some(Time(SystemTime::UNIX_EPOCH + until));
                 one.level = Level::Notice;

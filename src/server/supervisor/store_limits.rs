@@ -31,7 +31,7 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
     if let Some(parent) = parent_of_store(jetstream.directory()) {
         jetstream.store_dir = Some(parent);
     }
-    let directory = &jetstream.directory().join(STORE);
+    let directory = &jetstream.store();
     let free = share(capacity::free_disk_bytes(directory)).unwrap_or(DISK_DEFAULT);
     let disk = free.saturating_add(capacity::used_disk_bytes(directory));
     jetstream.found = FoundStores {

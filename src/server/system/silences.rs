@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::timeout;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::{Level, Record};
 use trunkline_disk::silences_file;
@@ -29,9 +30,10 @@ pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) 
     let context = &handler.context;
     let (content, for_peers) = match carry_out(context, message).await {
         Ok(silence) => {
-            let _ = tokio::time::timeout(SAVED_WITHIN, spawn_local(save(Rc::clone(context)))).await;
+            let saving = spawn_local(save(Rc::clone(context)));
+            let is_stored = matches!(timeout(SAVED_WITHIN, saving).await, Ok(Ok(true)));
             (
-                Content::Done,
+                Content::Data(format!(r#"{{"stored":{is_stored}}}"#).into_bytes()),
                 Some(TroubleNotes::of_silences(vec![silence])),
             )
         }
@@ -92,7 +94,7 @@ async fn check_right(
 /// `None` without JetStream.
 fn store_of(context: &MonitorContext) -> Option<PathBuf> {
     let options = context.server_state().options.jetstream.as_ref()?;
-    Some(options.directory().join("jetstream"))
+    Some(options.store())
 }
 
 /// Reads the silences at the start.
@@ -117,23 +119,25 @@ pub(super) fn merge(context: &MonitorContext, all: Vec<Silence>) -> bool {
     has_changed
 }
 
-/// Writes the silences on another thread.
-pub(super) async fn save(context: Rc<MonitorContext>) {
+/// Writes the silences on another thread. Returns whether they are known to be stored.
+pub(super) async fn save(context: Rc<MonitorContext>) -> bool {
     let (Some(store), Ok(waiting)) = (store_of(&context), WAITING.try_acquire()) else {
-        return;
+        return false;
     };
     let _writing = WRITING.lock().await;
     drop(waiting);
 
     let all = context.trends.silences.borrow().all();
     let write = move || silences_file::write(&store, &serde_json::to_string(&all)?);
-    if let Ok(Err(error)) = spawn_blocking(write).await {
+    let written = spawn_blocking(write).await;
+    if let Ok(Err(error)) = &written {
         warn(
             &context,
             "cannot be stored, so a restart may show them again",
-            &error,
+            error,
         );
     }
+    matches!(written, Ok(Ok(())))
 }
 
 fn warn(context: &MonitorContext, what: &str, error: &std::io::Error) {

@@ -90,9 +90,26 @@ fn a_silenced_trouble_is_a_notice_without_an_alert() {
             page(&server, "/metrics").contains("trunkline_trouble{"),
             seconds == 0
         );
+        let for_top = page(&server, "/jsz?accounts=1&streams=1&troubles=1");
+        assert_eq!(for_top.contains("has lost"), seconds == 0);
     }
     assert!(order(&mut client, &json!({}), Some(1)).contains("kind"));
     assert!(order(&mut client, &lost, Some(u64::MAX)).contains("30 days"));
+}
+
+#[test]
+fn the_answer_tells_of_a_silence_that_is_not_stored() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    let lost = lose_a_job(&server, &mut client).to_string();
+    let mut stored =
+        || client.request(SUBJECT, &[], lost.as_bytes()).json()["data"]["stored"].take();
+
+    let obstacle = server.store().join("jetstream/%silences");
+    std::fs::create_dir(&obstacle).expect("the store");
+    assert_eq!(stored(), false);
+    std::fs::remove_dir(&obstacle).expect("the store");
+    assert!(wait_until(TEST_TIMEOUT, || stored() == true));
 }
 
 #[test]
