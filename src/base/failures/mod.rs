@@ -47,6 +47,9 @@ impl Outcome {
 pub struct Reason {
     pub outcome: Outcome,
     pub name: &'static str,
+    /// A wider reason that includes this one. Users' alerts match it, so the metrics have it as
+    /// their `reason`, and the name as their `cause`.
+    pub wider: Option<&'static str>,
     /// Healthy applications cause it, as with a lost compare-and-set. It becomes a trouble only
     /// if hardly any such attempt succeeds.
     pub is_expected: bool,
@@ -57,7 +60,16 @@ impl Reason {
         Reason {
             outcome,
             name,
+            wider: None,
             is_expected: false,
+        }
+    }
+
+    #[must_use]
+    pub fn within(self, wider: &'static str) -> Reason {
+        Reason {
+            wider: (wider != self.name).then_some(wider),
+            ..self
         }
     }
 

@@ -181,6 +181,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
             false => trouble.level,
         },
         failure: name_of(failure.reason),
+        wider_reason: failure.reason.wider,
         server: own.to_owned(),
         unavailable: is_unavailability(failure.reason).then_some([sum.first_at, sum.last_at]),
         sequence: failure.example.sequence,
@@ -244,8 +245,14 @@ impl<'a> Listed<'a> {
     pub fn new(context: &'a MonitorContext, row: &'a Recent) -> Listed<'a> {
         let (failure, whom, example) = (&row.failure, &row.failure.whom, &row.failure.example);
         let name = name_of(failure.reason);
+        let wider = failure.reason.wider.unwrap_or_default();
         Listed {
-            key: format!("{name} {} {} {}", whom.user, whom.client, example.topic()),
+            key: format!(
+                "{name} {wider} {} {} {}",
+                whom.user,
+                whom.client,
+                example.topic()
+            ),
             failure: name,
             outcome: failure.reason.outcome.name(),
             expected: failure.reason.is_expected,

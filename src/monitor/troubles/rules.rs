@@ -73,6 +73,9 @@ pub struct Trouble {
     /// The outcome and the reason of the failures that it sums up.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) failure: String,
+    /// The reason under which the metrics count those failures, if it is another one.
+    #[serde(skip)]
+    pub(crate) wider_reason: Option<&'static str>,
     /// The last message of a replica that is behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reached: Option<u64>,
@@ -109,6 +112,7 @@ impl Trouble {
             sequence: None,
             overtaken,
             failure,
+            wider_reason: None,
             reached: None,
             lost: None,
             last_loss: String::new(),

@@ -13,6 +13,9 @@ use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::account::Accounts;
 use trunkline_routing::auth::LoginFault;
 
+const LOGIN_REFUSED: &str = "authentication_failure";
+const LOGIN_LATE: &str = "authentication_timeout";
+
 /// A client's permissions forbid a publish, or a subscription.
 pub(super) fn forbidden(outcome: Outcome, subject: &[u8]) -> Failure {
     let reason = Reason::new(outcome, "permissions_violation");
@@ -111,8 +114,10 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         // A client with a token of a short life fetches the next one.
         C::UserExpired => ("user_expired", !is_stranger),
         C::AccountExpired => ("account_expired", false),
-        C::AuthenticationTimeout => ("authentication_timeout", false),
-        C::AuthenticationFailure(fault) => return Some(peer.failure_of_login(fault)),
+        C::AuthenticationTimeout => (LOGIN_LATE, false),
+        C::AuthenticationFailure(fault) => {
+            return Some(peer.failure_of_login(fault, LOGIN_REFUSED));
+        }
         C::SignerGone => ("signing_key_removed", false),
         C::CredentialsRevoked => ("credentials_revoked", false),
         C::ProxyNotTrusted | C::ProxyRequired => ("proxy", false),
@@ -138,7 +143,14 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
         C::SignerGone => "the account has removed the key that has signed the user".to_owned(),
         _ => reason.to_string().to_lowercase(),
     };
-    let reason = Reason::new(outcome_of_close(peer), name).expected_if(is_expected);
+    let wider = if reason == C::SignerGone {
+        LOGIN_REFUSED
+    } else {
+        name
+    };
+    let reason = Reason::new(outcome_of_close(peer), name)
+        .within(wider)
+        .expected_if(is_expected);
     Some(Failure::new(reason, text))
 }
 
@@ -180,9 +192,17 @@ impl Endpoint {
         failures.add(self.hit_by(failure), context.now);
     }
 
-    pub(crate) fn failure_of_login(&self, fault: LoginFault) -> Failure {
+    /// The login has run out of time during its check.
+    pub(crate) fn failure_of_late_login(&self, fault: LoginFault) -> Failure {
+        self.failure_of_login(fault, LOGIN_LATE)
+    }
+
+    fn failure_of_login(&self, fault: LoginFault, wider: &'static str) -> Failure {
         let (name, text) = fault.name_and_text();
-        Failure::new(Reason::new(outcome_of_close(self), name), text)
+        Failure::new(
+            Reason::new(outcome_of_close(self), name).within(wider),
+            text,
+        )
     }
 
     /// The failure that the end of its connection is, if it is one. `client` describes the peer.

@@ -464,7 +464,7 @@ impl Shard {
     /// So many checks wait that this one would be too late.
     pub fn unchecked(&mut self, id: ConnectionId) {
         if let Some(endpoint) = self.endpoint(id) {
-            let cause = endpoint.failure_of_login(LoginFault::Overloaded);
+            let cause = endpoint.failure_of_late_login(LoginFault::Overloaded);
             self.refuse(id, CloseReason::AuthenticationTimeout, cause);
         }
     }

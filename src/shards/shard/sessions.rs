@@ -176,7 +176,7 @@ impl Sessions {
                 if ending.reason == CloseReason::AuthenticationTimeout =>
             {
                 let fault = client.fault_if_late();
-                fault.map(|fault| session.endpoint().failure_of_login(fault))
+                fault.map(|fault| session.endpoint().failure_of_late_login(fault))
             }
             _ => None,
         };

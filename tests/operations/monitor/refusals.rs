@@ -80,6 +80,19 @@ fn a_silent_callout_service_is_told_from_a_wrong_password() {
 }
 
 #[test]
+fn a_password_check_that_takes_too_long_counts_as_a_timeout() {
+    let hash = format!("$2a$18${}", ".".repeat(53));
+    let node = start(&format!(
+        "authorization {{ timeout: 1, user: ann, password: {hash:?} }}"
+    ));
+    fail_login(&node, Port::Client, &json!({"user": "ann", "pass": "p"}));
+    assert_unexpected(node.server(), "refused_connection.logins_overloaded");
+    let metrics = get(node.server().monitor(), "/metrics").expect("the server replies");
+    let labels = r#"reason="authentication_timeout",expected="false",cause="logins_overloaded""#;
+    assert!(metrics.text().contains(labels));
+}
+
+#[test]
 fn a_silent_oidc_provider_is_told_from_an_expired_token() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let issuer = format!("http://{}", silent.local_addr().expect("an address"));

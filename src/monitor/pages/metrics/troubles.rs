@@ -38,7 +38,7 @@ pub(super) async fn add(
             ("consumer_name", trouble.consumer),
         ];
         if let Some((outcome, name)) = trouble.failure.split_once('.') {
-            let reason = reason_label(outcome, name);
+            let reason = trouble.wider_reason.unwrap_or(name);
             labels.push(("failure", format!("{outcome}.{reason}")));
             labels.extend((reason != name).then(|| ("cause", name.to_owned())));
         }
@@ -59,11 +59,11 @@ pub(super) async fn add(
     for (reason, count) in totals {
         let name = reason.name.to_ascii_lowercase();
         *named
-            .entry((reason.outcome, name, reason.is_expected))
+            .entry((reason.outcome, name, reason.wider, reason.is_expected))
             .or_default() += count;
     }
-    for ((outcome, name, is_expected), count) in named {
-        let reason = reason_label(outcome.name(), &name);
+    for ((outcome, name, wider, is_expected), count) in named {
+        let reason = wider.unwrap_or(&name);
         let mut labels = vec![
             server(),
             ("outcome", outcome.name().to_owned()),
@@ -121,26 +121,4 @@ pub(super) async fn add(
         );
     }
     Ok(())
-}
-
-/// Users' alerts match the wider reasons, so a finer one goes into the label `cause`.
-fn reason_label<'a>(outcome: &str, name: &'a str) -> &'a str {
-    match name {
-        "callout_denied"
-        | "callout_invalid"
-        | "callout_unavailable"
-        | "invalid_token"
-        | "login_restricted"
-        | "logins_overloaded"
-        | "oidc_unavailable"
-        | "resolver_unavailable"
-        | "signing_key_removed"
-        | "token_expired"
-        | "unknown_account" => "authentication_failure",
-        "account_expired" | "credentials_revoked" if outcome == "refused_connection" => {
-            "authentication_failure"
-        }
-        "proxy_header" | "websocket_origin" | "websocket_upgrade" => "protocol_violation",
-        _ => name,
-    }
 }

@@ -129,11 +129,16 @@ impl Refusal {
             let reason = Reason::new(Outcome::RefusedConnection, name);
             failures::Failure::new(reason.expected_if(is_probe), text)
         };
+        let violation = |name, text, is_probe| {
+            let mut failure = refused(name, text, is_probe);
+            failure.reason = failure.reason.within("protocol_violation");
+            failure
+        };
         let of_tls = |is_probe| refused("tls_handshake", "the TLS handshake has failed", is_probe);
         match self {
             Refusal::ProxyHeader(why) => {
                 let text = "the PROXY header is missing or not valid";
-                refused("proxy_header", text, why.ends_with("EOF")).with_detail(why)
+                violation("proxy_header", text, why.ends_with("EOF")).with_detail(why)
             }
             Refusal::Throttled => {
                 let text = "too many TLS handshakes in a second";
@@ -143,11 +148,11 @@ impl Refusal {
             Refusal::Tls(failure) => of_tls(failure.is_probe).with_detail(&failure.text),
             Refusal::Upgrade(why) if why.starts_with("origin not allowed") => {
                 let text = "the origin of the WebSocket is not allowed";
-                refused("websocket_origin", text, false).with_detail(why)
+                violation("websocket_origin", text, false).with_detail(why)
             }
             Refusal::Upgrade(why) => {
                 let text = "the request for a WebSocket is missing or not valid";
-                refused("websocket_upgrade", text, true).with_detail(why)
+                violation("websocket_upgrade", text, true).with_detail(why)
             }
         }
     }
