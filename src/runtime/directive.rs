@@ -36,6 +36,8 @@ pub enum Directive {
     Place(Accepted),
     /// The check of this connection has ended.
     Checked(ConnectionId, CheckResult),
+    /// The check of this connection has made room for that of another address.
+    Unchecked(ConnectionId),
     /// A thread of the store has done some work.
     Stored(Done),
     /// Change to another configuration. Send [`Report::Reloaded`] when the other shards know what
@@ -94,6 +96,7 @@ impl Directive {
             | Self::ReplicaLink(_)
             | Self::TakeOver(_) => true,
             Self::Checked(..)
+            | Self::Unchecked(_)
             | Self::Stored(_)
             | Self::Reload(_)
             | Self::KeepAtMost(_)

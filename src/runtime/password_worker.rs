@@ -213,13 +213,14 @@ impl Waiting {
     }
 }
 
-/// Works until no more checks can come.
-fn work(queue: &Queue, mut done: impl FnMut(Job, bool)) {
+/// Works until no more checks can come. `done` hears whether a password is right, or `None` if
+/// its check was refused.
+fn work(queue: &Queue, mut done: impl FnMut(Job, Option<bool>)) {
     while let Some(task) = queue.next(Waiting::pop) {
         match task {
-            Task::Refuse(job) => done(job, false),
+            Task::Refuse(job) => done(job, None),
             Task::Compare(job) => {
-                let is_right = job.check.run();
+                let is_right = Some(job.check.run());
                 let same = queue.lock().work.take_same(&job.check);
                 done(job, is_right);
                 for job in same {
@@ -230,8 +231,11 @@ fn work(queue: &Queue, mut done: impl FnMut(Job, bool)) {
     }
 }
 
-fn report(bells: &Doorbells, job: &Job, is_right: bool) {
-    let answer = Directive::Checked(job.connection, CheckResult::Password(is_right));
+fn report(bells: &Doorbells, job: &Job, is_right: Option<bool>) {
+    let answer = match is_right {
+        Some(is_right) => Directive::Checked(job.connection, CheckResult::Password(is_right)),
+        None => Directive::Unchecked(job.connection),
+    };
     bells.tell_patiently(job.shard, answer);
 }
 
@@ -304,7 +308,7 @@ mod tests {
             })
         }
 
-        fn answers(self) -> Vec<(u32, bool)> {
+        fn answers(self) -> Vec<(u32, Option<bool>)> {
             let queue = Arc::clone(&self.queue.0);
             drop(self.queue);
             let mut answers = Vec::new();
@@ -339,16 +343,16 @@ mod tests {
         }
         let answers = arrivals.answers();
         // The check that was compared comes first, and then all that are equal to it.
-        assert_eq!(answers[0], (0, true));
+        assert_eq!(answers[0], (0, Some(true)));
         assert!(
             answers[..6]
                 .iter()
-                .all(|(slot, is_right)| *is_right && slot / 10 != 1)
+                .all(|(slot, is_right)| *is_right == Some(true) && slot / 10 != 1)
         );
         assert!(
             answers[6..]
                 .iter()
-                .all(|(slot, is_right)| !is_right && slot / 10 == 1)
+                .all(|(slot, is_right)| *is_right == Some(false) && slot / 10 == 1)
         );
         assert_eq!(answers.len(), 9);
     }
@@ -376,12 +380,12 @@ mod tests {
             of(1000)
                 .chain(of(1001))
                 .chain(of(1002))
-                .filter(|answer| answer.1)
+                .filter(|answer| answer.1 == Some(true))
                 .count(),
             3
         );
         // The last checks of the flood were refused.
-        assert_eq!(answers[..2], [(max - 2, false), (max - 1, false)]);
+        assert_eq!(answers[..2], [(max - 2, None), (max - 1, None)]);
         assert_eq!((of(0).count(), of(1).count()), (0, 0));
         assert_eq!(answers.len(), PASSWORD_CHECKS_MAX - 2 + 3);
     }

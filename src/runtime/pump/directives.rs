@@ -87,6 +87,7 @@ impl Pump {
                 }
             }
             Directive::Checked(id, result) => shard.checked(id, result),
+            Directive::Unchecked(id) => shard.unchecked(id),
             Directive::Stored(done) => self.take_stored(done),
             Directive::Reload(reload) => self.reload(*reload),
             Directive::KeepAtMost(most) => shard.keep_at_most(most),
