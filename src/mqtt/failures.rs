@@ -5,7 +5,7 @@
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StoreFailure {
+pub enum StoreFailure {
     NoRoom,
     TooLarge,
     InvalidTopic,
@@ -15,13 +15,14 @@ pub(crate) enum StoreFailure {
     QueueFull,
     SessionEnded,
     Expired,
+    Unacknowledged,
 }
 
 impl StoreFailure {
     /// The failure of a message or a filter. `subject` is empty if it is not at hand.
     #[cold]
-    pub(crate) fn of(self, subject: &[u8]) -> Failure {
-        use Outcome::{Dropped, RefusedPublish, RefusedSubscription};
+    pub fn of(self, subject: &[u8]) -> Failure {
+        use Outcome::{Dropped, RefusedPublish, RefusedSubscription, Repeated};
         let (outcome, name, text) = match self {
             Self::NoRoom => (
                 RefusedPublish,
@@ -62,6 +63,11 @@ impl StoreFailure {
                 Dropped,
                 "mqtt_session_ended",
                 "their MQTT session or shared subscription has ended",
+            ),
+            Self::Unacknowledged => (
+                Repeated,
+                "mqtt_ack_wait",
+                "an MQTT device has not acknowledged them within ack_wait",
             ),
             Self::Expired => (
                 Dropped,

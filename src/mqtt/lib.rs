@@ -67,6 +67,7 @@ mod wills;
 
 pub use call_context::Io;
 pub use delivery::sends::from_of;
+pub use failures::StoreFailure;
 pub use federation::shared_subscriptions::{PEERS, peer_subject};
 pub use store::service::MqttFactory;
 pub use store::{SessionStore, is_readable};

@@ -4,6 +4,7 @@ use super::device::{Hello, PUBACK, QOS_1, RETAIN, seconds};
 use super::{OURS, config, messages_in, plain};
 use crate::links::nodes::Node;
 use crate::support::cluster::{eventually, require};
+use crate::support::http::get;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -76,6 +77,12 @@ fn a_message_expires_behind_the_receive_maximum() {
     assert!(
         next.payload == "later" && (900..=998).contains(&left),
         "{next:?}"
+    );
+    let metrics = get(node.server().monitor(), "/metrics").expect("the server replies");
+    assert!(
+        metrics
+            .text()
+            .contains("\"mqtt_message_expired\",expected=\"true\"} 2\n")
     );
     // The session store's window is free again.
     publisher.publish(QOS_1 | RETAIN, "s", "new");

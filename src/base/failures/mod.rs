@@ -25,6 +25,8 @@ pub enum Outcome {
     Dropped,
     /// The server has stopped trying to deliver a message, or to complete a batch.
     GivenUp,
+    /// The server has sent a message again, and no consumer's ledger counts that.
+    Repeated,
 }
 
 impl Outcome {
@@ -38,6 +40,7 @@ impl Outcome {
             Outcome::Disconnected => "disconnected",
             Outcome::Dropped => "dropped",
             Outcome::GivenUp => "given_up",
+            Outcome::Repeated => "repeated",
         }
     }
 }

@@ -21,6 +21,7 @@ const OUTCOMES = {
   disconnected: "Connection closed",
   dropped: "Message dropped",
   given_up: "Message given up",
+  repeated: "Message repeated",
 };
 
 /** @type {(name: string, user: string) => string} */

@@ -72,7 +72,10 @@ fn rate(row: &Recent, now: Now) -> f64 {
 /// Among many clients, each loses its connection now and then. So only a client that does so again
 /// and again is a trouble. Other failures count together for a stream, a consumer or an account.
 fn is_judged_by_client(outcome: Outcome) -> bool {
-    matches!(outcome, Outcome::RefusedConnection | Outcome::Disconnected)
+    matches!(
+        outcome,
+        Outcome::RefusedConnection | Outcome::Disconnected | Outcome::Repeated
+    )
 }
 
 /// The troubles of the server called `own`. They name no client and no subject, because they are
@@ -156,6 +159,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         Outcome::Disconnected => ("closed", "connections"),
         Outcome::Dropped => ("dropped", "messages"),
         Outcome::GivenUp => ("given up", "messages"),
+        Outcome::Repeated => ("repeated", "messages"),
     };
     let pace = match rate(sum, now) {
         _ if is_over || is_lasting(outcome) => format!("the last {} ago", uptime(quiet_for)),
@@ -171,6 +175,7 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         Outcome::GivenUp if is_over => Trouble::warning("given_up", text),
         Outcome::GivenUp => Trouble::critical("given_up", text),
         _ if is_over && !is_lasting(outcome) => return None,
+        Outcome::Repeated => Trouble::warning("redelivering", text),
         Outcome::Disconnected => Trouble::warning("disconnected", text),
         Outcome::RefusedPublish if !whom.stream.is_empty() => Trouble::critical("refused", text),
         _ => Trouble::warning("refused", text),

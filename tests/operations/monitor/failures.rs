@@ -2,7 +2,6 @@
 
 use crate::operations::monitor::metrics::samples;
 use crate::support::actors::TEST_TIMEOUT;
-use crate::support::http::get;
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, RawClient, wait_until};
 use serde_json::Value;
@@ -12,9 +11,7 @@ use std::collections::BTreeSet;
 const TIMES: usize = 10;
 
 fn rows(server: &StoringServer, query: &str) -> Vec<Value> {
-    let path = format!("/dashboard/list?fresh=1&of={query}");
-    let page = get(server.server().monitor(), &path).expect("the server replies");
-    page.json()["rows"].as_array().expect("rows").clone()
+    super::listed(server.server(), query)
 }
 
 fn failures_in(server: &StoringServer, query: &str) -> BTreeSet<String> {

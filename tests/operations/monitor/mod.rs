@@ -22,3 +22,10 @@ mod rude_clients;
 mod silences;
 mod start;
 mod streaming;
+
+/// The present rows of a list of the console. `query` begins with the name of the list.
+fn listed(server: &crate::support::Server, query: &str) -> Vec<serde_json::Value> {
+    let path = format!("/dashboard/list?fresh=1&of={query}");
+    let page = crate::support::http::get(server.monitor(), &path).expect("the server replies");
+    page.json()["rows"].as_array().expect("rows").clone()
+}

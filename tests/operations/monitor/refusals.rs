@@ -1,5 +1,6 @@
 //! Each port and each protocol counts what it refuses, and a failed login names its cause.
 
+use super::listed;
 use crate::links::nodes::{Brand, Node, Port};
 use crate::mqtt::device::{Hello, QOS_1};
 use crate::support::actors::TEST_TIMEOUT;
@@ -20,12 +21,7 @@ fn start(config: &str) -> Node {
 }
 
 fn rows(server: &Server) -> Vec<Value> {
-    let page = get(
-        server.monitor(),
-        "/dashboard/list?fresh=1&of=failures&expected=1",
-    );
-    let page = page.expect("the server replies").json();
-    page["rows"].as_array().expect("rows").clone()
+    listed(server, "failures&expected=1")
 }
 
 /// Waits for the row of a failure.
@@ -216,6 +212,21 @@ fn each_message_that_an_mqtt_session_loses_is_counted() {
             .filter(|it| it["outcome"] == "dropped");
         let count: u64 = dropped.filter_map(|it| it["count"].as_u64()).sum();
         require(count == 50, count)
+    });
+}
+
+#[test]
+fn a_device_that_acknowledges_nothing_is_a_trouble() {
+    let node = crate::mqtt::server(BRAND, "ack_wait: 100ms", "");
+    let _device = Hello::persistent("s").at(&node).subscribed("a", 1);
+    Hello::clean("p").at(&node).publish(QOS_1, "a", "x");
+    eventually("it is a trouble", || {
+        let all = listed(node.server(), "troubles");
+        require(
+            all.iter()
+                .any(|it| it["failure"] == "repeated.mqtt_ack_wait"),
+            json!(all),
+        )
     });
 }
 

@@ -16,8 +16,8 @@ fn page(server: &StoringServer, path: &str) -> String {
 
 /// The first trouble, or null.
 fn trouble(server: &StoringServer) -> Value {
-    let list = page(server, "/dashboard/list?fresh=1&of=troubles");
-    serde_json::from_str::<Value>(&list).expect("JSON")["rows"][0].clone()
+    let all = super::listed(server.server(), "troubles");
+    all.into_iter().next().unwrap_or_default()
 }
 
 fn await_loss(server: &StoringServer, count: u64) -> Value {

@@ -45,6 +45,8 @@ pub struct Window {
     /// Kept packets, then live ones.
     waiting: Option<Box<[VecDeque<Waiting>; 2]>>,
     waiting_bytes: usize,
+    /// Messages that have expired while they waited, since [`Window::take_expired`].
+    expired: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -110,6 +112,7 @@ impl Window {
             received: VecDeque::new(),
             waiting: None,
             waiting_bytes: 0,
+            expired: 0,
         }
     }
 
@@ -336,8 +339,15 @@ impl Window {
         let id = kept.front().filter(|it| it.expires_at <= self.now)?.id()?;
         let expired = kept.pop_front()?;
         self.waiting_bytes -= expired.packet.len() + WAITING_EXTRA_BYTES;
+        self.expired = self.expired.saturating_add(1);
         self.send_waiting(into);
         Some(id)
+    }
+
+    /// How many messages of either kind were dropped for their expiry since the last call.
+    #[inline]
+    pub fn take_expired(&mut self) -> u32 {
+        std::mem::take(&mut self.expired)
     }
 
     /// Notes that `PUBREC` has come for a message of the session store.
@@ -394,6 +404,7 @@ impl Window {
             let mut next = queue.pop_front().expect("it has a first one");
             self.waiting_bytes -= next.packet.len() + WAITING_EXTRA_BYTES;
             if has_expired {
+                self.expired = self.expired.saturating_add(1);
                 continue;
             }
             next.update_expiry(self.now);

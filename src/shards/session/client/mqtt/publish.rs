@@ -20,9 +20,9 @@ use crate::session::failures;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
-use trunkline_mqtt::from_of;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Added, Content, Request};
+use trunkline_mqtt::{StoreFailure, from_of};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::mqtt::delivery::{self, RESPONSES_SID};
 use trunkline_protocols::protocol::mqtt::envelope::{Envelope, hash_of, site_of};
@@ -91,13 +91,18 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let (slot, token) = (user.endpoint.id.slot, self.token);
-        while let Some(Some(id)) =
-            (context.router.outboxes).with_window(slot, |window, _, into| window.drop_expired(into))
+        while let Some((kept, count)) = context
+            .router
+            .outboxes
+            .with_window(slot, |window, _, into| {
+                (window.drop_expired(into), window.take_expired())
+            })
         {
-            let text = "they have expired in the queue of an MQTT session";
-            let mut failure = failures::dropped("mqtt_message_expired", text);
-            failure.reason = failure.reason.expected_if(true);
-            user.endpoint.count(failure, context);
+            if count > 0 {
+                let failure = StoreFailure::Expired.of(b"").times(count.into());
+                user.endpoint.count(failure, context);
+            }
+            let Some(id) = kept else { break };
             self.tell_store(
                 user,
                 To::SenderOf(id),

@@ -15,6 +15,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
+use trunkline_mqtt::StoreFailure;
 use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{self, Added, Claim, News, Record, Request, SessionSettings, Will};
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
@@ -613,6 +614,10 @@ impl Device {
                 return self
                     .tell_store(user, To::SenderOf(kept.id), &request, context)
                     .map(drop);
+            }
+            Some(Taken::Skipped) if kept.is_reminder => {
+                let failure = StoreFailure::Unacknowledged.of(content.subject);
+                user.endpoint.count(failure, context);
             }
             Some(Taken::Skipped) | None => {}
         }
