@@ -116,7 +116,7 @@ fn slow(shards: &[ShardCounts]) -> [u64; 2] {
 fn drops_of(
     counters: &Counters,
     services: ServiceCounters,
-) -> [(u64, &'static str, &'static str); 4] {
+) -> [(u64, &'static str, &'static str); 5] {
     // No `..`, so that a new counter must be judged here.
     let Counters {
         dropped_link_full,
@@ -140,8 +140,14 @@ fn drops_of(
     let ServiceCounters {
         requests_refused,
         responses_congested,
+        deliveries_cut_off,
     } = services;
     [
+        (
+            deliveries_cut_off,
+            "singleton_export",
+            "they answered a pull from another account, whose export needs response_type: stream",
+        ),
         (
             requests_refused,
             "import_limit",

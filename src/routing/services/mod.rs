@@ -90,6 +90,8 @@ pub struct Services {
     pub counters: ServiceCounters,
     /// The responses that requests of this shard await.
     replies: Replies,
+    /// The reply subject of the last pull that has had the one response of a singleton export.
+    cut_pull: Vec<u8>,
     refusals: Recent<Refusals>,
     /// The clients whose requests to JetStream may be reported.
     requesters: Recent<ClientInfo>,
@@ -113,6 +115,8 @@ pub struct ServiceCounters {
     pub requests_refused: u64,
     /// Responses that were dropped, because too much waits on full lanes.
     pub responses_congested: u64,
+    /// Deliveries for a pull that were dropped, because its export allows only one response.
+    pub deliveries_cut_off: u64,
 }
 
 impl Services {
@@ -120,6 +124,7 @@ impl Services {
         Services {
             counters: ServiceCounters::default(),
             replies: Replies::new(secrets.child()),
+            cut_pull: Vec::new(),
             refusals: Recent::new(),
             requesters: Recent::new(),
             remote: RemoteLatency::new(),

@@ -136,6 +136,8 @@ impl Services {
         import_path: &mut ImportPath<'_>,
     ) -> bool {
         let Some(key) = self.replies.find(exporter, message.subject) else {
+            let is_cut_off = message.subject == self.cut_pull && is_ack(message.reply());
+            self.counters.deliveries_cut_off += u64::from(is_cut_off);
             return false;
         };
         let Some(awaited) = self.replies.get_mut(key) else {
@@ -214,6 +216,9 @@ impl Services {
         // An empty response ends several, but a consumer may deliver an empty message.
         let is_end = message.size() == 0 && !is_ack(message.reply());
         let is_last = kind == ResponseKind::Singleton || is_end;
+        if reached && is_last && is_ack(message.reply()) {
+            message.subject.clone_into(&mut self.cut_pull);
+        }
         // Found again by its subject: the key may name another entry by now.
         if !reached || is_last {
             self.replies.take(exporter, message.subject);
