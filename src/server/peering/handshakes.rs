@@ -62,6 +62,8 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
                     Level::Debug,
                     format!("{address} - Replica link refused: {broken}"),
                 );
+                // Such a link races with the route to its server, and is dialled again.
+                shared.count_refusal(address, &broken.to_string(), true);
             }
             return;
         }

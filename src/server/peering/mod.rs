@@ -368,6 +368,10 @@ impl Shared {
     /// Logs and counts a connection that becomes no link. `what` is the kind of link.
     fn note_refusal(&self, what: &str, address: SocketAddr, why: &str, is_expected: bool) {
         self.log_of_stranger(format!("{address} - {what} refused: {why}"));
+        self.count_refusal(address, why, is_expected);
+    }
+
+    fn count_refusal(&self, address: SocketAddr, why: &str, is_expected: bool) {
         let (name, text) = match why {
             handshakes::NOT_AUTHORIZED => (
                 "link_authentication",
