@@ -278,6 +278,10 @@ impl Progress {
             (self.pending).restore(*sequence, first, delivered.deliveries, wait, may_be_late);
         }
         self.pending.sort(&self.waits);
+        // No client has these messages, so later ones must not overtake them.
+        for (sequence, _) in state.pending.iter().filter(|(_, it)| it.deliveries == 0) {
+            self.pending.deliver_again(*sequence);
+        }
         for sequence in state
             .given_up
             .ranges()

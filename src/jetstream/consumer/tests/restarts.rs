@@ -9,7 +9,7 @@ fn pull(world: &mut World, reply: &[u8]) {
 }
 
 #[test]
-fn a_delivery_that_has_reached_no_client_does_not_count_after_a_crash() {
+fn a_delivery_that_has_reached_no_client_neither_counts_nor_waits_after_a_crash() {
     let config = ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
         ack_wait: Nanos::from_secs(5),
@@ -25,7 +25,6 @@ fn a_delivery_that_has_reached_no_client_does_not_count_after_a_crash() {
     world.note();
 
     world.crash();
-    world.millis = 6000;
     pull(&mut world, b"r2");
 
     let numbers = world.deliveries.iter().map(|it| it.deliveries);
