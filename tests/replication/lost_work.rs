@@ -59,3 +59,53 @@ fn stores_with_lost_work_are_read() {
     cluster.start_all();
     await_counts(&cluster);
 }
+
+/// The mirror M is empty, and was down while its origin removed the first 25 of 30 messages.
+fn outrun_an_empty_mirror() -> Cluster {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster.client();
+    client.add_stream("O", json!({"max_msgs": 5}));
+    client.add_stream(
+        "M",
+        json!({"subjects": [], "num_replicas": 1, "mirror": {"name": "O"}}),
+    );
+    eventually("the mirror has met its origin", || {
+        let mirror = client.info("M")["mirror"].take();
+        require(mirror["active"].as_i64() >= Some(0), mirror)
+    });
+
+    let stopped = cluster.leader("M");
+    cluster.hand_over("O", (stopped + 1) % 3);
+    cluster[stopped].stop("TERM");
+    let mut client = cluster.client();
+    for _ in 0..30 {
+        client.store("O.a", &[], "job");
+    }
+    cluster
+}
+
+fn start_and_await_skipped(mut cluster: Cluster) {
+    cluster.start_all();
+    eventually("the mirror tells of its loss", || {
+        let page = cluster[cluster.leader("M")].page("/dashboard/list?of=troubles&fresh=1");
+        require(page["rows"][0]["lost"] == 25, page)
+    });
+}
+
+#[test]
+fn an_empty_mirror_tells_what_it_has_missed_during_a_restart() {
+    let _repeats = Repeats::allow();
+    start_and_await_skipped(outrun_an_empty_mirror());
+}
+
+/// In `tests/store/11-empty-mirror.tar.gz`, a mirror expects its origin's first message.
+#[test]
+fn stores_with_an_empty_mirror_are_read() {
+    let _repeats = Repeats::allow();
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let mut cluster = outrun_an_empty_mirror();
+        cluster.stop_all("TERM");
+        return pack(&cluster, &Path::new(&folder).join("11-empty-mirror.tar.gz"));
+    }
+    start_and_await_skipped(sample_of("11-empty-mirror"));
+}
