@@ -6,6 +6,7 @@ use crate::support::http::get;
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, RawClient, Server, wait_until};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const EXPLICIT: &str = r#""ack_policy":"explicit""#;
 
@@ -39,18 +40,11 @@ fn assert_ledger(server: &StoringServer, stream: &str, pointer: &str, wanted: &V
 
 /// Each as its kind, its stream, its consumer and its text.
 fn troubles(server: &Server) -> Vec<String> {
-    let page = get(server.monitor(), "/dashboard/list?fresh=1&of=troubles");
-    let page = page.expect("the server replies").json();
     let line = |row: &Value| {
         let fields = ["kind", "stream", "consumer", "text"];
         fields.map(|it| row[it].as_str().expect("a text")).join("|")
     };
-    page["rows"]
-        .as_array()
-        .expect("rows")
-        .iter()
-        .map(line)
-        .collect()
+    super::listed(server, "troubles").iter().map(line).collect()
 }
 
 /// Waits for a trouble that begins with this.
@@ -484,6 +478,70 @@ fn a_mirror_tells_of_an_origin_that_was_made_anew_but_not_of_old_gaps() {
         server.server(),
         "origin_skipped|M||has skipped up to 6 messages",
     );
+}
+
+#[test]
+fn a_mirror_counts_the_reused_sequences_of_its_origin_once() {
+    let (mut server, mut client) = start();
+    client.add_stream("O", r#""subjects":["o"]"#);
+    store_many(&mut client, "o", 6);
+    client.add_stream("M", r#""mirror":{"name":"O"}"#);
+    assert_ledger(&server, "M", "/ledger", &json!({"held": 6}));
+    client.must("STREAM.DELETE.O", "");
+    client.add_stream("O", r#""subjects":["o"]"#);
+    server.restart("TERM");
+    assert_ledger(&server, "M", "/ledger", &json!({"skipped": 6}));
+
+    server.restart("TERM");
+    store_many(&mut server.client(), "o", 7);
+    assert_ledger(&server, "M", "/ledger", &json!({"held": 7, "skipped": 0}));
+}
+
+#[test]
+fn a_pull_through_a_singleton_export_is_a_trouble() {
+    let accounts = r#"accounts {
+        A { jetstream: true, users: [{user: a, password: p}], exports: [{service: "$JS.API.>"}] }
+        B { users: [{user: b, password: p}], imports: [{service: {account: A, subject: "$JS.API.>"}}] }
+    }"#;
+    let server = StoringServer::start(Launch::trunkline(2).config_line(accounts));
+    let mut owner = server.client_of("a");
+    owner.add_stream("S", r#""subjects":["s"]"#);
+    owner.add_consumer("S", "c", EXPLICIT);
+    store_many(&mut owner, "s", 20);
+
+    let mut worker = server.client_of("b");
+    worker.pull("S", "c", r#"{"batch":20}"#);
+    assert_trouble(server.server(), "dropped|||has dropped 19 messages");
+}
+
+#[test]
+fn unclaimed_jobs_and_unanswered_flow_control_are_troubles() {
+    let (server, mut client) = start();
+    client.add_stream("JOBS", r#""subjects":["jobs.*"],"retention":"workqueue""#);
+    client.add_consumer(
+        "JOBS",
+        "c",
+        &format!(r#"{EXPLICIT},"filter_subject":"jobs.a""#),
+    );
+    client.store("jobs.typo", b"");
+
+    client.add_stream("S", r#""subjects":["s"]"#);
+    for _ in 0..50 {
+        client.store("s", &vec![0; 100_000]);
+    }
+    let mut subscriber = server.client();
+    subscriber.listen("pushed");
+    let config = r#""ack_policy":"none","deliver_subject":"pushed","flow_control":true,
+                    "idle_heartbeat":5000000000"#;
+    client.add_consumer("S", "c", config);
+
+    let are_shown = || {
+        while subscriber.next_within(Duration::from_secs(1)).is_some() {}
+        troubles(server.server()).len() == 2
+    };
+    wait_until(Duration::from_secs(60), are_shown);
+    assert_trouble(server.server(), "flow_control|S|c|");
+    assert_trouble(server.server(), "unclaimed|JOBS||");
 }
 
 #[test]
