@@ -162,23 +162,29 @@ impl LostWork {
         self.0.is_empty()
     }
 
+    #[inline]
     pub fn add(&mut self, cause: Cause, messages: u64, wall: u64) {
         let Some(known) = self.0.iter_mut().find(|known| known.cause == cause) else {
-            return self.0.push(LostTo {
-                cause,
-                messages,
-                recent: messages,
-                acknowledged_late: 0,
-                last_at: wall,
-            });
+            return self.add_first(cause, messages, wall);
         };
-        if known.age(wall) >= LOSS_RECENT_FOR {
+        if u128::from(wall.saturating_sub(known.last_at)) >= LOSS_RECENT_FOR.as_nanos() {
             known.recent = 0;
             known.acknowledged_late = 0;
         }
         known.messages = known.messages.saturating_add(messages);
         known.recent = known.recent.saturating_add(messages);
         known.last_at = wall;
+    }
+
+    #[cold]
+    fn add_first(&mut self, cause: Cause, messages: u64, wall: u64) {
+        self.0.push(LostTo {
+            cause,
+            messages,
+            recent: messages,
+            acknowledged_late: 0,
+            last_at: wall,
+        });
     }
 
     /// A message that counts as lost has got its ack.

@@ -72,9 +72,12 @@ struct Lost {
 }
 
 impl Lost {
+    #[inline]
     fn save_soon(&mut self, now: Now) {
-        let earliest = self.saved_at.map(|at| at.min(now).after(SAVED_EVERY));
-        self.save_at = self.save_at.or_else(|| earliest.max(Some(now)));
+        if self.save_at.is_none() {
+            let earliest = self.saved_at.map(|at| at.min(now).after(SAVED_EVERY));
+            self.save_at = earliest.max(Some(now));
+        }
     }
 }
 
