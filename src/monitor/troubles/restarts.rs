@@ -1,7 +1,7 @@
 //! Makes one notice of the troubles that follow from a planned restart. Pure.
 //!
 //! A restart is planned if its server has said that it stops. Its troubles stay in the list, as
-//! notices with the cause [`RESTART`].
+//! notices with the cause `restart`.
 //!
 //! Invariant: each excuse ends by itself, and none covers lost work or another missing server.
 
