@@ -69,8 +69,9 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
-    archive::add(&mut families, context);
     troubles::add(&mut families, context, &shards).await?;
+    // After the troubles, which wait for the shards: a page that has one also has its lag.
+    archive::add(&mut families, context);
     own::add(
         &mut families,
         &context.server_state.info.server_id,
