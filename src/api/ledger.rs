@@ -116,6 +116,9 @@ pub struct LostTo {
     /// In nanoseconds since the Unix epoch.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub last_at: u64,
+    /// When an origin was made anew, whose reused sequences are among these messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin_created: Option<Time>,
 }
 
 impl LostTo {
@@ -184,7 +187,22 @@ impl LostWork {
             recent: messages,
             acknowledged_late: 0,
             last_at: wall,
+            origin_created: None,
         });
+    }
+
+    /// Whether the sequences are counted that the origin of this time of creation uses again.
+    pub fn has_reuse(&self, created: Time) -> bool {
+        self.0
+            .iter()
+            .any(|lost| lost.origin_created == Some(created))
+    }
+
+    /// The last loss to an origin was of the sequences that the origin of this time uses again.
+    pub fn mark_reuse(&mut self, created: Time) {
+        if let Some(known) = self.0.iter_mut().find(|known| known.cause == Cause::Origin) {
+            known.origin_created = Some(created);
+        }
     }
 
     /// A message that counts as lost has got its ack.

@@ -2,6 +2,7 @@
 
 use crate::operations::monitor::metrics::samples;
 use crate::support::actors::TEST_TIMEOUT;
+use crate::support::clock::FakeClock;
 use crate::support::http::get;
 use crate::support::jetstream::{ApiClient, StoringServer};
 use crate::support::{Launch, RawClient, Server, wait_until};
@@ -495,6 +496,35 @@ fn a_mirror_counts_the_reused_sequences_of_its_origin_once() {
     server.restart("TERM");
     store_many(&mut server.client(), "o", 7);
     assert_ledger(&server, "M", "/ledger", &json!({"held": 7, "skipped": 0}));
+}
+
+#[test]
+fn a_gap_that_a_fast_clock_has_dated_hides_no_reused_sequences() {
+    let clock = FakeClock::new();
+    let mut server = StoringServer::start(clock.given_to(Launch::trunkline(2)));
+    let mut client = server.client();
+    client.add_stream("O", r#""subjects":["o"],"max_msgs":5"#);
+    let mirror = r#""mirror":{"name":"O"},"discard":"new""#;
+    client.add_stream("M", &format!(r#"{mirror},"max_msgs":2"#));
+    store_many(&mut client, "o", 2);
+    assert_ledger(&server, "M", "/ledger", &json!({"held": 2}));
+    store_many(&mut client, "o", 8);
+    server.stop("TERM");
+
+    clock.set_hours_ahead(1);
+    server.start_again();
+    let update = format!(r#"{{"name":"M",{mirror},"max_msgs":100}}"#);
+    server.client().must("STREAM.UPDATE.M", &update);
+    assert_ledger(&server, "M", "/ledger", &json!({"held": 7, "skipped": 3}));
+    server.stop("TERM");
+
+    clock.set_hours_ahead(0);
+    server.start_again();
+    let mut client = server.client();
+    client.must("STREAM.DELETE.O", "");
+    client.add_stream("O", r#""subjects":["o"]"#);
+    server.restart("TERM");
+    assert_ledger(&server, "M", "/ledger", &json!({"skipped": 10}));
 }
 
 #[test]

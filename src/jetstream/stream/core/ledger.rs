@@ -36,6 +36,8 @@ pub(in crate::stream) struct Ledger {
     /// A mirror has met its origin before the first message, so it is to get all of them.
     /// [`LOST_WORK`] stores that as an empty list.
     expects_first: bool,
+    /// The stream is in memory, and had nothing from before `since`.
+    has_begun_again: bool,
     is_unsaved: bool,
 }
 
@@ -77,10 +79,15 @@ impl Ledger {
         self.expects_first
     }
 
-    /// Whether messages of an origin were counted as lost at this time of day or later.
-    pub(in crate::stream) fn has_skipped_since(&self, wall: u64) -> bool {
-        let mut losses = self.lost.all().iter();
-        losses.any(|lost| lost.cause == Cause::Origin && lost.last_at >= wall)
+    /// A mirror passes over the first messages of an origin that was made anew at `created`.
+    /// Returns whether that is news: each restart and each election hears of it again.
+    pub(in crate::stream) fn skip_reused(&mut self, count: u64, created: Time, wall: u64) -> bool {
+        if count == 0 || self.lost.has_reuse(created) {
+            return false;
+        }
+        self.skipped(count, true, wall);
+        self.lost.mark_reuse(created);
+        true
     }
 
     /// A schedule has reached `max_age` before its time.
@@ -130,6 +137,7 @@ impl Ledger {
             passed_over: _,
             // Any value of these is right.
             since: _,
+            has_begun_again: _,
             duplicates: _,
             skipped: _,
             attempts: _,
@@ -148,8 +156,10 @@ impl Core {
     /// Begins the counts at this time of day. `saved` is the state [`LOST_WORK`].
     pub(in crate::stream) fn open_ledger(&mut self, saved: Option<&SavedState>, wall: u64) {
         let lost = saved.and_then(|saved| LostWork::read(&saved.value));
+        let has_history = saved.is_some() || self.state().last_time > 0;
         self.ledger = Ledger {
             since: wall,
+            has_begun_again: self.config.storage == Storage::Memory && !has_history,
             held_at_start: self.state().messages,
             appended_before: self.log.appended(),
             is_work_queue: self.ledger.is_work_queue,
@@ -159,9 +169,9 @@ impl Core {
         };
     }
 
-    /// Since when the stream copies its origins. A memory stream that starts empty begins again.
+    /// Since when the stream copies its origins.
     pub(in crate::stream) fn copying_since(&self) -> Time {
-        match self.config.storage == Storage::Memory && self.ledger.held_at_start == 0 {
+        match self.ledger.has_begun_again {
             true => Time::since_epoch(self.ledger.since),
             false => self.created,
         }

@@ -52,8 +52,6 @@ pub(super) struct Feed {
     pub(super) has_reached_end: bool,
     /// Whether the position of a source is from before a restart or an election.
     pub(super) is_resumed: bool,
-    /// Of a mirror: the ledger has the sequences that a new origin uses a second time.
-    pub(super) has_counted_reuse: bool,
     pub(super) has_consistent_origin: bool,
     /// Such an origin has refused it. Until it has a consumer, it asks as one that answers no gets.
     pub(super) is_refused_gets: bool,
@@ -131,7 +129,6 @@ impl Feed {
             has_caught_up: false,
             has_reached_end: false,
             is_resumed: false,
-            has_counted_reuse: false,
             has_consistent_origin: false,
             is_refused_gets: false,
         }

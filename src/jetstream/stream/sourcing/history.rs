@@ -126,19 +126,15 @@ impl Feed {
 impl Sourcing {
     /// Counts the messages that a mirror passes over, by the headers of its origin's answer.
     pub(super) fn note_reuse(&mut self, stream: &mut Core, id: FeedId, block: &[u8]) {
-        let reuse = two_numbers(block, REUSED);
-        let feed = self.feed(id);
-        let was_counted = std::mem::replace(&mut feed.has_counted_reuse, reuse.is_some());
-        if let Some((count, created)) = reuse
-            && !was_counted
-            // They may have been counted before a restart or an election.
-            && !stream.ledger.has_skipped_since(created)
+        if let Some((count, created)) = two_numbers(block, REUSED)
+            && stream
+                .ledger
+                .skip_reused(count, Time::since_epoch(created), stream.time.wall)
         {
-            stream.ledger.skipped(count, true, stream.time.wall);
             let text = format!(
                 "skips the first {count} messages of {:?}: that stream was made anew, and uses \
                  sequences that the mirror has. Create the mirror again",
-                feed.source.name
+                self.feed(id).source.name
             );
             self.effects.push_back(StreamEffect::Warn(text));
         }
