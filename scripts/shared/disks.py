@@ -37,6 +37,10 @@ def hide_mounts() -> None:
     subprocess.run(["mount", "--make-rprivate", "/"], check=True)
 
 
+class CannotCut(Exception):
+    """The kernel cannot shut this file system down, so no power cut can be tried on it."""
+
+
 class Disk:
     """A file system at `folder`. By default its image lies beside that, and stays for a diagnosis."""
 
@@ -83,6 +87,10 @@ class Disk:
         root = self.open_root()
         try:
             fcntl.ioctl(root, IOC_SHUTDOWN, struct.pack("I", NOLOGFLUSH))
+        except OSError as error:
+            if error.errno != errno.ENOTTY:
+                raise
+            raise CannotCut(f"this kernel cannot shut down the file system of {self.image.name}") from error
         finally:
             os.close(root)
 

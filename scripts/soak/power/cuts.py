@@ -49,7 +49,7 @@ from losses import AGE_MAX_S, REPORT, Cut
 from streams import Stream, Streams, until
 
 from scripts.shared import kills
-from scripts.shared.disks import FILE_SYSTEMS, Disk, hide_mounts
+from scripts.shared.disks import FILE_SYSTEMS, CannotCut, Disk, hide_mounts
 from scripts.shared.ledger import Ledger
 from scripts.shared.processes import Broker, Failure, NotYet, wait_until
 from scripts.shared.wire import Wire
@@ -57,6 +57,8 @@ from scripts.shared.wire import Wire
 # For each kind of cut: the servers, those that lose power, and the default number of cuts.
 KINDS = {"single": (1, 1, 100), "one-of-three": (3, 1, 20), "all-three": (3, 3, 50)}
 DISK_MIB = 1024
+# The exit code that test harnesses take for a skip.
+CANNOT_CUT = 77
 # Now and then the load lasts until late writes are due, and files of the write-ahead log are used again.
 LONG_ROUND_EVERY, LONG_ROUND_S = 20, (5.0, 7.0)
 ROUND_S = (0.15, 0.6)
@@ -309,7 +311,11 @@ def main() -> int:
     hide_mounts()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Stopped."))
     wanted = wanted or {kind: default for kind, (_, _, default) in KINDS.items()}
-    return max(try_kind(kind, cuts, command, options) for kind, cuts in wanted.items())
+    try:
+        return max(try_kind(kind, cuts, command, options) for kind, cuts in wanted.items())
+    except CannotCut:
+        print(f"No power cut has taken place: this kernel cannot shut down {options.file_system}.")
+        return CANNOT_CUT
 
 
 if __name__ == "__main__":
