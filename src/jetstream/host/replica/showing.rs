@@ -150,7 +150,14 @@ impl StreamReplica {
             }
             // One that is about to go holds up no upgrade.
             (_, Some(_), _) if !self.assignment.wanted.contains(&known_peers.me) => None,
-            (_, Some(member), Some(log)) => ReplicaView(member).trouble(log.applied().index),
+            (_, Some(member), Some(log)) => {
+                // A small lag is no trouble under load, but what it has missed while away is.
+                let (group, applied) = (&member.group, log.applied().index);
+                let takes_over = group.is_leader() && applied < group.last().0;
+                let is_behind = !slot.is_serving && (!self.has_caught_up || takes_over);
+                (ReplicaView(member).trouble(applied))
+                    .or_else(|| is_behind.then_some("it catches up with its leader"))
+            }
             (_, None, _) => None,
         }
     }
