@@ -5,7 +5,7 @@
 //! persistent ones only from their queues, when the session store is back.
 //!
 //! Invariant: a will is published once, unless its client has sent `DISCONNECT` or has come back
-//! within the delay.
+//! within the delay. But a new leader does not know which clean sessions have just left.
 
 use crate::call_context::Io;
 use crate::core::Core;
