@@ -5,6 +5,7 @@
 //! The Rust items are the broker's inside, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+pub use trunkline_archive as archive;
 pub use trunkline_base as base;
 pub use trunkline_base::subject;
 pub use trunkline_commands as commands;

@@ -55,8 +55,8 @@ mod server_lines;
 mod settings;
 #[path = "sim/sockets.rs"]
 mod sockets;
-#[path = "sim/streams/mod.rs"]
-mod streams;
+#[path = "sim/storage/mod.rs"]
+mod storage;
 #[path = "support/tokens.rs"]
 #[expect(dead_code, reason = "no client here has a file")]
 mod tokens;

@@ -1,4 +1,4 @@
-//! A server whose shards take whole turns: shards, lanes and sockets. The simulators of streams and
+//! A server whose shards take whole turns: shards, lanes and sockets. The simulators of storage and
 //! of clusters use it.
 
 use crate::chance::{Rngs, chance, pick, range};
@@ -93,6 +93,16 @@ pub(crate) struct Socket {
 impl Socket {
     pub(crate) fn is_closed(&self) -> bool {
         self.shard == CLOSED
+    }
+
+    fn is_quiet(&self) -> bool {
+        let is_idle = self.to_server.is_empty()
+            && self.to_client.is_empty()
+            && self.in_flight.is_none()
+            && self.moving == Moving::No
+            && self.is_reading
+            && !self.has_ended;
+        is_idle || self.is_closed()
     }
 
     /// Goes on with the batch in flight, as far as there is room.
@@ -205,7 +215,7 @@ impl Host {
         self.sockets[socket].to_server.extend(says.bytes());
     }
 
-    /// Connects an MQTT client, on the first socket that is free. Returns that.
+    /// Connects an MQTT client. Returns its socket.
     pub(crate) fn connect_device(&mut self, rngs: &mut Rngs) -> usize {
         let index = self.some_shard(rngs);
         self.connections += 1;
@@ -214,8 +224,7 @@ impl Host {
         let id = shard.admit(number, address, ConnectionType::Mqtt);
         shard.greet(id, Greeting::PLAIN);
         shard.open(id, ClientFacts::default());
-        let free = self.sockets.iter().position(Socket::is_closed);
-        let socket = free.unwrap_or(self.sockets.len());
+        let socket = self.sockets.len();
         self.plug(socket, index, id, number);
         self.sockets[socket].may_be_closed = true;
         socket
@@ -336,18 +345,18 @@ impl Host {
 
     /// Whether nothing is on its way. Only the time may bring something new.
     pub(crate) fn is_quiet(&self) -> bool {
-        let has_nothing = |socket: &Socket| {
-            socket.to_server.is_empty()
-                && socket.to_client.is_empty()
-                && socket.in_flight.is_none()
-                && socket.moving == Moving::No
-                && socket.is_reading
-                && (!socket.has_ended || socket.is_closed())
-        };
         self.mailboxes.iter().all(VecDeque::is_empty)
             && self.shards.iter().all(is_idle)
             && self.reloads.iter().all(Option::is_none)
-            && self.sockets.iter().all(has_nothing)
+            && self.sockets.iter().all(Socket::is_quiet)
+    }
+
+    /// The shards and the socket that keep it from being quiet.
+    pub(crate) fn unrest(&self) -> String {
+        let busy = self.shards.iter().filter(|it| !is_idle(it));
+        let busy: Vec<ShardId> = busy.map(Shard::id).collect();
+        let socket = self.sockets.iter().find(|it| !it.is_quiet());
+        format!("{busy:?} {socket:?}")
     }
 
     /// Whether a shard has something to do at this time.

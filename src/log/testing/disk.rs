@@ -1,7 +1,7 @@
 //! A disk that keeps only what it must. By seed: orders are done in any sequence that their links
 //! allow, a crash keeps, loses or tears each sector that was not synced, names that were not synced
 //! may vanish or come back, and orders fail. The simulator of the whole server has such disks, too
-//! (`tests/sim/streams`).
+//! (`tests/sim/storage`).
 
 use crate::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

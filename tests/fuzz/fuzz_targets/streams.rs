@@ -6,13 +6,15 @@
 
 #[path = "../../sim/chance.rs"]
 mod chance;
-#[path = "../../sim/streams/disks/mod.rs"]
+#[path = "../../sim/storage/disks/mod.rs"]
 mod disks;
 #[path = "../../sim/host.rs"]
 mod host;
-#[path = "../../sim/streams/mutant.rs"]
+#[path = "../../sim/storage/mutant.rs"]
 mod mutant;
-#[path = "../../sim/streams/server.rs"]
+#[path = "../../sim/storage/seen.rs"]
+mod seen;
+#[path = "../../sim/storage/server.rs"]
 mod server;
 #[path = "../../sim/server_lines.rs"]
 mod server_lines;
@@ -21,10 +23,8 @@ mod words;
 
 use arbitrary::Arbitrary;
 use chance::Rngs;
-use disks::End;
 use libfuzzer_sys::fuzz_target;
-use mutant::Mutant;
-use server::{Server, wall_clock};
+use server::{End, Server};
 use server_lines::Line;
 use std::time::Duration;
 use trunkline::base::clock::Now;
@@ -88,8 +88,8 @@ struct Input<'a> {
 const OPERATIONS_MAX: usize = 100;
 /// A consumer can deliver into its own stream without end, so the server may never be quiet.
 const TURNS_MAX: usize = 50;
-/// The times in `words` are near it.
-const START_SECONDS: u64 = 1_700_000_000;
+const FIRST_WORDS: &str =
+    "CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true}\r\nSUB in.> 1\r\n";
 const STORE_BYTES: u64 = 1 << 20;
 
 fuzz_target!(|input: Input<'_>| {
@@ -118,7 +118,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let mut world = World {
-            server: Server::new(seed, Mutant::None, &options()),
+            server: Server::new("n0", options(), seed),
             rngs: Rngs::new(seed),
             now: Now::ZERO,
             deliveries: Vec::new(),
@@ -128,9 +128,8 @@ impl World {
     }
 
     fn begin(&mut self) {
-        let wall = wall_clock(START_SECONDS, Now::ZERO);
-        self.server.begin(wall, self.now, 0, &mut self.rngs);
-        self.server.connect(0, "SUB in.> 1\r\n", &mut self.rngs);
+        self.server.begin(self.now, &mut self.rngs);
+        self.server.host.connect(0, FIRST_WORDS, &mut self.rngs);
     }
 
     fn perform(&mut self, operation: &Operation<'_>) {
@@ -210,8 +209,10 @@ impl World {
     fn settle(&mut self) {
         for _ in 0..TURNS_MAX {
             self.now = self.now.after(Duration::from_micros(20));
-            self.server.all_turns(self.now, &mut self.rngs);
-            self.server.work_on_disk();
+            let Server { host, disks, .. } = &mut self.server;
+            host.all_turns(self.now, &mut self.rngs);
+            disks.submit(host);
+            disks.work(host);
             self.listen();
             if self.server.is_quiet() {
                 break;

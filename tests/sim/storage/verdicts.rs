@@ -1,0 +1,212 @@
+//! Compares what the servers say of themselves with the model: their health, their ledgers, and
+//! the figures of the account. `model/picture.rs` does the same for `state.lost`.
+
+use super::app::App;
+use super::model::picture::Picture;
+use super::model::shown::{Compared, Shown};
+use super::model::stream::Record;
+use super::mutant::Mutant;
+use super::rules::{Checked, Rule};
+use super::server::Server;
+use super::world::Stage;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use trunkline::jetstream::json::Time;
+use trunkline::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
+
+#[derive(Debug, Default)]
+pub(super) struct Verdicts {
+    steps: usize,
+    /// By server: its last start, and what it must have before it calls itself healthy.
+    starts: BTreeMap<usize, (u32, Option<Lasts>)>,
+}
+
+/// By stream, a last sequence.
+type Lasts = BTreeMap<String, u64>;
+
+/// A survey of each stream after each step would take most of a run's time.
+const STEPS_A_CHECK: usize = 12;
+
+impl Stage {
+    pub(super) fn check_verdicts(&mut self) -> Checked {
+        self.verdicts.steps += 1;
+        let (turn, rest) = (
+            self.verdicts.steps / STEPS_A_CHECK,
+            self.verdicts.steps % STEPS_A_CHECK,
+        );
+        if self.model.context.is_damaged {
+            return Ok(());
+        }
+        (0..self.plan.servers).try_for_each(|place| self.check_start(place, rest == 0))?;
+
+        let count = self.model.streams.len();
+        let name = self.model.streams.keys().nth(turn % count.max(1));
+        let Some(name) = name.filter(|_| rest == 1).cloned() else {
+            return Ok(());
+        };
+        self.compare_ledgers(&name, Record::compare_bounds)
+            .map(drop)
+    }
+
+    /// A rolling update goes on when a server is healthy. So that server must then have what was
+    /// acknowledged before it began.
+    fn check_start(&mut self, place: usize, is_due: bool) -> Checked {
+        let server = &self.cluster.servers[place];
+        let (boot, wanted) = self.verdicts.starts.entry(place).or_default();
+        if *boot != server.boot {
+            *boot = server.boot;
+            let last = |name: &String| (name.clone(), self.model.streams[name].last_seen());
+            *wanted = Some(self.unmoved.iter().map(last).collect());
+        }
+        // What its shards are about to tell each other, or to apply, counts as known.
+        if wanted.is_none() || !is_due || !server.is_up() || !server.is_quiet() {
+            return Ok(());
+        }
+        let (fault, lasts) = health(server);
+        if fault.is_some() && self.plan.mutant != Mutant::AlwaysHealthy {
+            return Ok(());
+        }
+
+        self.seen.count("healthy starts");
+        let has_all = self.plan.replicas == self.plan.servers;
+        for (name, wanted) in wanted.take().into_iter().flatten() {
+            let last = lasts.get(&name);
+            let holds = last.map_or(!has_all, |it| *it >= wanted) || !self.unmoved.contains(&name);
+            Rule::Health.check(holds, || {
+                format!("n{place} is healthy, and has {name} up to {last:?} of {wanted}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The stream is at rest, and the picture is current.
+    pub(super) fn check_ledgers_at_rest(&mut self, name: &str, picture: &Picture) -> Checked {
+        let compare = |record: &mut Record, shown: &Shown| {
+            record.compare_bounds(shown)?;
+            record.compare_at_rest(shown, picture)
+        };
+        // No shard has a stream while it moves.
+        let has_ledger = self.compare_ledgers(name, compare)?;
+        self.seen.count_if(has_ledger, "comparisons of ledgers");
+        Ok(())
+    }
+
+    /// Compares the ledgers of each server that believes it leads the stream. Returns whether any
+    /// does.
+    fn compare_ledgers(
+        &mut self,
+        name: &str,
+        compare: impl Fn(&mut Record, &Shown) -> Compared,
+    ) -> Checked<bool> {
+        let mut has_leader = false;
+        for server in &self.cluster.servers {
+            let Some(mut shown) = Shown::of(&server.host, name) else {
+                continue;
+            };
+            has_leader = true;
+            distort(self.plan.mutant, &mut shown);
+            if let Err(text) = compare(self.model.stream(name), &shown) {
+                return Rule::Accounted
+                    .broken(format!("{name} on {}: {text}: {shown:?}", server.name));
+            }
+        }
+        Ok(has_leader)
+    }
+}
+
+fn distort(mutant: Mutant, shown: &mut Shown) {
+    for counts in shown.consumers.values_mut() {
+        match mutant {
+            Mutant::TermAsAck => counts.acknowledged += std::mem::take(&mut counts.terminated),
+            Mutant::ForgetLosses | Mutant::LeaderForgetsLosses => {
+                let mut times = counts.lost.all().iter().map(|it| it.last_at);
+                if times.all(|at| Time::since_epoch(at) < counts.since) {
+                    counts.lost = Default::default();
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Why `/healthz` fails on a server, from the surveys that this page makes. With that, how far the
+/// streams on that server are.
+fn health(server: &Server) -> (Option<String>, Lasts) {
+    let (mut fault, mut lasts) = (None, Lasts::new());
+    if server.options.is_replicated() {
+        fault = match server.host.shards[0].answer(&SurveyQuery::Catalog) {
+            SurveyPage::Catalog(Some(report)) => {
+                let is_well = report.is_current
+                    && !report.cluster.leader.is_empty()
+                    && report.disk_stuck_for.is_none()
+                    && report.unplaced.is_empty();
+                (!is_well).then(|| format!("{report:?}"))
+            }
+            _ => Some("it has no catalog".to_owned()),
+        };
+    }
+
+    for shard in &server.host.shards {
+        let mut cursor = Some(StreamCursor::default());
+        while let Some(from) = cursor {
+            let SurveyPage::Streams { accounts, next } =
+                shard.answer(&SurveyQuery::Streams { from })
+            else {
+                unreachable!("a page fits its query");
+            };
+            for account in accounts {
+                if account.is_restoring || !account.unhealthy.is_empty() {
+                    fault.get_or_insert_with(|| format!("{:?}", account.unhealthy));
+                }
+                let all = account.streams.into_iter();
+                lasts.extend(all.map(|it| (it.config.name, it.state.last_seq)));
+            }
+            cursor = next;
+        }
+    }
+    (fault, lasts)
+}
+
+impl App {
+    /// When all is well, each server says so.
+    pub(super) async fn await_health(&self) -> Checked {
+        self.await_state(Rule::Health, |stage| {
+            stage
+                .cluster
+                .servers
+                .iter()
+                .find_map(|server| match server.is_up() {
+                    true => Some(format!("{}: {}", server.name, health(server).0?)),
+                    false => Some(format!("{} is down", server.name)),
+                })
+        })
+        .await
+    }
+
+    /// The figures of the account are the sums over its streams, on whichever shards these are.
+    pub(super) async fn check_account(&self) -> Checked {
+        let mut deadline = self.deadline();
+        loop {
+            let list = self.insist("STREAM.LIST", &Value::Null).await?;
+            let info = self.insist("INFO", &Value::Null).await?;
+            let number = |value: &Value| value.as_u64().unwrap_or(0);
+            let mut sums = [0; 3];
+            for stream in list["streams"].as_array().into_iter().flatten() {
+                let replicas = number(&stream["config"]["num_replicas"]);
+                sums[0] += 1;
+                sums[1] += number(&stream["state"]["consumer_count"]);
+                if self.plan.mutant != Mutant::ForgetHost || stream["config"]["name"] != "N0" {
+                    sums[2] += number(&stream["state"]["bytes"]) * replicas;
+                }
+            }
+
+            let bytes = number(&info["storage"]) + number(&info["memory"]);
+            let shown = [number(&info["streams"]), number(&info["consumers"]), bytes];
+            if shown == sums {
+                return Ok(());
+            }
+            let text = || format!("the account shows {shown:?}, and has {sums:?}");
+            deadline.pause(Rule::Counts, text).await?;
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Each server archives its streams, whichever workload they belong to, in a bucket that fails.
+//!
+//! Each point that a stream calls archived can be restored. When no server is behind, a restore
+//! equals the model.
+
+mod bucket;
+mod site;
+mod threads;
+
+use crate::storage::app::App;
+use crate::storage::clients::Heard;
+use crate::storage::rules::{Checked, Rule};
+use bucket::Objects;
+use serde_json::json;
+use site::{Shared, Site};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::Cursor;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline::archive::Error;
+use trunkline::archive::deployment::Deployment;
+use trunkline::archive::format::names::ManifestKind;
+use trunkline::archive::reader::Reader;
+use trunkline::archive::verify::verify;
+
+/// After many failures, an archiver waits so long before it tries the bucket again.
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// By stream and sequence, the messages that a restore brings back.
+type Restored = BTreeMap<String, BTreeMap<u64, Heard>>;
+
+pub(super) async fn run(app: App) -> Checked {
+    app.create_stream(json!({"name": "Z", "subjects": ["z.*"]}))
+        .await?;
+    let shared = Rc::new(RefCell::new(Shared::default()));
+    let sites: Vec<_> = (0..app.plan.servers)
+        .map(|place| Site::start(&app, place, &shared))
+        .collect();
+
+    while app.storm_begins().await {
+        while app.acts().await {
+            app.publish("Z", &format!("z.{}", app.range(0, 3)));
+        }
+        check_claims(&shared.borrow())?;
+    }
+
+    let (began, mut deadline) = (app.now(), app.deadline().extend(RETRY_MAX));
+    while let Some(text) = sites.iter().find_map(|it| it.borrow().borrow().lag(began)) {
+        deadline.pause(Rule::Archived, || text).await?;
+    }
+    shared.borrow_mut().is_over = true;
+    let numbers = sites
+        .iter()
+        .find_map(|it| it.borrow().borrow().all_streams())
+        .unwrap_or_default();
+    let restored = restore(&shared.borrow().objects, &numbers);
+    let restored = restored.or_else(|error| Rule::Archived.broken(error))?;
+    compare(&app, restored).await
+}
+
+fn open(objects: &Objects) -> Result<Option<Deployment>, Error> {
+    let ids = Deployment::all(objects)?;
+    assert!(ids.len() <= 1, "a run has one deployment: {ids:x?}");
+    let open = |id: &u64| Deployment::open(Arc::new(objects.clone()), *id, None);
+    ids.first().map(open).transpose()
+}
+
+fn reader_of(deployment: &Deployment) -> Result<Reader<'_>, Error> {
+    Reader::new(deployment, Box::new(Cursor::new(Vec::new())))
+}
+
+/// The newest point of each stream has all that the stream has ever called archived.
+fn check_claims(shared: &Shared) -> Checked {
+    let check = || -> Result<(), String> {
+        let deployment = open(&shared.objects)?;
+        for (stream, claimed) in &shared.claimed {
+            let deployment = deployment.as_ref().ok_or("the bucket is empty")?;
+            let manifests = deployment.manifests(*stream)?;
+            if manifests.iter().any(|it| it.kind == ManifestKind::End) {
+                continue;
+            }
+            let mut reader = reader_of(deployment)?;
+            let point = reader.point(&manifests, u64::MAX)?.unwrap_or_default();
+            let lost = reader.messages(*stream, &point, &mut |_, _| Ok(()))?;
+            if point.next <= *claimed || lost > 0 {
+                let (name, next) = (point.inventory.stream, point.next);
+                return Err(format!(
+                    "{name} calls {claimed} archived, and the archive has {lost} gaps before {next}"
+                ));
+            }
+        }
+        Ok(())
+    };
+    check().or_else(|text| Rule::Archived.broken(text))
+}
+
+fn restore(objects: &Objects, numbers: &[u64]) -> Result<Restored, String> {
+    let deployment = open(objects)?.ok_or("the bucket is empty")?;
+    let (mut reader, mut restored) = (reader_of(&deployment)?, Restored::new());
+    for &number in numbers {
+        let Some(point) = reader.point(&deployment.manifests(number)?, u64::MAX)? else {
+            continue;
+        };
+        let mut messages = BTreeMap::new();
+        reader.messages(number, &point, &mut |sequence, message| {
+            let heard = Heard {
+                subject: String::from_utf8_lossy(message.subject.as_bytes()).into_owned(),
+                headers: String::from_utf8_lossy(message.headers).into_owned(),
+                payload: message.payload.to_vec(),
+                ..Heard::default()
+            };
+            messages.insert(sequence, heard);
+            Ok(())
+        })?;
+        if restored
+            .insert(point.inventory.stream.clone(), messages)
+            .is_some()
+        {
+            return Err(format!(
+                "the archive has two streams {}",
+                point.inventory.stream
+            ));
+        }
+    }
+
+    let mut faults = verify(&deployment, &mut |_| {})?;
+    faults.append(&mut reader.faults);
+    faults.pop_first().map_or(Ok(restored), Err)
+}
+
+async fn compare(app: &App, mut restored: Restored) -> Checked {
+    let names: Vec<String> = app.stage().model.streams.keys().cloned().collect();
+    for name in names {
+        let messages = restored.remove(&name);
+        Rule::Archived.check(messages.is_some(), || format!("the archive lacks {name}"))?;
+        let (messages, picture) = (messages.unwrap_or_default(), app.look(&name).await?);
+        let is_file = app.record(&name).limits.is_file;
+        let sequences = picture.messages.keys().filter(|_| is_file);
+        Rule::Archived.check(sequences.eq(messages.keys()), || {
+            format!(
+                "the archive has {:?} of {name}, which has {picture:?}",
+                messages.keys()
+            )
+        })?;
+        for (sequence, message) in &messages {
+            app.stage().model.read(&name, *sequence, message)?;
+        }
+    }
+    app.count("restores from the archive");
+    Ok(())
+}
