@@ -60,6 +60,10 @@ impl Run {
                     let is_member = members.contains(&server.name);
                     // The files of a replica that the catalog does not know are left out, and stay.
                     let may_be_left = stage.faults.set_back == Some(place);
+                    let folders = server.disks.streams();
+                    if may_be_left && folders.iter().filter(|it| *it == name).count() > 1 {
+                        continue;
+                    }
                     match server.disks.content(name) {
                         Some(Ok(content)) if is_member => contents.push(content),
                         Some(_) if !is_member && may_be_left => {}

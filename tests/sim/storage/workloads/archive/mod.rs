@@ -126,6 +126,13 @@ fn restore(objects: &Objects, numbers: &[u64]) -> Result<Restored, String> {
     }
 
     let mut faults = verify(&deployment, &mut |_| {})?;
+    // A stream may be deleted before its first upload has ended.
+    let is_listed = |text: &str| {
+        numbers
+            .iter()
+            .any(|it| text.contains(&format!("{it:016x}")))
+    };
+    faults.retain(|it| !it.contains("has no manifest") || is_listed(it));
     faults.append(&mut reader.faults);
     faults.pop_first().map_or(Ok(restored), Err)
 }
