@@ -202,10 +202,10 @@ impl Clients {
     }
 
     /// The subjects of the requests of this time that lack the answer that they must get.
-    pub(super) fn unanswered(&self, time: Range<Now>, is_single: bool) -> Vec<String> {
+    pub(super) fn unanswered(&self, time: Range<Now>, answers_all: bool) -> Vec<String> {
         let open = self.open.iter().map(|it| (it, &self.requests[*it]));
         open.filter(|(_, it)| {
-            time.contains(&it.sent) && (is_single || !gets_no_errors(&it.subject))
+            time.contains(&it.sent) && (answers_all || !gets_no_errors(&it.subject))
         })
         .map(|(number, it)| format!("in.{}.{number}: {}", it.client, it.subject))
         .collect()
@@ -354,7 +354,7 @@ impl Heard {
     }
 }
 
-/// Whether a cluster says nothing to such a request when its stream loses its leader.
+/// Whether such a request gets no answer when its stream loses its leader, or takes too long.
 pub(super) fn gets_no_errors(subject: &str) -> bool {
     ["$JS.ACK.", "$JS.SNAPSHOT.", "_STAN."]
         .iter()

@@ -193,6 +193,11 @@ impl Plan {
         !self.is_single() && self.weather == Weather::Breakdowns
     }
 
+    /// Whether some kinds of requests may get no answer, because they wait for too long.
+    pub(super) fn drops_requests(&self) -> bool {
+        !self.is_single() || self.has(Fault::Suspend)
+    }
+
     /// The only server that may lose power, if there is such a limit.
     pub(super) fn only_power_cut(&self) -> Option<usize> {
         self.is_written.then(|| self.victim.unwrap_or(0))

@@ -183,7 +183,7 @@ impl Run {
         app.await_state(Rule::Answered, |stage| {
             let open = stage
                 .clients
-                .unanswered(began..ended, stage.plan.is_single());
+                .unanswered(began..ended, !stage.plan.drops_requests());
             (!open.is_empty()).then(|| format!("no answer to {open:?}"))
         })
         .await

@@ -220,7 +220,7 @@ impl App {
         let stage = &mut *self.stage();
         let answers =
             (stage.clients).request(&mut stage.cluster, client, subject_and_lines, payload);
-        let may_be_silent = !self.plan.is_single() && gets_no_errors(subject_and_lines[0]);
+        let may_be_silent = self.plan.drops_requests() && gets_no_errors(subject_and_lines[0]);
         let time = match self.plan.loses_bytes() || may_be_silent {
             true => TIMEOUT,
             false => 3 * stage.patience,
