@@ -518,13 +518,16 @@ impl Shard {
 
     /// Goes on with long work, as far as the budget allows. Each chore makes a small step at least.
     pub fn run_chores(&mut self) {
-        self.sessions.wal().has_woken = false;
         while self.has_chores() && !self.is_congested() {
             self.chores.go_on(&mut self.sessions);
             if self.sessions.router.is_spent() {
                 break;
             }
         }
+        // The budget may have ended before a session's turn. A lane to a shard that has stopped
+        // stays full, so no stop waits for that.
+        let are_waiting = self.sessions.waiting.has_work() && !self.is_congested();
+        self.sessions.wal().has_woken &= are_waiting;
     }
 
     /// When [`Shard::run_timers`] has something to do next.

@@ -27,7 +27,7 @@ pub(in crate::shard) struct ShardWal {
     write: Option<Write>,
     /// Work on files that the driver has got or is about to get, and has not reported.
     orders_out: usize,
-    /// A session has got a result since the last chores.
+    /// A session has got a result, and may not have had its turn since.
     pub(in crate::shard) has_woken: bool,
     is_stopping: bool,
 }
