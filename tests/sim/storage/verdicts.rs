@@ -83,7 +83,13 @@ impl Stage {
     pub(super) fn check_ledgers_at_rest(&mut self, name: &str, picture: &Picture) -> Checked {
         let compare = |record: &mut Record, shown: &Shown| {
             record.compare_bounds(shown)?;
-            record.compare_at_rest(shown, picture)
+            // A TTL may have ended since the picture was taken.
+            let has_changed = record.config["allow_msg_ttl"] == true
+                && shown.stream.held != picture.messages.len() as u64;
+            match has_changed {
+                true => Ok(()),
+                false => record.compare_at_rest(shown, picture),
+            }
         };
         // No shard has a stream while it moves.
         let has_ledger = self.compare_ledgers(name, compare)?;

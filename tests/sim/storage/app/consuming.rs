@@ -1,6 +1,6 @@
 //! Creates consumers, takes their deliveries into the model, and answers these as workers do.
 
-use super::{App, bytes_of};
+use super::{App, bytes_of, nanos};
 use crate::storage::clients::Heard;
 use crate::storage::model::consumer::{Consumer, Deletion, Numbers, Policy};
 use crate::storage::mutant::Mutant;
@@ -41,6 +41,8 @@ pub(in crate::storage) enum Reply {
     DelayedNak,
     InProgress,
 }
+
+const NAK_DELAY: Duration = Duration::from_millis(3);
 
 impl Workers {
     /// They take no delivery until [`Workers::next`] or [`Workers::work`].
@@ -247,7 +249,8 @@ impl Workers {
                 Reply::Ack | Reply::DoubleAck | Reply::Next | Reply::Term => {
                     consumer.finish(sequence, reply == Reply::Term, is_known && record.is_exact);
                 }
-                Reply::Nak | Reply::DelayedNak => consumer.nak(sequence, &record.context),
+                Reply::Nak => consumer.nak(sequence, Duration::ZERO, &record.context),
+                Reply::DelayedNak => consumer.nak(sequence, NAK_DELAY, &record.context),
                 Reply::InProgress => {}
             }
             (is_known, consumer.plan.is_push)
@@ -272,7 +275,10 @@ impl Workers {
             Reply::Ack | Reply::DoubleAck | Reply::Next => app.say(client, subject, b"+ACK"),
             Reply::Nak if app.plan.mutant == Mutant::NakFrees => app.say(client, subject, b"+TERM"),
             Reply::Nak => app.say(client, subject, b"-NAK"),
-            Reply::DelayedNak => app.say(client, subject, br#"-NAK {"delay":3000000}"#),
+            Reply::DelayedNak => {
+                let body = format!("-NAK {}", json!({"delay": nanos(NAK_DELAY)}));
+                app.say(client, subject, body.as_bytes());
+            }
             Reply::Term => app.say(client, subject, b"+TERM no use"),
             Reply::InProgress => app.say(client, subject, b"+WPI"),
         }

@@ -370,8 +370,10 @@ impl App {
             found.unwrap_or_default().to_owned()
         };
         let sequence = last("Nats-Sequence: ").parse().unwrap_or(0);
+        let time = last("Nats-Time-Stamp: ");
         answer.subject = last("Nats-Subject: ");
         self.stage().model.read(stream, sequence, &answer)?;
+        self.record(stream).see_time(sequence, time)?;
         Ok(Got::Message(sequence))
     }
 }

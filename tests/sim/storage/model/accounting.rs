@@ -173,6 +173,11 @@ impl Record {
                 ..=tally.acked.len() as u64,
             )?;
         }
+        // After a crash or a failover, a late ack makes earlier deliveries pending again.
+        let is_first_life = self.is_exact && self.context.life.number == 0;
+        if let Some(most) = plan.max_ack_pending.filter(|_| is_first_life) {
+            within("pending", shown.pending, ..=most)?;
+        }
         if plan.max_deliver == 0 {
             exactly("given_up", shown.given_up, 0)?;
         }
@@ -385,6 +390,14 @@ impl Record {
         }
 
         within("lost", total(&shown.lost), least..)?;
+        // Clients cannot know how often a message was sent, but none may go without a word.
+        let is_explicit = consumer.plan.policy == Policy::Explicit;
+        if is_explicit && !consumer.plan.has_dead_letters && shown.waiting + shown.pending == 0 {
+            let all = picture.messages.iter();
+            let wanted = all.filter(|(_, number)| consumer.wants(&self.messages[**number]));
+            let given_up = wanted.filter(|(sequence, _)| !consumer.has_acked(**sequence));
+            within("given up", total(&shown.lost), given_up.count() as u64..)?;
+        }
         let removed = shown
             .lost
             .all()

@@ -47,6 +47,7 @@ pub(in crate::storage) struct ConsumerPlan {
     pub(in crate::storage) ack_wait: Duration,
     /// 0: none.
     pub(super) max_deliver: u64,
+    pub(super) max_ack_pending: Option<u64>,
     pub(super) has_dead_letters: bool,
     pub(super) is_by_key: bool,
     filter: String,
@@ -106,6 +107,7 @@ impl Consumer {
             },
             ack_wait: Duration::from_nanos(config["ack_wait"].as_u64().unwrap_or(30_000_000_000)),
             max_deliver: config["max_deliver"].as_u64().unwrap_or(0),
+            max_ack_pending: config["max_ack_pending"].as_u64().filter(|it| *it > 0),
             has_dead_letters: metadata["trunkline.dead_letter_subject"].is_string(),
             is_by_key: metadata["trunkline.order_by"].is_string(),
             filter: config["filter_subject"].as_str().unwrap_or(">").to_owned(),
@@ -193,7 +195,12 @@ impl Consumer {
     ) -> Checked {
         let life = context.life;
         let before = self.delivered.get(&sequence).copied();
+        // Unless a crash has come in between, the server knows of each earlier delivery.
+        let is_counted = before.is_none_or(|it| it.life == life.number || count > it.count);
         let before = before.filter(|before| before.life == life.number);
+        let is_hasty = before.is_some_and(|it| {
+            context.now < it.not_before && it.asked_for.0 == 1 && context.now < it.asked_for.1
+        });
         let (earliest, asked_for) = match before {
             // The first delivery was not before the publish.
             None => {
@@ -229,6 +236,10 @@ impl Consumer {
             return Ok(());
         }
         Rule::OneHolder.check(asked_for.is_some(), || text("while a client works on it"))?;
+        Rule::OneHolder.check(!is_hasty, || text("before the delay of its nak is over"))?;
+        Rule::Counts.check(is_counted || self.has_lost_deliveries, || {
+            text("with a count that it has had")
+        })?;
         let is_first = count == 1 && !self.plan.is_by_key;
         let last = is_first
             .then(|| self.lasts.insert(client, sequence))
@@ -256,14 +267,20 @@ impl Consumer {
         self.confirmed.add(sequence, self.plan.policy);
     }
 
-    /// A client wants a message again.
-    pub(in crate::storage) fn nak(&mut self, sequence: u64, context: &Context) {
+    /// A client wants a message again, after `delay`.
+    pub(in crate::storage) fn nak(&mut self, sequence: u64, delay: Duration, context: &Context) {
         let delivered = self.delivered.get_mut(&sequence);
         let asked_for = match delivered.filter(|it| it.life == context.life.number) {
             Some(delivered) => &mut delivered.asked_for,
             None => self.late_naks.entry(sequence).or_default(),
         };
-        *asked_for = (asked_for.0 + 1, context.now);
+        // Of several naks, any may come first.
+        let since = context.now.after(if asked_for.0 == 0 {
+            delay
+        } else {
+            Duration::ZERO
+        });
+        *asked_for = (asked_for.0 + 1, since);
     }
 
     /// A client wants to delete the consumer. An ack on its way may come too late.

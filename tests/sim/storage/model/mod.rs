@@ -71,7 +71,8 @@ impl Model {
     pub(super) fn add_stream(&mut self, config: &Value) -> &mut Record {
         let record = Record::new(config, self.context);
         let name = record.name.clone();
-        self.streams.insert(name.clone(), record);
+        let other = self.streams.insert(name.clone(), record);
+        assert!(other.is_none(), "two workloads have a stream {name}");
         self.stream(&name)
     }
 
@@ -90,13 +91,18 @@ impl Model {
             return self.stream(stream).see_marker(sequence, subject);
         }
 
+        // A mirror or a source keeps the subject and the id, and a dead letter does not.
+        let is_faithful = self.streams.get(stream).is_some_and(Record::has_origins);
         let sent = id_of(payload).filter(|(origin, number)| {
             let sent = self
                 .streams
                 .get(origin)
                 .and_then(|it| it.messages.get(*number));
             sent.is_some_and(|sent: &Message| {
-                sent.payload == *payload && (origin != stream || sent.subject == *subject)
+                let id = format!("{origin}{number}");
+                let has_id = !sent.has_id || message.header("Nats-Msg-Id").ends_with(&id);
+                let is_alike = sent.subject == *subject && has_id;
+                sent.payload == *payload && (is_alike || origin != stream && !is_faithful)
             })
         });
         let may_repeat = sent

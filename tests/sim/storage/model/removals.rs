@@ -52,8 +52,23 @@ impl Record {
                 && later.subject == message.subject
                 && (stored > sequence || later.attempts > 1)
         };
-        self.removals.iter().any(|it| it.may_hit(sequence, message))
-            || self.messages.iter().any(is_rollup)
+        let may_hit = |it: &Removal| it.may_hit(sequence, message) && !self.is_kept(sequence, it);
+        self.removals.iter().any(may_hit) || self.messages.iter().any(is_rollup)
+    }
+
+    /// Whether a message was surely among the newest ones, which a purge keeps.
+    fn is_kept(&self, sequence: u64, removal: &Removal) -> bool {
+        let Removed::AllBut(keep) = removal.what else {
+            return false;
+        };
+        let counts = |it: &&Message| {
+            matches(&removal.filter, &it.subject) && removal.over.is_none_or(|at| it.tick <= at)
+        };
+        let sent = self.messages.iter().filter(counts);
+        let most: u64 = sent.map(|it| u64::from(it.attempts - it.refusals)).sum();
+        let earlier = self.seen.range(..=sequence);
+        let earlier = earlier.map(|(_, it)| &self.messages[it.message]);
+        most < keep + earlier.filter(counts).count() as u64
     }
 
     pub(super) fn may_be_beyond_limits(&self, sequence: u64, last: u64) -> bool {

@@ -31,6 +31,8 @@ pub(in crate::storage) struct Record {
     pub(in crate::storage) copies: BTreeMap<Id, usize>,
     /// What clients have seen at each sequence.
     pub(in crate::storage) seen: BTreeMap<u64, Seen>,
+    /// The times of messages, as direct gets have shown them.
+    times: BTreeMap<u64, String>,
     pub(in crate::storage) removals: Vec<Removal>,
     pub(in crate::storage) consumers: Vec<Consumer>,
     /// Messages that were stored because another one was the last: both sequences.
@@ -122,6 +124,7 @@ impl Record {
             messages: Vec::new(),
             copies: BTreeMap::new(),
             seen: BTreeMap::new(),
+            times: BTreeMap::new(),
             removals: Vec::new(),
             consumers: Vec::new(),
             winners: Vec::new(),
@@ -131,6 +134,10 @@ impl Record {
             losses: Losses::default(),
             rested: None,
         }
+    }
+
+    pub(super) fn has_origins(&self) -> bool {
+        self.config["mirror"].is_object() || self.config["sources"].is_array()
     }
 
     /// A client is about to update the stream.
@@ -250,6 +257,14 @@ impl Record {
         })
     }
 
+    /// A message keeps its time on each replica, and in a backup.
+    pub(in crate::storage) fn see_time(&mut self, sequence: u64, time: String) -> Checked {
+        let first = self.times.entry(sequence).or_insert_with(|| time.clone());
+        Rule::Integrity.check(*first == time || self.context.is_damaged, || {
+            format!("{} has {sequence} from {first} and from {time}", self.name)
+        })
+    }
+
     /// A client was told that its message is stored, now or earlier.
     pub(in crate::storage) fn acknowledged(
         &mut self,
@@ -290,6 +305,7 @@ impl Record {
     /// The stream is restored from a backup that ends at this sequence.
     pub(in crate::storage) fn go_back_to(&mut self, last: u64) {
         self.seen.split_off(&(last + 1));
+        self.times.split_off(&(last + 1));
         self.is_exact = false;
         self.rested = None;
     }

@@ -5,9 +5,11 @@
 //! on behind its confirmed acks. No client ever sees a half of it.
 
 use crate::storage::app::consuming::{Reply, Workers};
-use crate::storage::app::publishing::NO_STREAM;
+use crate::storage::app::publishing::{NO_STREAM, Way};
 use crate::storage::app::{App, bytes_of, nanos};
 use crate::storage::clients::TIMEOUT;
+use crate::storage::model::gets::Get;
+use crate::storage::model::removals::Removed;
 use crate::storage::mutant::Mutant;
 use crate::storage::rules::{Checked, Rule};
 use crate::storage::tasks::Inbox;
@@ -52,7 +54,15 @@ pub(super) async fn run(app: App) -> Checked {
         }
         // An ack after the backup would be undone.
         is_working.set(false);
+        if app.chance(40) {
+            // The restored stream must go on behind a deleted last message.
+            await_answers(&app, &name).await?;
+            let last = app.record(&name).last_seen();
+            app.remove(&name, ">", Removed::One(last.max(1)));
+        }
         await_answers(&app, &name).await?;
+        app.get(&name, &Get::At(1), Way::Direct, app.some_client())
+            .await?;
         let backup = back_up(&app, &name).await?;
         replace(&app, &name, &backup).await?;
 

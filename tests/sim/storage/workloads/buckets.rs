@@ -52,12 +52,23 @@ pub(super) async fn run(app: App) -> Checked {
         check_successors(&app)?;
     }
 
+    let last = Message {
+        ttl: Some(Duration::from_secs(1)),
+        ..Message::to("k.ttl.last")
+    };
+    let stored = app.store("K", app.new_message("K", last, 20), app.some_client());
+    let stored = stored.await?;
+
     // Each key with a TTL is gone by then, and so is its marker.
     let clock_error = app.record("K").context.clock_error;
     for _ in 0..2 {
         app.sleep(2 * clock_error + Duration::from_secs(4)).await;
     }
     let picture = app.look("K").await?;
+    let has_markers = !app.record("K").config["subject_delete_marker_ttl"].is_null();
+    Rule::Removed.check(!has_markers || Some(picture.state.last) > stored, || {
+        format!("no marker follows {stored:?}")
+    })?;
     let has_expired = app.record("K").seen.len() > picture.messages.len();
     app.stage().seen.count_if(has_expired, "expired keys");
     Ok(())

@@ -10,6 +10,7 @@ use crate::storage::mutant::Mutant;
 use crate::storage::rules::{Checked, Rule};
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 pub(super) async fn run(app: App) -> Checked {
     let retention = app.pick(&["limits", "workqueue"]);
@@ -41,6 +42,13 @@ pub(super) async fn run(app: App) -> Checked {
         let wanted = [known(&app, "O"), known(&app, "Q")].concat();
         let sourced = app.await_copies("U", &wanted, Rule::Copied).await?;
         app.count("comparisons of copies");
+
+        let mut deadline = app.deadline().extend(Duration::from_secs(60));
+        while retention == "workqueue" && !app.look("Q").await?.messages.is_empty() {
+            app.sleep(Duration::from_secs(1)).await;
+            let text = || "Q keeps what U has".to_owned();
+            deadline.pause(Rule::Removed, text).await?;
+        }
 
         let mirrored = origins(&app, "M", &mirror);
         let numbers = mirrored

@@ -10,8 +10,14 @@
 //! ```
 //!
 //! The run checks each stream against the model after each round, so a workload has only the rules
-//! that are its own. To add one, copy `republishing.rs`, give it a variant here, and give it a
-//! mutant in `mutants.rs`.
+//! that are its own. To add one:
+//!
+//! 1. Copy `republishing.rs`, and give its streams names and subjects that no other workload has.
+//!    A stream that gets messages from another one needs `is_fed`.
+//! 2. Add its `mod` line here, its variant before `Archive`, its place in `ALL` and its arm in `run`.
+//! 3. Give it a variant in `mutant.rs`, and a line in `mutants.rs`.
+//! 4. Add what it counts to `CASES`, so that the fixed seeds must meet it. Each seed is another run
+//!    now, so search some hundred of them.
 
 mod archive;
 mod backups;
@@ -45,6 +51,8 @@ pub(super) enum Workload {
     Streams,
     Archive,
 }
+
+const _: () = assert!(Workload::ALL.len() == Workload::Archive as usize + 1);
 
 impl Workload {
     /// In the order in which they end. The last ones let hours pass, or look at all streams.
