@@ -104,10 +104,10 @@ impl Retained {
         }
         let end = messages.append(&name, content, expiry, io) + u64::from(is_deletion);
         self.note_retained(content.subject, is_deletion, io);
-        if let Some(SubjectState { first, last, .. }) = earlier {
+        if let Some(SubjectState { count, last, .. }) = earlier {
             messages
                 .removals
-                .extend((first != last).then_some(Removal::Replaced(last)));
+                .extend((count > 1).then_some(Removal::Replaced(last)));
             messages.removals.push_back(Removal::Retained(name, end));
         }
     }

@@ -85,7 +85,7 @@ impl JetStreamAccount {
         Some(StoredSubject {
             messages: state.count,
             last_seq: state.last,
-            oldest: Time::since_epoch(log.rough_time_from(state.first)?),
+            oldest: Time::since_epoch(log.rough_time_from(state.earliest())?),
             newest: Time::since_epoch(log.rough_time_from(state.last)?),
             is_exact: true,
         })

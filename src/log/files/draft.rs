@@ -6,13 +6,14 @@
 //! part says how far the segments must reach for that.
 //!
 //! ```text
+//! parts with the names of the cold subjects, each behind an empty field |
 //! for each segment: a field with base u64, salt u32, other bytes u32, and the files with its
 //!                   removals, u32 each; then its messages, unless it has none
 //! | where the states are | the last manifest, behind its file's number u32
 //! | the parts of the memo | an empty part | the newest file u32, and its length u32
 //! ```
 //!
-//! Invariant: no segment is copied meanwhile, and a batch that fails ends the draft.
+//! Invariant: no segment is copied or becomes cold meanwhile, and a batch that fails ends the draft.
 
 use super::checkpointing::{CheckpointSource, MemoPlace, MemoSource};
 use crate::format::body::{BodyWriter, add_field};
@@ -21,11 +22,14 @@ use crate::format::file_op::FileNumber;
 use crate::messages::saving::NamesWritten;
 use crate::messages::segment::Segment;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 #[derive(Debug)]
 pub(crate) struct Draft {
     pub(crate) file: BodyWriter,
     pub(super) has_body: bool,
+    /// The numbers of the cold subjects that are still to come.
+    cold: Range<u32>,
     /// Closed segments that are still to come, each with its length and its field.
     closed: VecDeque<(FileNumber, u32, Vec<u8>)>,
     names: NamesWritten,
@@ -37,11 +41,14 @@ pub(crate) struct Draft {
     changes: u64,
 }
 
+const NAMES_A_PART: u32 = 4096;
+
 impl Draft {
     pub(super) fn of_head(changes: u64, head: &Checkpoint, stream: u64) -> Draft {
         Draft {
             file: BodyWriter::after(head.to_bytes(stream)),
             has_body: false,
+            cold: 0..0,
             closed: VecDeque::new(),
             names: NamesWritten::default(),
             noted: VecDeque::new(),
@@ -54,6 +61,7 @@ impl Draft {
         let files = log.files;
         let note = |segment: &Segment| (segment.number(), segment.content.end(), field_of(segment));
         self.closed = log.messages.segments.iter().map(note).collect();
+        self.cold = 0..log.messages.cold.bound();
         let (.., mut open) = self.closed.pop_back().expect("a log has a segment");
         // Its subjects may be gone by its turn, so it has names of its own.
         save_messages(
@@ -80,7 +88,14 @@ impl Draft {
         log: CheckpointSource<'_>,
         memo: &mut MemoSource<'_>,
     ) -> bool {
-        if let Some((number, end, field)) = self.closed.pop_front() {
+        if !self.cold.is_empty() {
+            let numbers = self.cold.start..self.cold.end.min(self.cold.start + NAMES_A_PART);
+            self.cold.start = numbers.end;
+            self.file.add(|out| {
+                add_field(out, |_| {});
+                log.messages.save_cold_names(numbers, out);
+            });
+        } else if let Some((number, end, field)) = self.closed.pop_front() {
             let index = log.messages.segments.with_file(number);
             let is_same = |index: usize| log.messages.segments[index].content.end() == end;
             assert!(index.is_none_or(is_same), "a segment changes under a draft");

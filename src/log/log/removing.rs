@@ -14,12 +14,12 @@ impl Log {
     /// it up to `last`. Returns the sequence up to which none is left. Each one takes some work, so
     /// the range must be short.
     pub fn remove_range(&mut self, first: Sequence, last: Sequence) -> Sequence {
-        if first == last || self.needs_single_removals() {
+        let index = self.messages.segments.index_of(first);
+        let index = index.expect("the message is there");
+        if first == last || self.needs_single_removals() || !self.can_remove_many(index) {
             self.remove(first, Removal::Plain);
             return first;
         }
-        let index = self.messages.segments.index_of(first);
-        let index = index.expect("the message is there");
         let end = self.messages.remove_range_at(index, first, last);
         self.look_at(index);
         self.record(&Change::Remove(first, end));

@@ -1,15 +1,17 @@
 //! Searches for messages by filter and by time. *Hot path.*
 //!
 //! The summary of an evicted segment answers if the search passes the whole segment, or needs only
-//! the first or last message of a subject. Otherwise the search stops until the entries are read:
-//! [`Messages::awaits_index`].
+//! the first or last message of a subject. In a cold segment, postings answer for a few subjects.
+//! The search stops until these or the entries are read: [`Messages::awaits_index`].
 
 use super::Messages;
 use super::filter::Filter;
 use super::search::{Count, Matches, VISITS_A_STEP, Verdicts};
 use super::segment::{Segment, Summary};
 use super::subjects::{SubjectId, SubjectState};
+use super::wanted::Waiting;
 use crate::{Found, Sequence};
+use std::ops::Range;
 
 /// Messages that one slice visits for their headers.
 const ENTRIES_SLICE: usize = 4096;
@@ -54,7 +56,70 @@ impl Side {
     }
 }
 
+/// What a search wants to know of an evicted segment.
+#[derive(Clone, Copy, Debug)]
+enum Question {
+    /// Only the nearest message at or after this sequence.
+    Next(Sequence),
+    From(Sequence),
+    Before(Sequence),
+}
+
 impl Messages {
+    /// `None` if only the entries can tell, or if the slice is over.
+    fn ask(
+        &self,
+        (segment, summary): (&Segment, &Summary),
+        question: Question,
+        matches: &mut Matches<'_>,
+    ) -> Result<Option<Side>, Waiting> {
+        if !segment.is_cold() {
+            return Ok(match question {
+                Question::Next(from) | Question::From(from) => Side::after(summary, from, matches),
+                Question::Before(before) => Side::before(summary, before, matches),
+            });
+        }
+        let range: Range<Sequence> = match question {
+            Question::Next(from) | Question::From(from) => from..self.next,
+            Question::Before(before) => 0..before,
+        };
+        if matches.is_all() {
+            let count = segment.count_from(range.start) - segment.count_from(range.end);
+            return Ok(Some(Side {
+                count: count as u64,
+                nearest: None,
+            }));
+        }
+        let Some(ids) = (!matches.is_over()).then(|| matches.narrow()).flatten() else {
+            return Ok(None);
+        };
+
+        let (mut side, mut waiting) = (Side::default(), None);
+        let subjects = ids.iter().filter_map(|id| self.cold.get(*id));
+        for subject in subjects.filter(|it| it.last >= range.start.max(segment.base)) {
+            let most = if let Question::Next(_) = question {
+                1
+            } else {
+                usize::MAX
+            };
+            for found in segment
+                .postings_of(subject.number, range.clone())
+                .take(most)
+            {
+                match (found, question) {
+                    (Err(missing), _) => waiting = Some(self.await_postings(segment, missing)),
+                    (Ok(at), Question::Before(_)) => side.nearest = side.nearest.max(Some(at)),
+                    (Ok(at), _) => side.nearest = Some(side.nearest.map_or(at, |it| it.min(at))),
+                }
+                side.count += 1;
+            }
+        }
+        self.meter.count(side.count as usize / VISITS_A_STEP);
+        waiting.map_or(Ok(()), Err)?;
+        segment.note_use();
+        Ok(Some(side))
+    }
+
     /// The segments with messages from the one of `from` on.
     fn segments_from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
         self.begin_search();
@@ -64,27 +129,33 @@ impl Messages {
     }
 
     /// The first message at or after `from` whose subject matches.
-    pub fn next(&self, from: Sequence, filter: &Filter) -> Found {
-        let segments = self.segments_from(from);
+    pub fn next(&self, mut from: Sequence, filter: &Filter) -> Found {
+        self.begin_search();
         if filter.is_all() {
             let first = self.segments.first_from(from);
             return first.map_or(Found::End, Found::Message);
         }
         if let Some(subject) = filter.literal() {
             match self.subject(subject) {
-                Some((_, state)) if state.first >= from => return Found::Message(state.first),
-                Some((_, state)) if state.last >= from => {}
+                Some((id, state)) if state.first >= from && self.cold.get(id).is_none() => {
+                    return Found::Message(state.first);
+                }
+                Some((_, state)) if state.last >= from => from = from.max(state.first),
                 _ => return Found::End,
             }
         }
         let mut matches = Matches::new(&self.subjects, filter, &self.meter);
-        for (passed, segment) in segments.enumerate() {
+        for (passed, segment) in self.segments_from(from).enumerate() {
             if let Some(summary) = segment.evicted() {
-                match Side::after(summary, from, &mut matches).map(|side| side.nearest) {
-                    Some(Some(sequence)) => return Found::Message(sequence),
-                    Some(None) => continue,
-                    None if passed > 0 && matches.is_over() => return Found::More(segment.base),
-                    None => {}
+                let side = self.ask((segment, summary), Question::Next(from), &mut matches);
+                match side.map(|side| side.map(|it| it.nearest)) {
+                    Ok(Some(Some(sequence))) => return Found::Message(sequence),
+                    Ok(Some(None)) => continue,
+                    Ok(None) if passed > 0 && matches.is_over() => {
+                        return Found::More(segment.base);
+                    }
+                    Ok(None) => {}
+                    Err(Waiting) => return Found::More(from.max(segment.base)),
                 }
             }
             if !self.has_entries(segment) {
@@ -137,17 +208,21 @@ impl Messages {
                 continue;
             };
             if let Some(summary) = segment.evicted() {
-                match Side::before(summary, start, &mut matches) {
-                    Some(side) if side.count < *count => {
+                match self.ask((segment, summary), Question::Before(start), &mut matches) {
+                    Ok(Some(side)) if side.count < *count => {
                         (*before, *count) = (first, *count - side.count);
                         continue;
                     }
-                    Some(side) if *count == 1 => {
-                        *before = side.nearest.expect("it has counted one");
+                    Ok(Some(Side {
+                        nearest: Some(nearest),
+                        ..
+                    })) if *count == 1 => {
+                        *before = nearest;
                         break;
                     }
-                    None if *before < start && matches.is_over() => return false,
-                    _ => {}
+                    Ok(None) if *before < start && matches.is_over() => return false,
+                    Ok(_) => {}
+                    Err(Waiting) => return false,
                 }
             }
             if !self.has_entries(segment) {
@@ -180,7 +255,10 @@ impl Messages {
         for (passed, segment) in segments.enumerate() {
             count.next = from.max(segment.base);
             if let Some(summary) = segment.evicted() {
-                if let Some(side) = Side::after(summary, from, &mut matches) {
+                if let Some(side) = self
+                    .ask((segment, summary), Question::From(from), &mut matches)
+                    .ok()?
+                {
                     count.found += side.count;
                     continue;
                 }

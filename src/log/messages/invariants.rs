@@ -12,6 +12,7 @@ impl Messages {
             segments,
             count,
             bytes,
+            cold,
             // These have no rule here.
             subjects: _,
             next: _,
@@ -32,6 +33,9 @@ impl Messages {
         }
         if *count <= MESSAGES_MAX {
             segments.iter().for_each(Segment::check_invariants);
+            cold.check_invariants(sum(&|one| {
+                if one.is_cold() { one.alive() as u64 } else { 0 }
+            }));
         }
     }
 }

@@ -5,6 +5,7 @@
 //! | `segments.rs`, `segment` | keep the entries of the messages, by sequence |
 //! | `content.rs` | keeps the records that are in memory |
 //! | `subjects`, `tally.rs` | count the messages of each subject, in the log and in a segment |
+//! | `cold.rs`, `cold_segments.rs` | do without those counts in old segments with many subjects |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
 //! | `listing.rs` | lists the subjects that match a filter |
 //! | `sieve.rs` | applies a filter to a range that is read |
@@ -19,6 +20,8 @@
 //! - Segments ascend by sequence, and do not overlap. The last one is open: new messages go there.
 //! - The counts of messages and bytes are the sums of those of the segments.
 
+pub(crate) mod cold;
+mod cold_segments;
 pub(crate) mod content;
 pub(crate) mod filter;
 mod finding;
@@ -38,6 +41,7 @@ pub(crate) mod wanted;
 
 use crate::format::record;
 use crate::{LogState, NewMessage, Sequence, Storage, Stored};
+use cold::ColdSubjects;
 use segment::{Entry, InFiles, Segment};
 use segments::Segments;
 use std::ops::Range;
@@ -50,6 +54,7 @@ use wanted::Wanted;
 #[derive(Debug)]
 pub struct Messages {
     pub(crate) subjects: Subjects,
+    pub(crate) cold: ColdSubjects,
     pub(crate) segments: Segments,
     /// The sequence of the next message.
     pub(crate) next: Sequence,
@@ -67,6 +72,7 @@ impl Messages {
     pub(crate) fn new(segment: Segment, seed: u64) -> Messages {
         Messages {
             subjects: Subjects::new(seed),
+            cold: ColdSubjects::default(),
             next: segment.base,
             storage: match segment.file {
                 Some(_) => Storage::File,
@@ -165,6 +171,12 @@ impl Messages {
         segment.indexed_entry(sequence).map(Entry::subject)
     }
 
+    /// The size of a message as limits count it. It must be indexed.
+    pub fn size_of(&self, sequence: Sequence) -> Option<u64> {
+        let segment = &self.segments[self.segments.index_of(sequence)?];
+        Some(segment.indexed_entry(sequence)?.counted_bytes(self.storage))
+    }
+
     /// When a message was stored. It must be indexed.
     pub fn time_of(&self, sequence: Sequence) -> Option<u64> {
         let segment = &self.segments[self.segments.index_of(sequence)?];
@@ -189,7 +201,7 @@ impl Messages {
         let each = size_of::<Entry>() + size_of::<Sequence>();
         (self.count - in_files.messages) * each as u64
             + in_files.bytes
-            + self.subjects.bytes() as u64
+            + (self.subjects.bytes() + self.cold.bytes()) as u64
     }
 
     /// Adds the next message to the open segment. Returns the piece that this has closed.

@@ -6,7 +6,7 @@ use super::Messages;
 use super::search::VISITS_A_STEP;
 use super::segment::Segment;
 use super::segments::Segments;
-use super::subjects::{SubjectId, Subjects, Unknown};
+use super::subjects::{SubjectId, SubjectState, Subjects, Unknown};
 use crate::{Removed, Sequence};
 use trunkline_base::budget::price;
 
@@ -53,7 +53,9 @@ impl Messages {
         self.fetch_ahead(index, 1);
         self.count -= 1;
         self.bytes -= bytes;
-        if let Some(end) = self.subjects.remove(id, sequence) {
+        if self.cold.get(id).is_some() {
+            self.remove_of_cold_subject(index, id, SubjectState::of_one(sequence));
+        } else if let Some(end) = self.subjects.remove(id, sequence) {
             self.find_end(id, end, sequence);
         }
         self.meter.count(self.subjects.take_steps());
@@ -62,6 +64,13 @@ impl Messages {
             subject: id,
             bytes,
         })
+    }
+
+    /// Whether the messages of a segment can go without a read, however many they are. In a cold
+    /// one, a subject may need its last message in an earlier segment.
+    pub(crate) fn can_remove_many(&self, index: usize) -> bool {
+        let segment = &self.segments[index];
+        !segment.is_cold() || !segment.is_evicted() && self.segments.oldest() == Some(index)
     }
 
     /// Removes the messages from `first` to `last` that the segment at `index` has. `first` is one
@@ -77,6 +86,10 @@ impl Messages {
         let mut next = first;
         while let Some((id, gone)) = self.segments[index].remove_alike(next, last) {
             let end = match gone.count {
+                _ if self.cold.get(id).is_some() => {
+                    self.remove_of_cold_subject(index, id, gone);
+                    None
+                }
                 1 => self.subjects.remove(id, gone.first),
                 _ => self.subjects.remove_many(id, gone),
             };
@@ -115,13 +128,16 @@ impl Messages {
         oldest.filter(|index| index + 1 < self.segments.len())
     }
 
-    /// Removes the messages of a closed segment from memory, unless it has too many subjects.
+    /// Removes the messages of a closed segment from memory, unless it has too many subjects, or
+    /// these are on the disk.
     pub(crate) fn clear_segment(&mut self, index: usize, mut each: impl FnMut(&[u8], u64)) -> bool {
         let (storage, end) = (self.storage(), self.segments[index + 1].base);
-        let segment = &mut self.segments[index];
-        if segment.has_many_subjects {
+        let segment = &self.segments[index];
+        let is_unread = segment.is_cold() && !self.has_entries(segment);
+        if segment.has_many_subjects || is_unread || !self.can_remove_many(index) {
             return false;
         }
+        let segment = &mut self.segments[index];
         let subjects = segment.subjects();
         self.meter.count(segment.alive() / VISITS_A_STEP);
         if subjects.len() > SUBJECTS_MAX {
@@ -137,6 +153,10 @@ impl Messages {
             self.subjects.name(id, &mut name);
             each(&name, gone.count);
             self.meter.count(price::LOOK_UP);
+            if self.cold.get(id).is_some() {
+                self.remove_of_cold_subject(index, id, gone);
+                continue;
+            }
             match self.subjects.remove_many(id, gone) {
                 Some(Unknown::First) => self.find_end(id, Unknown::First, end - 1),
                 Some(Unknown::Last) => self.find_end(id, Unknown::Last, base),
@@ -151,7 +171,7 @@ impl Messages {
     /// are those that were replaced.
     pub(crate) fn forget_all(&mut self, segments: Option<Segments>) -> Dropped {
         self.meter.count(self.segments.len() * price::LOOK_UP);
-        self.bytes = 0;
+        (self.bytes, self.cold) = Default::default();
         Dropped {
             messages: std::mem::take(&mut self.count),
             subjects: self.subjects.take(),
@@ -159,11 +179,15 @@ impl Messages {
         }
     }
 
-    /// Finds the new first message of a subject after `gone`, or its new last one before it.
+    /// Finds the new first message of a subject after `gone`, or its new last one before it. It has
+    /// no cold ones.
     fn find_end(&mut self, id: SubjectId, end: Unknown, gone: Sequence) {
         let mut visits = 0;
         let index = self.segments.nearest(gone);
-        let search = |segment: &mut Segment| segment.neighbour(id, end, gone, &mut visits);
+        let search = |segment: &mut Segment| match segment.is_cold() {
+            true => None,
+            false => segment.neighbour(id, end, gone, &mut visits),
+        };
         let found = match end {
             Unknown::First => self.segments.range_mut(index..).find_map(search),
             Unknown::Last => self.segments.range_mut(..=index).rev().find_map(search),

@@ -5,7 +5,11 @@
 //!     0 | entries, each with the distance from the sequence before, and the rest: `entry.rs`
 //!     1 | summary
 //!     2   it has lost records: the next start must read the segments
+//!     3 | the summary of a cold segment. Its subjects are in its index file
 //! ```
+//!
+//! The names of cold subjects stand in parts of their own, in the order of their numbers. Each has
+//! its length before it, and a free number has an empty one.
 //!
 //! Lengths and distances have 7 bits a byte. The segments of a checkpoint number their subjects
 //! together, in the order in which the names come. The checkpoint has the checksum.
@@ -16,12 +20,14 @@ use super::subjects::{SubjectId, Subjects};
 use crate::format::record::length;
 use crate::{SEQUENCE_MAX, Storage};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::subject::Subject;
 
 const ENTRIES: u8 = 0;
 const SUMMARY: u8 = 1;
 const DAMAGED: u8 = 2;
+const COLD: u8 = 3;
 
 /// The subjects that earlier segments of a checkpoint have named.
 ///
@@ -111,6 +117,14 @@ impl Messages {
         out: &mut Vec<u8>,
     ) {
         let segment = &self.segments[index];
+        if is_in_files && segment.is_cold() {
+            out.push(0);
+            if segment.index_file.is_none() {
+                return out.push(DAMAGED);
+            }
+            out.push(COLD);
+            return segment.save_summary(&[], out);
+        }
         if is_in_files {
             let mut subjects = segment.subjects();
             names.write(subjects.iter().map(|(id, _)| *id), &self.subjects, out);
@@ -136,12 +150,14 @@ impl Messages {
     }
 
     /// Puts what [`Messages::save_messages`] has written into the last segment, which is empty.
-    /// `None`: it does not fit, and the log is of no use any more.
+    /// `None`: it does not fit, and the log is of no use any more. If the segment is cold,
+    /// [`Messages::restore_postings`] must follow.
     pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
         let (mut rest, segment) = (saved, self.segments.back_mut()?);
         names.read(&mut rest, &mut self.subjects)?;
         match *rest.split_off_first()? {
-            SUMMARY => segment.restore_summary(rest, |saved, state| {
+            COLD => segment.restore_summary(rest, true, |_, _| None)?,
+            SUMMARY => segment.restore_summary(rest, false, |saved, state| {
                 self.next = self.next.max(state.last + 1);
                 let id = names.number(saved, &mut self.subjects)?;
                 self.subjects.add_many(id, state).then_some(id)
@@ -164,6 +180,48 @@ impl Messages {
         }
         self.count += segment.alive() as u64;
         self.bytes += segment.counted_bytes(Storage::File);
+        Some(())
+    }
+
+    /// Appends the names of the cold subjects with these numbers.
+    pub(crate) fn save_cold_names(&self, numbers: Range<u32>, out: &mut Vec<u8>) {
+        let mut name = Vec::new();
+        for number in numbers {
+            match self.cold.numbered(number) {
+                Some(subject) => self.subjects.name(subject.id, &mut name),
+                None => name.clear(),
+            }
+            out.number(name.len() as u64);
+            out.extend_from_slice(&name);
+        }
+    }
+
+    pub(crate) fn restore_cold_names(&mut self, mut saved: &[u8]) -> Option<()> {
+        while !saved.is_empty() {
+            self.cold.push_saved(next_name(&mut saved)?);
+        }
+        Some(())
+    }
+
+    /// Counts the messages of the last segment for their subjects, from all its postings.
+    pub(crate) fn restore_postings(&mut self, bytes: &[u8]) -> Option<()> {
+        for (number, own) in self.segments.back()?.tally_postings(bytes)? {
+            let known = self.cold.numbered(number).map(|it| it.id);
+            let id = match known {
+                Some(id) => id,
+                None => self
+                    .subjects
+                    .number(Subject::new(self.cold.saved(number)?)?),
+            };
+            self.subjects.add_many(id, own).then_some(())?;
+            let first = self.subjects.state(id)?.first;
+            match (known, self.cold.get(id)) {
+                (Some(_), _) => self.cold.add(id, own, first),
+                (None, None) => self.cold.begin(number, id, own, first),
+                (None, Some(_)) => return None,
+            }
+            self.next = self.next.max(own.last + 1);
+        }
         Some(())
     }
 }

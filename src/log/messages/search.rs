@@ -118,6 +118,8 @@ const KNOWN: usize = 16;
 /// After so many names, a search visits as many nodes of the trie to find all matching subjects.
 const NAMES_BEFORE_TRIE: usize = 256;
 
+const NARROW_MAX: usize = 32;
+
 /// To look a subject up in a summary takes as long as to pass so many of its subjects.
 const LOOK_UP_WORK: usize = 16;
 
@@ -145,6 +147,10 @@ impl<'a> Matches<'a> {
             work: literal.map_or(0, <[u8]>::len),
             meter,
         }
+    }
+
+    pub(super) fn is_all(&self) -> bool {
+        self.filter.is_all()
     }
 
     /// Whether the slice is over.
@@ -185,6 +191,18 @@ impl<'a> Matches<'a> {
             }
         }
         Some(())
+    }
+
+    /// The subjects that match, if a read of postings for each costs less than one of all entries.
+    pub(super) fn narrow(&mut self) -> Option<&[SubjectId]> {
+        self.work += LOOK_UP_WORK;
+        if self.literal.is_some() {
+            return Some(self.literal.as_slice());
+        }
+        if self.compared < NAMES_BEFORE_TRIE {
+            self.ask_trie();
+        }
+        self.few.as_deref().filter(|few| few.len() <= NARROW_MAX)
     }
 
     /// As [`Matches::includes`], for a subject that `verdicts` may know.

@@ -6,8 +6,7 @@
 //! Invariant: a log in memory wants nothing, as none of its segments is evicted.
 
 use super::Messages;
-use super::content::Need;
-use super::segment::Segment;
+use super::segment::{Entry, Missing, Segment};
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
 use std::cell::{Cell, RefCell};
@@ -25,7 +24,12 @@ pub(crate) struct Wanted {
 pub(crate) enum Part {
     Whole,
     Block(usize),
+    Postings(usize),
 }
+
+/// A search has stopped for a part of an index that is on its way.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Waiting;
 
 /// When removals leave so many messages in a segment, the entries of the next one are fetched.
 const FETCH_AHEAD_AT: usize = 16_384;
@@ -49,27 +53,66 @@ impl Wanted {
 }
 
 impl Messages {
-    /// Whether the entry of a message is in memory, or there is no such message. If not, the read
-    /// is ordered. An entry stays until the log next gives orders, gets results or frees its cache.
+    /// Whether the entry of a message is in memory, with all that its removal needs, or there is no
+    /// such message. If not, the read is ordered. An entry stays until the log next gives orders,
+    /// gets results or frees its cache.
     #[inline]
     pub fn is_indexed(&self, sequence: Sequence) -> bool {
         let index = self.segments.index_of(sequence);
-        index
-            .map(|index| &self.segments[index])
-            .is_none_or(|segment| {
+        match index.map(|index| &self.segments[index]) {
+            None => true,
+            Some(segment) if segment.is_cold() => self.await_cold_entry(segment, sequence).is_ok(),
+            Some(segment) => {
                 segment.is_evicted() && !segment.contains(sequence) || self.has_entries(segment)
-            })
+            }
+        }
+    }
+
+    fn await_cold_entry(&self, segment: &Segment, sequence: Sequence) -> Result<(), Waiting> {
+        if !segment.contains(sequence) {
+            return Ok(());
+        }
+        let entry = self.await_entry(segment, sequence)?;
+        // A summary has the time of its first message.
+        if segment.first_from(0) == Some(sequence)
+            && let Some(next) = segment.first_from(sequence + 1)
+        {
+            self.await_entry(segment, next)?;
+        }
+        let subject = self.cold.get(entry.subject()).expect("it is cold");
+        if subject.last == sequence && subject.count > 1 {
+            self.before_last(subject)?;
+        }
+        segment.note_use();
+        Ok(())
+    }
+
+    fn await_entry<'a>(&self, segment: &'a Segment, at: Sequence) -> Result<&'a Entry, Waiting> {
+        let part = || segment.block_for(at).map_or(Part::Whole, Part::Block);
+        segment
+            .entry(at)
+            .ok_or_else(|| self.await_part(segment, part()))
+    }
+
+    pub(super) fn await_postings(&self, segment: &Segment, Missing(block): Missing) -> Waiting {
+        self.await_part(segment, block.map_or(Part::Whole, Part::Postings))
+    }
+
+    fn await_part(&self, segment: &Segment, part: Part) -> Waiting {
+        self.wanted.add(segment.number(), part);
+        self.wanted.awaited.set(Some(segment.number()));
+        Waiting
     }
 
     /// Whether the last search has stopped for an index that is on its way.
     pub fn awaits_index(&self) -> bool {
-        let is_wanted = |file| {
-            self.wanted
-                .parts
-                .borrow()
-                .contains_key(&(file, Part::Whole))
-        };
-        self.wanted.awaited.get().is_some_and(is_wanted)
+        self.wanted.awaited.get().is_some_and(|file| {
+            let parts = self.wanted.parts.borrow();
+            parts
+                .range((file, Part::Whole)..)
+                .next()
+                .is_some_and(|((of, _), _)| *of == file)
+        })
     }
 
     pub(super) fn begin_search(&self) {
@@ -80,11 +123,8 @@ impl Messages {
     #[inline]
     pub(super) fn has_entries(&self, segment: &Segment) -> bool {
         match segment.is_evicted() {
-            true => {
-                self.wanted.add(segment.number(), Part::Whole);
-                self.wanted.awaited.set(Some(segment.number()));
-            }
-            false => segment.need.set(Need::Used),
+            true => _ = self.await_part(segment, Part::Whole),
+            false => segment.note_use(),
         }
         !segment.is_evicted()
     }

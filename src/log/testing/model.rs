@@ -138,7 +138,9 @@ impl Model {
         }
         for (subject, state) in subjects {
             let (id, found) = log.subject(subject).expect("it has messages");
-            assert_eq!(found, state);
+            let first = log.first_of(id).expect("all entries are in memory");
+            assert!(found.first <= first);
+            assert_eq!(SubjectState { first, ..found }, state);
             assert_eq!(log.subject_of(state.first), Some(id));
         }
         // After lies of the disk, old messages may follow newer ones.

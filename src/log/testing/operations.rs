@@ -24,7 +24,13 @@ pub(crate) fn change(
             assert_eq!(log.skip(), model.last);
         }
         2 if log.needs_single_removals() => {}
-        2 if rng.below(8) == 0 && log.leading_segment().is_some() => drop_leading(log, model),
+        2 if rng.below(8) == 0
+            && log
+                .leading_index()
+                .is_some_and(|it| log.can_remove_many(it)) =>
+        {
+            drop_leading(log, model);
+        }
         2 if rng.below(64) == 0 => {
             let mut dropped = log.drop_all();
             assert_eq!(dropped.messages, model.messages.drain(..).count() as u64);

@@ -266,7 +266,7 @@ impl Run {
                 .extend(self.message(sequence).map(Into::into));
         }
         for message in &model.messages {
-            self.wait(|log| log.is_indexed(message.sequence).then_some(()));
+            self.wait(|log| log.sizes(message.sequence).next());
         }
         model
     }

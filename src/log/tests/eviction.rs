@@ -5,7 +5,7 @@ use super::checkpoints::write_whole;
 use super::{change, drop_leading};
 use crate::testing::model::{Message, filter};
 use crate::testing::run::{Run, seeds};
-use trunkline_base::subject::matches;
+use trunkline_base::subject::{Subject, matches};
 
 const PATTERNS: &[&str] = &[">", "a.*", "a.1", "*.*.x", "b.4.x", "none"];
 
@@ -22,6 +22,29 @@ impl Run {
     fn remove_when_indexed(&mut self, sequence: Sequence) {
         self.wait(|log| log.is_indexed(sequence).then_some(()));
         self.remove(sequence);
+    }
+
+    /// As a limit for each subject does.
+    fn remove_first_of_some_subject(&mut self) {
+        if let Some(message) = self.any_message() {
+            let (id, _) = self.log.subject(&message.subject).expect("it has messages");
+            let first = self.wait(|log| log.first_of(id));
+            self.remove_when_indexed(first);
+        }
+    }
+
+    /// Appends so many messages, of each subject in turn.
+    fn report_in_turn(&mut self, subjects: u64, count: u64) {
+        for _ in 0..count {
+            let subject = format!("device.{}", self.log.next_sequence() % subjects);
+            self.log.append(&NewMessage {
+                subject: Subject::new(subject.as_bytes()).expect("a subject"),
+                headers: b"",
+                payload: b"",
+                time: self.log.next_sequence(),
+            });
+        }
+        (0..3).for_each(|_| self.write_batch(&mut [0; 3]));
     }
 
     fn fill(&mut self, count: u32, length: u32) {
@@ -96,8 +119,9 @@ impl Run {
             .iter()
             .filter(|one| one.subject == near.subject);
         let own: Vec<Sequence> = own.map(|one| one.sequence).collect();
-        let (_, state) = self.log.subject(&near.subject).expect("it has messages");
-        assert_eq!((state.count, state.first), (own.len() as u64, own[0]));
+        let (id, state) = self.log.subject(&near.subject).expect("it has messages");
+        let first = self.wait(|log| log.first_of(id));
+        assert_eq!((state.count, first), (own.len() as u64, own[0]));
         assert_eq!(Some(&state.last), own.last());
         assert_eq!(self.message(near.sequence), Some(near));
     }
@@ -122,9 +146,13 @@ fn a_log_with_evicted_entries_behaves_like_a_list() {
                     }
                 }
                 6 if run.rng.below(4) == 0 && run.log.leading_segment().is_some() => {
+                    if run.log.segments.iter().any(|it| it.is_cold()) {
+                        run.wait(|log| log.sizes(0).next());
+                    }
                     drop_leading(&mut run.log, &mut run.model);
                     run.remember();
                 }
+                6 => run.remove_first_of_some_subject(),
                 7 => run.disk.spoil_index(),
                 8 => {
                     // No kind is a removal.
@@ -175,9 +203,15 @@ fn damage_to_a_segment_and_its_index_costs_one_message() {
                 assert!(run.log.state().first_time <= wanted.first_time);
                 wanted.first_time = run.log.state().first_time;
             }
+            // A cold segment may not know its subject any more.
+            let subjects = run.log.state().subjects;
+            if run.log.segments[0].is_cold() && subjects == wanted.subjects + 1 {
+                wanted.subjects = subjects;
+            }
             assert_eq!(run.log.state(), wanted);
             run.remove_when_indexed(sequence);
         }
+        assert_eq!(run.log.state().subjects, 0);
     }
 }
 
@@ -219,7 +253,7 @@ fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
         "it is from the checkpoint"
     );
     assert_eq!(log.state(), run.model.state(Storage::File));
-    assert!(!log.segments[0].is_evicted() && log.segments[1].is_evicted());
+    assert!(log.segments[0].entries_bytes() > 0 && log.segments[1].entries_bytes() == 0);
 }
 
 #[test]
@@ -283,4 +317,52 @@ fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
     let evicted = [0, 1, 2].map(|index| run.log.segments[index].is_evicted());
     assert_eq!(evicted, [true, false, true]);
     assert!(run.log.memory().index > 149 * 24 + 150 * 32);
+}
+
+fn of_devices(pinned: Pinned) -> Run {
+    let mut run = Run::new(6);
+    run.log.set_segment_bytes_max(1);
+    run.log.cache().pin_index(pinned);
+    run.cache_bytes_max = 0;
+    (0..15).for_each(|_| run.report_in_turn(3000, 3000));
+    run
+}
+
+#[test]
+fn memory_does_not_grow_with_the_messages_of_many_subjects() {
+    let mut run = of_devices(Pinned::Nothing);
+    let before = run.log.memory().index;
+    (0..10).for_each(|_| run.report_in_turn(3000, 3000));
+    let bytes_a_segment = (run.log.memory().index - before) / 10;
+    assert!(bytes_a_segment < 1000, "{bytes_a_segment}");
+    assert!(run.log.segments[0].is_cold(), "the first ones follow");
+}
+
+#[test]
+fn a_subject_is_read_and_trimmed_by_single_blocks() {
+    let mut run = of_devices(Pinned::OldestOfSubjects);
+    let (id, state) = run.log.subject(b"device.1500").expect("it has messages");
+    for round in 0..state.count - 5 {
+        let first = run.wait(|log| log.first_of(id));
+        assert_eq!(first, 1500 + 3000 * round);
+        run.wait(|log| log.is_indexed(first).then_some(()));
+        run.log.remove(first, Removal::Plain).expect("it is there");
+        let segment = &run.log.segments[run.log.segments.nearest(first)];
+        assert_eq!(segment.is_evicted(), round > 0, "only the oldest is pinned");
+    }
+}
+
+#[test]
+fn cold_segments_come_back_from_a_checkpoint() {
+    let mut run = of_devices(Pinned::Nothing);
+    run.log.checkpointer().write_eagerly();
+    write_whole(&mut run);
+    run.disk.kill();
+    let mut log = run.open().log;
+    assert!(log.checkpointer().take_memo().is_some() && log.segments[5].is_cold());
+    let (id, state) = log.subject(b"device.7").expect("it has messages");
+    assert_eq!(
+        (log.first_of(id), state.count, state.last),
+        (Some(7), 15, 42_007)
+    );
 }

@@ -187,8 +187,13 @@ impl Messages {
             let next = match removal {
                 Removal::Message(sequence) => Some(*sequence).filter(|it| io.log.contains(*it)),
                 Removal::Retained(name, end) => {
-                    let first = io.log.subject(name).map(|(_, state)| state.first);
-                    first.filter(|first| first < end && !self.pinned.contains_key(first))
+                    let first = io.log.subject(name).map(|(id, _)| io.log.first_of(id));
+                    if first == Some(None) {
+                        return Rest::Reading;
+                    }
+                    first
+                        .flatten()
+                        .filter(|first| first < end && !self.pinned.contains_key(first))
                 }
                 Removal::Replaced(sequence)
                     if io.log.contains(*sequence) && !self.pinned.contains_key(sequence) =>

@@ -200,7 +200,10 @@ impl Displaced<'_> {
 
     /// Adds all messages of a subject but its last `kept`.
     fn add_of_subject(&mut self, subject: SubjectId, state: SubjectState, kept: u64) {
-        let mut from = state.first;
+        let Some(mut from) = self.log.first_of(subject) else {
+            self.is_unread = true;
+            return;
+        };
         for left in (kept..state.count).rev() {
             if self.is_over() {
                 return;

@@ -28,7 +28,7 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::Pattern;
-use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, Filter, Found, NewMessage, Removal, Sequence};
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, Filter, Found, NewMessage, Sequence};
 
 #[derive(Debug)]
 pub(super) struct Fill {
@@ -370,12 +370,12 @@ fn skip_to(stream: &mut Core, next: Sequence, time: u64) -> Result<(), ApiError>
 /// Does one slice of removing all messages of a subject.
 fn remove_subject(stream: &mut Core, subject: &[u8]) -> Result<Rest, Unread> {
     let mut slice = stream.slice_of_removals();
-    while let Some((_, state)) = stream.log.subject(subject) {
+    while let Some((id, _)) = stream.log.subject(subject) {
         if !slice.goes_on(&stream.log) {
             return Ok(Rest::More);
         }
         let why = Why::Displaced(Cause::MaxMsgsPerSubject);
-        stream.remove(state.first, Removal::Plain, why)?;
+        stream.remove_first_of(id, why)?;
     }
     Ok(Rest::Idle)
 }

@@ -64,7 +64,7 @@ impl<'a> Limits<'a> {
         match self.per_subject() {
             Some(..=2) => Pinned::Changed,
             Some(3..=HISTORY_MAX) => Pinned::All,
-            Some(_) => Pinned::Oldest,
+            Some(_) => Pinned::OldestOfSubjects,
             None if self.totals().is_some() => Pinned::Oldest,
             None => Pinned::Nothing,
         }
@@ -86,8 +86,8 @@ impl<'a> Limits<'a> {
         let state = log.state();
         // At this limit, the message replaces the subject's first one.
         let replaced = StreamConfig::limit(config.max_msgs_per_subject).and_then(|max| {
-            let (_, subject) = log.subject(subject)?;
-            (subject.count >= max).then_some(subject.first)
+            let (id, subject) = log.subject(subject)?;
+            (subject.count >= max).then_some(id)
         });
         if replaced.is_some() && config.discard_new_per_subject && !is_rollup {
             return Ok(Some("maximum messages per subject exceeded"));
@@ -100,9 +100,10 @@ impl<'a> Limits<'a> {
             return Ok(None);
         }
         let mut freed = 0;
-        if let Some(first) = replaced {
+        if let Some(subject) = replaced {
+            let first = log.first_of(subject).ok_or(Unread)?;
             need_entry(log, first)?;
-            freed = log.sizes(first).next().map_or(0, |(_, _, bytes)| bytes);
+            freed = log.size_of(first).unwrap_or(0);
         }
         Ok((freed < size).then_some("maximum bytes exceeded"))
     }

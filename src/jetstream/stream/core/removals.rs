@@ -41,6 +41,17 @@ impl Core {
         Ok(self.observed_log().remove(sequence, how, why, time))
     }
 
+    /// Removes the oldest message of a subject that has some.
+    #[inline]
+    pub(in crate::stream) fn remove_first_of(
+        &mut self,
+        subject: SubjectId,
+        why: Why,
+    ) -> Result<(), Unread> {
+        let first = self.log.first_of(subject).ok_or(Unread)?;
+        self.remove(first, Removal::Plain, why).map(drop)
+    }
+
     /// Removes the message `first`, and any number of those behind it up to `last`. No consumer
     /// has a claim on them, so only timers hear of it. Returns the last sequence that is gone.
     pub(super) fn remove_unclaimed(
@@ -181,11 +192,10 @@ impl Core {
         if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
             for _ in 0..self.removed_at_once() {
                 let state = self.log.subject_state(subject);
-                let Some(state) = state.filter(|state| state.count > max) else {
+                if state.is_none_or(|state| state.count <= max) {
                     break;
-                };
-                let why = Why::Displaced(Cause::MaxMsgsPerSubject);
-                self.remove(state.first, Removal::Plain, why)?;
+                }
+                self.remove_first_of(subject, Why::Displaced(Cause::MaxMsgsPerSubject))?;
             }
         }
         self.remove_beyond_limits().map(|_| ())

@@ -119,9 +119,9 @@ impl TrimSubjects {
         let mut slice = stream.slice_of_removals();
         while slice.goes_on(&stream.log) {
             match self.0.step(&stream.log) {
-                Walked::At(_, state) if state.count > max => {
+                Walked::At(subject, state) if state.count > max => {
                     let why = Why::Purge(Cause::MaxMsgsPerSubject);
-                    stream.remove(state.first, Removal::Plain, why)?;
+                    stream.remove_first_of(subject, why)?;
                 }
                 Walked::At(..) => self.0.pass(),
                 Walked::Searching => {}

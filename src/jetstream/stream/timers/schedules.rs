@@ -420,7 +420,7 @@ impl Schedules {
         };
         let missed_from = log.state().last_time.saturating_add(1);
         if publish_headers.has(Name::Schedule) {
-            let later = match state.first == sequence {
+            let later = match log.first_of(subject) == Some(sequence) {
                 true => state.count - 1,
                 // The server has ended during its rollup, so the count has earlier messages too.
                 false => u64::from(state.last != sequence),

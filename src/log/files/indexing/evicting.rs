@@ -62,7 +62,9 @@ impl Indexer<'_> {
         match self.index.pinned {
             _ if segment.is_evicted() => false,
             Pinned::Nothing => false,
-            Pinned::Oldest => self.messages.leading_index() == Some(index),
+            Pinned::Oldest | Pinned::OldestOfSubjects => {
+                self.messages.leading_index() == Some(index)
+            }
             Pinned::Changed => segment.has_new_removals,
             Pinned::All => true,
         }

@@ -33,10 +33,11 @@ impl Indexer<'_> {
             }
             let (purpose, work) = match (&segment.index_file, *part) {
                 (Some(file), _) => {
-                    let place = file.place_of(match *part {
-                        Part::Whole => file.all_blocks(),
-                        Part::Block(block) => block..block + 1,
-                    });
+                    let place = match *part {
+                        Part::Whole => file.place_of(file.all_blocks()),
+                        Part::Block(block) => file.place_of(block..block + 1),
+                        Part::Postings(block) => file.place_of_postings(block..block + 1),
+                    };
                     let (offset, bytes) = (place.start, place.end - place.start);
                     let purpose = Indexing::Read(*part, file.stamp);
                     (purpose, Work::ReadIndex { offset, bytes })
@@ -46,7 +47,7 @@ impl Indexer<'_> {
                     (Indexing::Rebuild, rebuild.next_read(segment))
                 }
                 // The whole segment is on its way.
-                (None, Part::Block(_)) => return false,
+                (None, Part::Block(_) | Part::Postings(_)) => return false,
             };
             self.orders.add_index(*number, purpose, work);
             whole_reads += usize::from(is_whole);
@@ -78,8 +79,9 @@ impl Indexer<'_> {
             .is_some_and(|known| known.stamp == stamp)
         {
             let loaded = read.as_ref().ok().and_then(|bytes| match part {
-                Part::Whole => segment.load(bytes),
-                Part::Block(block) => segment.load_block(block, bytes),
+                Part::Whole => segment.load(bytes, &self.messages.cold),
+                Part::Block(block) => segment.load_block(block, bytes, &self.messages.cold),
+                Part::Postings(block) => segment.load_postings(block, bytes),
             });
             if loaded.is_some() {
                 segment.need.set(Need::Awaited);
@@ -102,17 +104,19 @@ impl Indexer<'_> {
             .parts_mut()
             .remove(&(file, Part::Whole));
         let mut rebuild = index.rebuilds.remove(&file).expect("its read was out");
-        let segment = self
-            .messages
-            .segments
-            .with_file(file)
-            .map(|at| &mut self.messages.segments[at]);
-        let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
+        let at = self.messages.segments.with_file(file);
+        let Some(at) = at.filter(|at| self.messages.segments[*at].is_evicted()) else {
             return;
         };
+        let segment = &mut self.messages.segments[at];
         match read {
             Ok(bytes) if rebuild.take_in(bytes, segment, &self.messages.subjects) => {
-                segment.load_collected(rebuild.found);
+                segment.keep_left(&mut rebuild.found);
+                match segment.is_cold() {
+                    true => self.messages.load_collected_cold(at, rebuild.found),
+                    false => segment.load_collected(rebuild.found),
+                }
+                let segment = &mut self.messages.segments[at];
                 segment.need.set(Need::Awaited);
                 index.write_later(file);
                 return index.recount(segment);

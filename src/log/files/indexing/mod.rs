@@ -2,7 +2,8 @@
 //!
 //! A closed segment gets an index file. Then its entries are a part of the cache, and a summary
 //! stands for them while they are out. To read a message takes one block of the file. A search in
-//! the segment, a removal and a copy take all of it.
+//! the segment, a removal and a copy take all of it. In a cold segment, a removal and a search for a
+//! few subjects take single blocks too.
 //!
 //! Invariants
 //! - Nothing rests on an index file, so it is never synced. If it is missing, damaged or stale, the
@@ -35,6 +36,9 @@ pub enum Pinned {
     Nothing,
     /// Those of the oldest messages: a limit removes one with each publish.
     Oldest,
+    /// The same, for a limit on each subject. Its oldest message may be in any segment, so all are
+    /// cold.
+    OldestOfSubjects,
     /// Those of the segments that have lost a message. For a log with one or two messages for each
     /// subject, which removes them in any order.
     Changed,
@@ -55,6 +59,8 @@ pub(crate) struct IndexFiles {
     /// Writes that have failed one after the other, and calls of `Log::retry` before the next.
     failures: u32,
     rests: u32,
+    /// Some segment may have rows and should be cold.
+    may_have_rows: bool,
     rebuilds: BTreeMap<FileNumber, Rebuild>,
     /// Segments with entries that can go, and their memory.
     cached: BTreeMap<FileNumber, u64>,
@@ -159,6 +165,7 @@ impl IndexFiles {
     /// Looks at all closed segments: which need an index file, and which entries can go.
     pub(super) fn review(&mut self, segments: &mut Segments) {
         self.unwritten.clear();
+        self.may_have_rows = true;
         let closed = segments.len() - 1;
         for segment in segments.range_mut(..closed) {
             match &segment.index_file {
@@ -191,6 +198,7 @@ impl IndexFiles {
             writing: _,
             failures: _,
             rests: _,
+            may_have_rows: _,
             rebuilds: _,
             cached: _,
             cached_bytes: _,
@@ -227,13 +235,22 @@ impl Indexer<'_> {
     /// Orders what is due.
     pub(crate) fn order_work(&mut self) {
         let (index, messages) = (&*self.index, &*self.messages);
-        if index.pinned == Pinned::Oldest
+        if matches!(index.pinned, Pinned::Oldest | Pinned::OldestOfSubjects)
             && index.in_files.messages > 0
             && let Some(oldest) = messages.leading_index().map(|at| &messages.segments[at])
             && oldest.is_evicted()
         {
             messages.wanted.add(oldest.number(), Part::Whole);
         }
+        if index.may_have_rows
+            && index.writing.is_none()
+            && index.unwritten.is_empty()
+            && !index.is_disk_full
+            && messages.wanted.is_empty()
+        {
+            self.rewrite_next();
+        }
+        let (index, messages) = (&*self.index, &*self.messages);
         let has_reads = !messages.wanted.is_empty();
         let has_writes = index.writing.is_none() && !index.unwritten.is_empty();
         if index.is_eager {

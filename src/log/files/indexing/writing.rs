@@ -1,9 +1,10 @@
 //! Writes the index files of closed segments. *Control path.*
 
-use super::{Indexer, Indexing};
+use super::{Indexer, Indexing, Pinned};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::messages::content::Need;
-use crate::messages::segment::IndexFile;
+use crate::messages::segment::{BLOCK_ENTRIES, IndexFile, Segment};
+use crate::messages::wanted::Part;
 
 /// The entries of fewer messages take hardly more memory than a summary.
 const MESSAGES_MIN: usize = 256;
@@ -19,28 +20,79 @@ impl Indexer<'_> {
             && self.index.rests == 0
             && !self.index.is_disk_full
         {
-            let index = self.messages.segments.with_file(number);
-            let segment = index.map(|index| &mut self.messages.segments[index]);
-            let segment = segment.filter(|one| one.alive() >= least && one.index_file.is_none());
-            let Some(segment) = segment.filter(|segment| !segment.is_evicted()) else {
+            let index = self.messages.segments.with_file(number).filter(|index| {
+                let segment = &self.messages.segments[*index];
+                segment.alive() >= least && segment.index_file.is_none() && !segment.is_evicted()
+            });
+            let Some(index) = index else {
                 self.index.unwritten.remove(&number);
                 continue;
             };
+            let segment = &self.messages.segments[index];
             let end = segment.content.end();
-            if segment.file.as_ref().is_some_and(|file| file.durable < end) {
+            // A checkpoint names the cold subjects first, so none may be added while it is written.
+            if segment.file.as_ref().is_some_and(|file| file.durable < end)
+                || self.checkpoints.is_pending()
+            {
                 return;
             }
             self.index.unwritten.remove(&number);
-            if let Some((file, bytes)) = segment.write_index() {
-                self.messages.meter.count(segment.alive());
-                self.index.writing = Some(number);
-                let bytes = bytes.into();
-                let work = Work::WriteIndex { bytes };
-                return self
-                    .orders
-                    .add_index(number, Indexing::Write(file, end), work);
+            if !segment.can_have_index() {
+                continue;
             }
+
+            if !segment.is_cold() && self.should_be_cold(segment, self.messages.subjects.len()) {
+                let subjects = segment.subjects();
+                if self.should_be_cold(segment, subjects.len()) {
+                    self.messages.make_cold(index, &subjects);
+                }
+            }
+            let segment = &self.messages.segments[index];
+            let block_entries = if self.index.is_eager {
+                3
+            } else {
+                BLOCK_ENTRIES
+            };
+            let (file, bytes) = segment.write_index(&self.messages.cold, block_entries);
+            self.messages.meter.count(segment.alive());
+            self.index.writing = Some(number);
+            let work = Work::WriteIndex {
+                bytes: bytes.into(),
+            };
+            return (self.orders).add_index(number, Indexing::Write(file, end), work);
         }
+    }
+
+    fn should_be_cold(&self, segment: &Segment, rows: usize) -> bool {
+        match self.index.pinned {
+            Pinned::Changed | Pinned::All => false,
+            // Tests get both kinds.
+            _ if self.index.is_eager => !segment.number().0.is_multiple_of(3),
+            Pinned::Nothing | Pinned::Oldest => self.messages.are_too_many_rows(rows),
+            Pinned::OldestOfSubjects => true,
+        }
+    }
+
+    /// Lets the next segment become cold that has kept its rows: the log had few messages then, or
+    /// other limits, or an earlier release wrote it.
+    pub(super) fn rewrite_next(&mut self) {
+        let is_due = |it: &Segment| {
+            it.index_file.is_some()
+                && it
+                    .rows()
+                    .is_some_and(|rows| self.should_be_cold(it, rows.len()))
+        };
+        let Some(index) = self.messages.segments.iter().position(is_due) else {
+            self.index.may_have_rows = false;
+            return;
+        };
+        let segment = &mut self.messages.segments[index];
+        if segment.is_evicted() {
+            return self.messages.wanted.add(segment.number(), Part::Whole);
+        }
+        segment.index_file = None;
+        self.index.write_later(segment.number());
+        self.index.recount(segment);
     }
 
     pub(super) fn finish_write(
@@ -56,7 +108,7 @@ impl Indexer<'_> {
             self.index.failures += 1;
             return self.index.write_later(number);
         }
-        self.index.failures = 0;
+        (self.index.failures, self.index.may_have_rows) = (0, true);
         let index = self.messages.segments.with_file(number);
         let index = index.expect("a segment stays while its index is written");
         let segment = &mut self.messages.segments[index];

@@ -24,7 +24,7 @@ const SORT_VISITS: usize = 16;
 
 impl Segment {
     /// The first message of a subject after `gone`, or its last one before it. If the segment is
-    /// evicted, `gone` lies outside it. Adds its work to `visits`.
+    /// evicted, it is not cold, and `gone` lies outside it. Adds its work to `visits`.
     pub(crate) fn neighbour(
         &mut self,
         id: SubjectId,
@@ -33,13 +33,10 @@ impl Segment {
         visits: &mut usize,
     ) -> Option<Sequence> {
         *visits += SORT_VISITS;
-        if let Some(summary) = &self.summary {
-            let state = summary.subjects.get(id)?;
+        if let Some(rows) = self.rows() {
+            let state = rows.get(id)?;
             assert!(gone < state.first || gone > state.last, "a removal ends it");
-            return Some(match end {
-                Unknown::First => state.first,
-                Unknown::Last => state.last,
-            });
+            return Some(state.end(end));
         }
         let sorted_end = self.by_subject.as_ref().map_or(0, |sorted| sorted.end);
         let mut visited = 0;

@@ -4,9 +4,10 @@
 //! exact, whatever has happened to its files.
 
 use super::entry::{LOST, lower_bound};
-use super::summary::SPAN_MAX;
+use super::summary::{SPAN_MAX, runs_of};
 use super::{Entry, IndexFile, Segment, Summary};
 use crate::format::record::{MESSAGE_EXTRA_BYTES, length};
+use crate::messages::cold::ColdSubjects;
 use crate::messages::subjects::{SubjectId, SubjectState};
 use crate::messages::tally::tally;
 use crate::{Sequence, Stored};
@@ -24,12 +25,25 @@ pub(crate) struct InFiles {
 }
 
 impl Segment {
-    /// The index file for its entries, unless a summary cannot describe them.
-    pub(crate) fn write_index(&self) -> Option<(IndexFile, Vec<u8>)> {
-        let entries = || self.from(0).map(|(_, entry)| entry);
-        let can_be_written = self.entries.last()?.distance < SPAN_MAX && !self.has_lost();
-        let file = self.file.as_ref().filter(|_| can_be_written)?;
-        Some(IndexFile::write(entries(), file))
+    /// Whether a summary can describe its entries.
+    pub(crate) fn can_have_index(&self) -> bool {
+        self.entries.last().is_some_and(|it| it.distance < SPAN_MAX) && !self.has_lost()
+    }
+
+    pub(crate) fn write_index(
+        &self,
+        cold: &ColdSubjects,
+        block_entries: usize,
+    ) -> (IndexFile, Vec<u8>) {
+        let entries = self.from(0).map(|(_, entry)| entry);
+        let file = self.file.as_ref().expect("the log is in files");
+        IndexFile::write(entries, file, self.is_cold.then_some(cold), block_entries)
+    }
+
+    /// Its entries are in memory, and it has no index file.
+    pub(crate) fn make_cold(&mut self) {
+        assert!(!self.is_evicted && self.index_file.is_none());
+        (self.summary, self.is_cold) = (None, true);
     }
 
     /// Whether [`Segment::evict`] takes no time.
@@ -44,7 +58,12 @@ impl Segment {
             "it has an index"
         );
         if self.summary.is_none() {
-            self.summary = Some(Box::new(self.summarise(&self.subjects())));
+            let subjects = if self.is_cold {
+                Vec::new()
+            } else {
+                self.subjects()
+            };
+            self.summary = Some(Box::new(self.summarise(&subjects)));
         }
         self.set_entries(Vec::new());
         (self.is_evicted, self.has_new_removals) = (true, false);
@@ -52,20 +71,21 @@ impl Segment {
 
     pub(super) fn summarise(&self, subjects: &[(SubjectId, SubjectState)]) -> Summary {
         let (_, first_time) = self.first_message().expect("it has messages");
-        let distances = self.from(0).map(|(_, entry)| entry.distance);
-        Summary::new(self.base, first_time, distances, subjects)
+        let runs = runs_of(self.from(0).map(|(_, entry)| entry.distance));
+        Summary::new(self.base, first_time, &runs, subjects)
     }
 
     /// The memory of its entries.
     pub(crate) fn entries_bytes(&self) -> u64 {
-        (self.entries.capacity() * size_of::<Entry>()) as u64
+        let postings: usize = self.postings.values().map(|it| size_of_val(&**it)).sum();
+        (self.entries.capacity() * size_of::<Entry>() + postings) as u64
     }
 
     /// The memory that stays when its entries go.
     pub(crate) fn summary_bytes(&self) -> u64 {
         let summary = self.summary.as_ref().map_or(0, |summary| summary.bytes());
-        let blocks = self.index_file.as_ref().map(|file| &*file.blocks);
-        (size_of::<Segment>() + summary + blocks.map_or(0, size_of_val)) as u64
+        let blocks = self.index_file.as_ref().map_or(0, IndexFile::memory);
+        (size_of::<Segment>() + summary + blocks) as u64
     }
 
     /// The block to read for a message. `None`: read all, because the message before it is known
@@ -79,7 +99,12 @@ impl Segment {
     }
 
     /// Takes in one block of the index file. `None` if it does not fit.
-    pub(crate) fn load_block(&mut self, block: usize, bytes: &[u8]) -> Option<()> {
+    pub(crate) fn load_block(
+        &mut self,
+        block: usize,
+        bytes: &[u8],
+        cold: &ColdSubjects,
+    ) -> Option<()> {
         let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
         let mut entries = file.read(block..block + 1, bytes, self.file.as_ref()?)?;
         let range = file.distances_of(block);
@@ -89,21 +114,31 @@ impl Segment {
         }
         let [start, end] = [range.start, range.end]
             .map(|at| self.entries.partition_point(|entry| entry.distance < at));
-        let entries = entries.into_iter().map(|entry| Entry {
-            subject: UNKNOWN_SUBJECT,
-            ..entry
-        });
+        match self.is_cold {
+            true => name_subjects(&mut entries, cold)?,
+            false => entries
+                .iter_mut()
+                .for_each(|it| it.subject = UNKNOWN_SUBJECT),
+        }
         self.entries.splice(start..end, entries);
         Some(())
     }
 
+    /// Forgets those of `found` that were removed while the file was read.
+    pub(crate) fn keep_left(&self, found: &mut Vec<Entry>) {
+        found.retain(|entry| self.contains(self.sequence_of(entry)));
+    }
+
     /// Takes in all blocks of the index file. `None` if they do not fit.
-    pub(crate) fn load(&mut self, bytes: &[u8]) -> Option<()> {
+    pub(crate) fn load(&mut self, bytes: &[u8], cold: &ColdSubjects) -> Option<()> {
         let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
         let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
         entries.retain(|entry| summary.contains(entry.distance));
         self.has_sums_of(&entries).then_some(())?;
-        self.renumber(&mut entries, summary)?;
+        match self.is_cold {
+            true => name_subjects(&mut entries, cold)?,
+            false => self.renumber(&mut entries, summary)?,
+        }
         self.take_back(entries);
         Some(())
     }
@@ -168,6 +203,20 @@ impl Segment {
         self.take_back(completed.expect("a summary adds up"));
     }
 
+    /// The messages of a cold segment for which [`Segment::collect`] has found nothing.
+    pub(crate) fn missing_among(&self, found: &[Entry]) -> Vec<Sequence> {
+        let all = self.evicted().expect("it is being rebuilt").from(0);
+        let missing = all.filter(|at| found.binary_search_by_key(at, |it| it.distance).is_err());
+        missing.map(|at| self.sequence_at(at)).collect()
+    }
+
+    /// As [`Segment::load_collected`], with the subjects of the missing messages.
+    pub(crate) fn load_completed(&mut self, found: &[Entry], subjects: Vec<SubjectId>) {
+        let mut subjects = subjects.into_iter();
+        let all = self.fill_up(found, |_| subjects.next());
+        self.take_back(all.expect("its records have the sizes that it has counted"));
+    }
+
     fn take_back(&mut self, entries: Vec<Entry>) {
         self.set_entries(entries);
         self.is_evicted = false;
@@ -176,7 +225,7 @@ impl Segment {
     /// Whether these are entries for just the messages of the summary.
     pub(super) fn add_up(&self, entries: &[Entry]) -> bool {
         let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
-        self.has_sums_of(entries) && tally(messages) == self.subjects()
+        self.has_sums_of(entries) && (self.is_cold || tally(messages) == self.subjects())
     }
 
     pub(super) fn has_sums_of(&self, entries: &[Entry]) -> bool {
@@ -191,19 +240,30 @@ impl Segment {
     fn complete(&self, found: &[Entry]) -> Option<Vec<Entry>> {
         let summary = self.evicted()?;
         let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects.iter().collect();
-        let (mut bytes, mut with_headers) = (self.alive_bytes, self.with_headers);
         for entry in found {
             let state = left.get_mut(&entry.subject())?;
             state.count = state.count.checked_sub(1)?;
-            bytes = bytes.checked_sub(length(entry.record_bytes()))?;
-            with_headers = with_headers.checked_sub(usize::from(entry.has_headers()))?;
         }
-        let mut missing = length(self.alive - found.len());
         let mut subjects = LeftOver::new(left, |sequence| {
             let distance = self.distance_to(sequence);
             let index = found.binary_search_by_key(&distance, |entry| entry.distance);
             index.is_err()
         });
+        self.fill_up(found, |sequence| subjects.take(sequence))
+    }
+
+    fn fill_up(
+        &self,
+        found: &[Entry],
+        mut subject_of: impl FnMut(Sequence) -> Option<SubjectId>,
+    ) -> Option<Vec<Entry>> {
+        let summary = self.evicted()?;
+        let (mut bytes, mut with_headers) = (self.alive_bytes, self.with_headers);
+        for entry in found {
+            bytes = bytes.checked_sub(length(entry.record_bytes()))?;
+            with_headers = with_headers.checked_sub(usize::from(entry.has_headers()))?;
+        }
+        let mut missing = length(self.alive - found.len());
         let mut found = found.iter().peekable();
         let (mut all, mut time, mut offset) = (Vec::new(), summary.first_time, 0);
         for distance in summary.from(0) {
@@ -218,7 +278,7 @@ impl Segment {
             }
             all.push(Entry {
                 distance,
-                subject: subjects.take(self.base + u64::from(distance))?.0,
+                subject: subject_of(self.base + u64::from(distance))?.0,
                 ..Entry::new(time, offset, share | LOST, with_headers > 0)
             });
             (bytes, missing) = (bytes - share, missing - 1);
@@ -226,6 +286,14 @@ impl Segment {
         }
         Some(all)
     }
+}
+
+/// Replaces the numbers of cold subjects with their ids.
+fn name_subjects(entries: &mut [Entry], cold: &ColdSubjects) -> Option<()> {
+    entries.iter_mut().try_for_each(|entry| {
+        entry.subject = cold.numbered(entry.subject)?.id.0;
+        Some(())
+    })
 }
 
 /// Subjects for messages whose records are lost.

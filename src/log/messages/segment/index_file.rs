@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! magic and version [8] | blocks, each with up to 512 entries and a crc u32
+//!                       | if the segment is cold: blocks, each with up to 1,024 postings and a crc
 //! entry: distance from the sequence before, with 7 bits a byte | the rest: `entry.rs`
 //! ```
 //!
@@ -9,22 +10,34 @@
 //! stamp of the whole file, the salt and length of the segment, and the place of the block. So a
 //! block of another segment, or of an earlier index of the same one, never fits.
 
+use super::postings::{self, Posting};
 use super::{Entry, SegmentFile};
 use crate::format::record::length;
+use crate::messages::cold::ColdSubjects;
+use crate::messages::subjects::SubjectId;
 use std::ops::Range;
 use trunkline_base::codec::{Put, Take};
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"TRKLIDX\x01";
 
-/// About 4 KB in the file.
-const BLOCK_ENTRIES: usize = 512;
+/// About 4 KB in the file. A block of postings has twice as many.
+pub(crate) const BLOCK_ENTRIES: usize = 512;
 
 /// What is needed to read an index file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IndexFile {
     pub(crate) stamp: u32,
     pub(super) blocks: Box<[Block]>,
+    /// Empty unless the segment is cold.
+    pub(super) postings: Box<[PostingBlock]>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PostingBlock {
+    pub(super) first: Posting,
+    /// Where it ends in the file.
+    pub(super) end: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,35 +49,80 @@ pub(super) struct Block {
 }
 
 impl IndexFile {
-    /// Makes the file for `entries` of `segment`.
+    /// Makes the file for `entries` of `segment`. If that is `cold`, its subjects have numbers.
     pub(super) fn write<'a>(
         entries: impl Iterator<Item = &'a Entry>,
         segment: &SegmentFile,
+        cold: Option<&ColdSubjects>,
+        block_entries: usize,
     ) -> (IndexFile, Vec<u8>) {
-        let (mut out, mut blocks) = (MAGIC.to_vec(), Vec::new());
+        let (mut out, mut blocks, mut all) = (MAGIC.to_vec(), Vec::new(), Vec::new());
         let mut entries = entries.peekable();
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
             let mut before = &Entry::ORIGIN;
-            for entry in entries.by_ref().take(BLOCK_ENTRIES) {
+            for entry in entries.by_ref().take(block_entries) {
+                let number = cold.map(|it| it.get(entry.subject()).expect("it is cold").number);
+                all.extend(number.map(|number| (number, entry.distance)));
                 out.number((entry.distance - before.distance).into());
-                entry.write(before, entry.subject(), &mut out);
+                entry.write(before, number.map_or(entry.subject(), SubjectId), &mut out);
                 before = entry;
             }
             out.extend([0; 4]);
             let end = length(out.len());
             blocks.push(Block { first, end });
         }
+
+        all.sort_unstable_by_key(|(number, distance)| {
+            u64::from(*number) << 32 | u64::from(*distance)
+        });
+        let write_block = |block: &[Posting]| {
+            postings::write(block, &mut out);
+            out.extend([0; 4]);
+            let (first, end) = (block[0], length(out.len()));
+            PostingBlock { first, end }
+        };
+        let postings = all.chunks(2 * block_entries).map(write_block).collect();
         let file = IndexFile {
             stamp: crc32c::crc32c(&out),
             blocks: blocks.into(),
+            postings,
         };
-        for block in 0..file.blocks.len() {
-            let place = file.place_of(block..block + 1);
+
+        let of_entries = file.all_blocks().map(|it| file.place_of(it..it + 1));
+        let of_postings = (0..file.postings.len()).map(|it| file.place_of_postings(it..it + 1));
+        for place in of_entries.chain(of_postings) {
             let (start, end) = (place.start as usize, place.end as usize);
             let crc = file.checksum(&out[start..end - 4], place.start, segment);
             out[end - 4..end].copy_from_slice(&crc.to_le_bytes());
         }
         (file, out)
+    }
+
+    /// Takes the block at `place` from the front of `bytes`, and returns its content.
+    fn verified<'a>(
+        &self,
+        place: Range<u32>,
+        bytes: &mut &'a [u8],
+        segment: &SegmentFile,
+    ) -> Option<&'a [u8]> {
+        let (content, crc) = bytes.split_off(..place.len())?.split_last_chunk()?;
+        (u32::from_le_bytes(*crc) == self.checksum(content, place.start, segment))
+            .then_some(content)
+    }
+
+    /// As [`IndexFile::read`], from the bytes at [`IndexFile::place_of_postings`].
+    pub(super) fn read_postings(
+        &self,
+        blocks: Range<usize>,
+        mut bytes: &[u8],
+        segment: &SegmentFile,
+    ) -> Option<Vec<Posting>> {
+        let mut all = Vec::with_capacity(blocks.len() * 2 * BLOCK_ENTRIES);
+        for block in blocks {
+            let place = self.place_of_postings(block..block + 1);
+            postings::read(self.verified(place, &mut bytes, segment)?, &mut all)?;
+        }
+        all.is_sorted_by(|one, next| one < next).then_some(all)
     }
 
     /// The entries of `blocks`, from the bytes at [`IndexFile::place_of`]. `None` if a byte is not
@@ -78,10 +136,7 @@ impl IndexFile {
         let mut entries = Vec::with_capacity(blocks.len() * BLOCK_ENTRIES);
         for block in blocks {
             let place = self.place_of(block..block + 1);
-            let (mut rest, crc) = bytes.split_off(..place.len())?.split_last_chunk()?;
-            if u32::from_le_bytes(*crc) != self.checksum(rest, place.start, segment) {
-                return None;
-            }
+            let mut rest = self.verified(place, &mut bytes, segment)?;
             let mut before = Entry::ORIGIN;
             while !rest.is_empty() {
                 let step = u32::try_from(rest.number()?).ok()?;
@@ -105,6 +160,22 @@ impl IndexFile {
             None => length(MAGIC.len()),
         };
         start(blocks.start)..start(blocks.end)
+    }
+
+    pub(crate) fn place_of_postings(&self, blocks: Range<usize>) -> Range<u32> {
+        let start = |block: usize| match block.checked_sub(1) {
+            Some(before) => self.postings[before].end,
+            None => self.place_of(self.all_blocks()).end,
+        };
+        start(blocks.start)..start(blocks.end)
+    }
+
+    pub(crate) fn place_of_all_postings(&self) -> Range<u32> {
+        self.place_of_postings(0..self.postings.len())
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        size_of_val(&*self.blocks) + size_of_val(&*self.postings)
     }
 
     pub(crate) fn all_blocks(&self) -> Range<usize> {

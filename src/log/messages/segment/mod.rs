@@ -6,11 +6,13 @@
 //! - Entries of removed messages go when they are more than half. So a segment of which little is
 //!   left takes little memory.
 //! - An *evicted* segment has a summary, and at most some blocks of its entries.
+//! - The summary of a *cold* segment has no rows (`messages/cold.rs`).
 
 mod by_subject;
 mod entry;
 mod eviction;
 mod index_file;
+mod postings;
 mod removal;
 mod rows;
 mod saved;
@@ -18,7 +20,9 @@ mod summary;
 
 pub(crate) use entry::Entry;
 pub(crate) use eviction::InFiles;
-pub(crate) use index_file::IndexFile;
+pub(crate) use index_file::{BLOCK_ENTRIES, IndexFile};
+pub(crate) use postings::Missing;
+pub(crate) use rows::Rows;
 pub(crate) use summary::Summary;
 
 use crate::format::file_op::FileNumber;
@@ -30,7 +34,9 @@ use crate::messages::tally::tally;
 use crate::{NewMessage, Sequence, Storage, Stored, SubjectState};
 use by_subject::BySubject;
 use entry::FAR;
+use postings::Posting;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
 /// Sequences and bytes at which a segment is closed.
@@ -59,6 +65,9 @@ pub(crate) struct Segment {
     /// From an eviction until the next removal.
     summary: Option<Box<Summary>>,
     is_evicted: bool,
+    is_cold: bool,
+    /// The blocks of postings that are in memory, while it is evicted.
+    postings: BTreeMap<usize, Box<[Posting]>>,
     /// A message was removed since it was begun or evicted.
     pub(crate) has_new_removals: bool,
     by_subject: Option<Box<BySubject>>,
@@ -152,6 +161,8 @@ impl Segment {
             newest_time: None,
             summary: None,
             is_evicted: false,
+            is_cold: false,
+            postings: BTreeMap::new(),
             has_new_removals: false,
             by_subject: None,
             index_file: None,
@@ -378,10 +389,22 @@ impl Segment {
 
     /// The subjects of the messages that are left, ascending.
     pub(crate) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
-        match &self.summary {
-            Some(summary) => summary.subjects.iter().collect(),
+        match self.rows() {
+            Some(rows) => rows.iter().collect(),
             None => tally(self.from(0)),
         }
+    }
+
+    /// Its subjects, if its summary has them.
+    #[inline]
+    pub(crate) fn rows(&self) -> Option<&Rows> {
+        let summary = self.summary.as_ref().filter(|_| !self.is_cold);
+        summary.map(|summary| &summary.subjects)
+    }
+
+    #[inline]
+    pub(crate) fn is_cold(&self) -> bool {
+        self.is_cold
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
@@ -448,6 +471,8 @@ impl Segment {
             entries,
             summary,
             is_evicted,
+            is_cold,
+            postings,
             // These have no rule here.
             base: _,
             far: _,
@@ -467,6 +492,7 @@ impl Segment {
         } = self;
         let ascend = |one: &Entry, next: &Entry| one.distance < next.distance;
         assert!(entries.is_sorted_by(ascend), "entries ascend");
+        assert!(postings.is_empty() || *is_cold && *is_evicted);
         if !*is_evicted {
             let alive: Vec<Entry> = self.from(0).map(|(_, entry)| *entry).collect();
             match *summary {
@@ -485,6 +511,7 @@ impl Segment {
 
     fn set_entries(&mut self, entries: Vec<Entry>) {
         (self.entries, self.first, self.by_subject) = (entries, 0, None);
+        self.postings.clear();
     }
 
     /// The entry of a message, with its subject.
@@ -494,14 +521,16 @@ impl Segment {
 
     #[inline]
     fn indexed(&self, sequence: Sequence) -> Option<usize> {
+        let index = self.index_of(sequence);
         assert!(
-            !self.is_evicted || !self.contains(sequence),
+            !self.is_evicted || self.is_cold && index.is_some() || !self.contains(sequence),
             "the message is indexed"
         );
-        self.index_of(sequence)
+        index
     }
 
-    /// The entry of a message, if it is in memory. In an evicted segment it has no subject.
+    /// The entry of a message, if it is in memory. In an evicted segment it has no subject,
+    /// unless that is cold.
     pub(crate) fn entry(&self, sequence: Sequence) -> Option<&Entry> {
         let index = self.index_of(sequence)?;
         self.entries.get(index)

@@ -15,8 +15,29 @@ impl Segment {
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
         let index = self.indexed(sequence)?;
         let removed = self.remove_at(index);
-        self.end_removals();
+        match self.is_evicted {
+            true => self.end_cold_removal(removed.distance),
+            false => self.end_removals(),
+        }
         Some(removed)
+    }
+
+    /// If the message was the first one, the entry of the next one is in memory too.
+    #[cold]
+    fn end_cold_removal(&mut self, distance: u32) {
+        self.need.set(Need::Used);
+        if self.alive == 0 {
+            (self.summary, self.is_evicted) = (None, false);
+            return self.set_entries(Vec::new());
+        }
+        let summary = self.summary.as_mut().expect("it is evicted");
+        let was_first = summary.first() == self.base + u64::from(distance);
+        summary.remove(distance);
+        if was_first {
+            let first = summary.first();
+            let time = self.entry(first).expect("the message was indexed").time;
+            self.summary.as_mut().expect("it is evicted").first_time = time;
+        }
     }
 
     /// Removes the first message from `from` to `last`, and those behind it up to `last` until one

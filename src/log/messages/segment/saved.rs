@@ -3,13 +3,14 @@
 //! ```text
 //! first time, newest time, bytes, messages with headers | bytes of the subjects: `rows.rs` |
 //! runs of messages, each with gap and length | stamp | blocks, each with first entry and length
+//! | if it is cold: blocks of postings, each with first number, first distance and length
 //! ```
 //!
 //! All numbers have 7 bits a byte. Sequences are distances from the base, and a list begins with
-//! its length. A segment without an index file has no blocks.
+//! its length. A segment without an index file has no blocks, and a cold one no subjects.
 
 use super::entry::LOST;
-use super::index_file::Block;
+use super::index_file::{Block, PostingBlock};
 use super::rows::{self, Rows};
 use super::summary::SPAN_MAX;
 use super::{IndexFile, Segment, Summary};
@@ -53,6 +54,11 @@ impl Segment {
             write(&[block.first.into(), (block.end - before).into()]);
             before = block.end;
         }
+        for block in file.iter().flat_map(|file| &file.postings) {
+            let (number, distance) = block.first;
+            write(&[number.into(), distance.into(), (block.end - before).into()]);
+            before = block.end;
+        }
     }
 
     /// Makes an empty segment an evicted one. `add` gets each subject with the number that it had,
@@ -60,6 +66,7 @@ impl Segment {
     pub(crate) fn restore_summary(
         &mut self,
         mut saved: &[u8],
+        is_cold: bool,
         mut add: impl FnMut(SubjectId, SubjectState) -> Option<SubjectId>,
     ) -> Option<()> {
         let rest = &mut saved;
@@ -84,19 +91,33 @@ impl Segment {
         }
         let states = || rows.iter().map(|(_, state)| state);
         let alive: usize = runs.iter().map(ExactSizeIterator::len).sum();
-        let adds_up = states().map(|state| state.count).sum::<u64>() == alive as u64
-            && states().map(|state| state.first).min()? - self.base
-                == u64::from(runs.first()?.start)
-            && states().map(|state| state.last).max()? - self.base + 1 == u64::from(end)
-            && rows.is_sorted_by(|one, next| one.0 < next.0)
+        let has_all_rows = || {
+            let first = self.base + u64::from(runs[0].start);
+            states().map(|state| state.count).sum::<u64>() == alive as u64
+                && states().map(|state| state.first).min() == Some(first)
+                && states().map(|state| state.last + 1).max() == Some(self.base + u64::from(end))
+                && rows.is_sorted_by(|one, next| one.0 < next.0)
+        };
+        let adds_up = alive > 0
+            && runs.iter().all(|run| !run.is_empty())
+            && if is_cold {
+                rows.is_empty()
+            } else {
+                has_all_rows()
+            }
             && with_headers <= alive
             && alive * MESSAGE_EXTRA_BYTES <= bytes as usize;
         if !adds_up {
             return None;
         }
-        self.index_file = read_index_file(rest).filter(|_| rest.is_empty())?;
-        let summary = Summary::new(self.base, first_time, runs.into_iter().flatten(), &rows);
-        (self.summary, self.is_evicted) = (Some(Box::new(summary)), true);
+        self.index_file = read_index_file(rest)?;
+        let has_postings = self
+            .index_file
+            .as_ref()
+            .is_some_and(|it| !it.postings.is_empty());
+        (has_postings == is_cold).then_some(())?;
+        let summary = Summary::new(self.base, first_time, &runs, &rows);
+        (self.summary, self.is_evicted, self.is_cold) = (Some(Box::new(summary)), true, is_cold);
         (self.alive, self.alive_bytes, self.with_headers) = (alive, bytes, with_headers);
         self.newest_time = Some(newest_time);
         Some(())
@@ -122,6 +143,16 @@ fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
         }
         blocks.push(Block { first, end });
     }
-    let blocks: Box<[Block]> = blocks.into();
-    Some((!blocks.is_empty()).then_some(IndexFile { stamp, blocks }))
+    let (mut postings, mut end) = (Vec::new(), blocks.last().map_or(0, |it| it.end));
+    while !rest.is_empty() {
+        let first = (below(rest, u32::MAX)?, below(rest, SPAN_MAX)?);
+        end = Some(end + below(rest, LOST)?).filter(|end| *end < LOST)?;
+        postings.push(PostingBlock { first, end });
+    }
+    let file = IndexFile {
+        stamp,
+        blocks: blocks.into(),
+        postings: postings.into(),
+    };
+    Some((!file.blocks.is_empty()).then_some(file))
 }

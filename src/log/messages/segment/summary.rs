@@ -1,8 +1,9 @@
 //! What memory keeps of a closed segment whose entries are on the disk: which sequences have a
-//! message, and each subject with its count, its first message and its last one. *Both paths.*
+//! message. Unless it is cold, also each subject with its count, its first message and its last
+//! one. *Both paths.*
 //!
-//! A summary never changes. A removal needs the entries, and the next eviction makes a new summary.
-//! Sequences are distances from the segment's base.
+//! Rows never change. A removal needs all entries, and the next eviction makes a new summary. In a
+//! cold segment it needs only its own entry. Sequences are distances from the segment's base.
 
 use super::rows::Rows;
 use crate::Sequence;
@@ -15,7 +16,7 @@ pub(super) const SPAN_MAX: u32 = 1 << 21;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     base: Sequence,
-    /// From the first message to behind the last one.
+    /// From the first message to behind the last one, or further.
     span: Range<u32>,
     pub(super) first_time: u64,
     /// One bit for each distance. Empty if the span has no hole.
@@ -24,32 +25,38 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// `distances` ascend, and there is one at least. `subjects` ascend.
+    /// `runs` ascend, and there is one at least. `subjects` ascend.
     pub(super) fn new(
         base: Sequence,
         first_time: u64,
-        distances: impl Iterator<Item = u32>,
+        runs: &[Range<u32>],
         subjects: &[(SubjectId, SubjectState)],
     ) -> Summary {
-        let states = || subjects.iter().map(|(_, state)| state);
-        let first = states().map(|state| state.first).min();
-        let last = states().map(|state| state.last).max();
-        let (first, last) = first.zip(last).expect("a summary has a message");
-        assert!(last - base < u64::from(SPAN_MAX), "its bits are few");
-        let distance = |sequence: Sequence| u32::try_from(sequence - base).unwrap_or(SPAN_MAX);
-        let span = distance(first)..distance(last) + 1;
-        let mut bits = Vec::new();
-        if states().map(|state| state.count).sum::<u64>() <= last - first {
-            bits.resize(span.end.div_ceil(64) as usize, 0);
-            distances.for_each(|at| bits[at as usize / 64] |= 1 << (at % 64));
-        }
+        let span = runs[0].start..runs[runs.len() - 1].end;
+        assert!(span.end <= SPAN_MAX, "its bits are few");
         Summary {
             base,
             span,
             first_time,
-            bits: bits.into(),
+            bits: if runs.len() > 1 {
+                bits_of(runs)
+            } else {
+                Box::default()
+            },
             subjects: Rows::new(base, subjects),
         }
+    }
+
+    /// A cold segment has lost a message, and has others.
+    pub(super) fn remove(&mut self, distance: u32) {
+        if distance == self.span.start {
+            self.span.start = self.first_from(distance + 1).expect("it has others");
+            return;
+        }
+        if self.bits.is_empty() {
+            self.bits = bits_of(std::slice::from_ref(&self.span));
+        }
+        self.bits[distance as usize / 64] &= !(1 << (distance % 64));
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -103,13 +110,26 @@ impl Summary {
         if self.bits.is_empty() {
             return vec![self.span.clone()];
         }
-        let mut runs: Vec<Range<u32>> = Vec::new();
-        for at in self.from(0) {
-            match runs.last_mut().filter(|run| run.end == at) {
-                Some(run) => run.end += 1,
-                None => runs.push(at..at + 1),
-            }
-        }
-        runs
+        runs_of(self.from(0))
     }
+}
+
+/// Joins distances that ascend.
+pub(super) fn runs_of(distances: impl Iterator<Item = u32>) -> Vec<Range<u32>> {
+    let mut runs: Vec<Range<u32>> = Vec::new();
+    for at in distances {
+        match runs.last_mut().filter(|run| run.end == at) {
+            Some(run) => run.end += 1,
+            None => runs.push(at..at + 1),
+        }
+    }
+    runs
+}
+
+fn bits_of(runs: &[Range<u32>]) -> Box<[u64]> {
+    let mut bits = vec![0; runs[runs.len() - 1].end.div_ceil(64) as usize];
+    for at in runs.iter().cloned().flatten() {
+        bits[at as usize / 64] |= 1 << (at % 64);
+    }
+    bits.into()
 }

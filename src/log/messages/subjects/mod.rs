@@ -9,6 +9,7 @@
 //! Invariants
 //! - First and last message of a subject are known at any time, without a search. Limits per
 //!   subject remove the first one with each publish, and compare-and-set asks for the last one.
+//!   `cold.rs` has the one exception.
 //! - For this, subjects of up to [`LISTED_MAX`] messages have a list of those between first and
 //!   last. Subjects with more are *dense*: a search from one message to the next is short, and
 //!   `Messages` does it.
@@ -49,11 +50,24 @@ impl SubjectId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubjectState {
     pub count: u64,
-    pub first: Sequence,
+    /// Only a lower bound if the subject has cold messages. Others ask `Messages::first_of`.
+    pub(crate) first: Sequence,
     pub last: Sequence,
 }
 
 impl SubjectState {
+    /// None of its messages is before this one.
+    pub fn earliest(self) -> Sequence {
+        self.first
+    }
+
+    pub(crate) fn end(self, end: Unknown) -> Sequence {
+        match end {
+            Unknown::First => self.first,
+            Unknown::Last => self.last,
+        }
+    }
+
     pub(crate) fn of_one(sequence: Sequence) -> SubjectState {
         SubjectState {
             count: 1,
@@ -347,6 +361,21 @@ impl Subjects {
         }
         self.shrink(id.0);
         None
+    }
+
+    /// Replaces all that is known of a subject, which becomes dense.
+    pub(super) fn set_state(&mut self, id: SubjectId, new: SubjectState) {
+        // With details, the node of a new subject is not taken for an empty one.
+        self.details_of(id.0);
+        self.forget_emptied();
+        let Details { state, between, .. } = self.details_of(id.0);
+        *between = VecDeque::new();
+        match (std::mem::replace(state, new).count, new.count) {
+            (0, _) => self.len += 1,
+            (_, 0) => (self.len, self.emptied) = (self.len - 1, id.0),
+            _ => {}
+        }
+        self.shrink(id.0);
     }
 
     /// What the search for an unknown end has found.

@@ -77,6 +77,10 @@ impl Opening {
         if log.files().index_has_failed() {
             return Some(Step::Failed(FileError::Failed));
         }
+        // A message that was erased behind the checkpoint has left no subject in its segment.
+        if log.messages.cold.has_guessed && self.resumed_bytes.is_some() {
+            return Some(self.begin_again());
+        }
         log.files.as_mut()?.orders.set_next_ticket(self.next_ticket);
         log.files.as_mut()?.indexer(&mut log.messages).order_work();
         log.files.as_mut()?.orders.take_due(&mut self.orders);

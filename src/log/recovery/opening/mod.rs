@@ -336,7 +336,10 @@ impl Opening {
     }
 
     fn order(&mut self, file: FileNumber, work: Work, is_linked: bool) {
-        self.has_changed_files |= !matches!(work, Work::Read { .. } | Work::List);
+        self.has_changed_files |= !matches!(
+            work,
+            Work::Read { .. } | Work::ReadIndex { .. } | Work::List
+        );
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         self.orders.push(FileOp {

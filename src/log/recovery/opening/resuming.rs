@@ -31,6 +31,10 @@ pub(super) struct Resuming {
     /// The segments that are left, with their lengths.
     segments: VecDeque<(FileNumber, u64)>,
     names: NamesRead,
+    /// The parts with the names of cold subjects, until there is a log.
+    cold_names: Vec<Bytes>,
+    /// The read that is out is for the postings of the last segment.
+    awaits_postings: bool,
     /// Segments that were copied since.
     copies: Vec<FileNumber>,
     /// The parts behind those of the segments.
@@ -41,6 +45,8 @@ pub(super) struct Resuming {
 enum Source {
     Checkpoint,
     Copy,
+    /// The checkpoint lacks their subjects.
+    Postings,
 }
 
 /// The places of the states and the manifest stand before the memo.
@@ -78,6 +84,8 @@ impl Opening {
                     head,
                     body,
                     names: NamesRead::default(),
+                    cold_names: Vec::new(),
+                    awaits_postings: false,
                     copies: Vec::new(),
                     parts: VecDeque::new(),
                 }));
@@ -97,8 +105,17 @@ impl Opening {
 
     /// Takes in some parts.
     pub(super) fn resume(&mut self, mut own: Box<Resuming>, mut results: Vec<FileResult>) -> Step {
-        if let Some(read) = results.pop() {
-            own.body.feed(read.unwrap_or_default());
+        let read = results.pop().map(Result::unwrap_or_default);
+        if std::mem::take(&mut own.awaits_postings) {
+            let messages = &mut self.log.as_mut().expect("it has a segment").messages;
+            if messages
+                .restore_postings(&read.unwrap_or_default())
+                .is_none()
+            {
+                return self.begin_again();
+            }
+        } else if let Some(read) = read {
+            own.body.feed(read);
         }
         let mut used_bytes = 0;
         while used_bytes < SLICE_BYTES {
@@ -111,9 +128,17 @@ impl Opening {
                 }
             };
             used_bytes += part.len() + 1;
+            if !own.segments.is_empty() && next_field(&mut &part[..]) == Some(&[]) {
+                own.cold_names.push(part);
+                continue;
+            }
             if !own.segments.is_empty() {
                 match self.resume_segment(&mut own, &part) {
                     Some(Source::Checkpoint) => continue,
+                    Some(Source::Postings) => {
+                        own.awaits_postings = true;
+                        break;
+                    }
                     Some(Source::Copy) => {
                         self.paused = Some(own);
                         return self.read_first_file();
@@ -184,13 +209,28 @@ impl Opening {
             None => self.log = Some(self.new_log(base, Some(restored))),
         }
         let log = self.log.as_mut()?;
+        if !own.cold_names.is_empty() && log.messages.cold.bound() > 0 {
+            return None;
+        }
+        for part in std::mem::take(&mut own.cold_names) {
+            let mut names = &part[..];
+            next_field(&mut names)?;
+            log.messages.restore_cold_names(names)?;
+        }
         if !messages.is_empty() {
             log.messages.restore_messages(messages, &mut own.names)?;
         }
-        log.messages.segments.back_mut()?.ends_at(length);
+        let segment = log.messages.segments.back_mut()?;
+        segment.ends_at(length);
         self.starts.push((number, base));
         (self.last_written, self.is_copy) = (number, false);
-        Some(Source::Checkpoint)
+        let Some(index) = segment.index_file.as_ref().filter(|_| segment.is_cold()) else {
+            return Some(Source::Checkpoint);
+        };
+        let place = index.place_of_all_postings();
+        let (offset, bytes) = (place.start, place.end - place.start);
+        self.order(number, Work::ReadIndex { offset, bytes }, false);
+        Some(Source::Postings)
     }
 
     /// Takes in what is about the whole log. `end` is the last part.
@@ -199,6 +239,7 @@ impl Opening {
         let (places, manifest) = (own.parts.pop_front()?, own.parts.pop_front()?);
         let next = Some(state.last + 1).filter(|next| *next >= log.messages.next)?;
         (log.messages.next, log.messages.last_time) = (next, state.last_time);
+        log.messages.cold.free_saved();
         let files = log.files.as_mut()?;
         let is_as_it_was = |file: FileNumber| {
             log.messages.segments.with_file(file).is_some()

@@ -1,0 +1,263 @@
+//! Keeps the subjects right while segments become cold and lose messages, and finds the messages of
+//! one subject among them. *Both paths.* `cold.rs` says what a cold segment is.
+
+use super::Messages;
+use super::cold::{ColdSubject, Search};
+use super::segment::{Entry, Segment};
+use super::subjects::{SubjectId, SubjectState, Unknown};
+use super::wanted::Waiting;
+use crate::Sequence;
+use std::ops::Range;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
+
+/// A segment with more subjects becomes cold, if the log has so many messages for each subject.
+/// With fewer, the rows of all segments take less memory than the subjects themselves.
+const ROWS_MAX: usize = 256;
+const MESSAGES_A_SUBJECT: u64 = 4;
+
+/// Stands for the subjects of messages whose records and whose index are both damaged.
+const DAMAGED_SUBJECT: &[u8] = b"$damaged";
+
+impl Messages {
+    /// Whether a closed segment with so many subjects should be cold.
+    pub(crate) fn are_too_many_rows(&self, rows: usize) -> bool {
+        rows > ROWS_MAX && self.count >= MESSAGES_A_SUBJECT * self.subjects.len() as u64
+    }
+
+    /// Makes a closed segment cold, whose entries are in memory. `subjects` are its own.
+    pub(crate) fn make_cold(&mut self, index: usize, subjects: &[(SubjectId, SubjectState)]) {
+        self.segments[index].make_cold();
+        self.subjects.drop_lists(subjects.iter().map(|(id, _)| *id));
+        for &(id, own) in subjects {
+            let first = self.subjects.state(id).expect("it has messages").first;
+            self.cold.add(id, own, first);
+        }
+        self.meter.count(subjects.len() * price::NODE);
+    }
+
+    /// The first message of a subject that has some. `None` while the index is on its way.
+    #[inline]
+    pub fn first_of(&self, id: SubjectId) -> Option<Sequence> {
+        match self.cold.get(id) {
+            None => Some(self.subjects.state(id).expect("it has messages").first),
+            Some(subject) => self.search_first(subject).ok(),
+        }
+    }
+
+    fn search_first(&self, subject: &ColdSubject) -> Result<Sequence, Waiting> {
+        let from = match subject.first.get() {
+            Search::Found(first) => return Ok(first),
+            Search::At(from) => from,
+        };
+        self.begin_search();
+        for segment in self.segments.from(from).filter(|it| it.alive() > 0) {
+            subject.first.set(Search::At(from.max(segment.base)));
+            if let Some(first) =
+                self.nearest_in(segment, subject, from..self.next, Unknown::First)?
+            {
+                subject.first.set(Search::Found(first));
+                return Ok(first);
+            }
+        }
+        unreachable!("a subject has its last message");
+    }
+
+    /// The cold message of a subject before its last one, which a removal of that one needs.
+    pub(super) fn before_last(&self, subject: &ColdSubject) -> Result<Option<Sequence>, Waiting> {
+        let before = match subject.before_last.get() {
+            Search::Found(found) if self.contains(found) => return Ok(Some(found)),
+            Search::Found(before) | Search::At(before) => before,
+        };
+        let (Search::Found(first) | Search::At(first)) = subject.first.get();
+        let end = self.segments.partition_point(|it| it.base < before);
+        let segments = self
+            .segments
+            .range(self.segments.nearest(first).min(end)..end);
+        for segment in segments.rev().filter(|it| it.is_cold()) {
+            if let Some(found) = self.nearest_in(segment, subject, 0..before, Unknown::Last)? {
+                subject.before_last.set(Search::Found(found));
+                return Ok(Some(found));
+            }
+            subject.before_last.set(Search::At(segment.base));
+        }
+        Ok(None)
+    }
+
+    /// The first or the last message of a subject in a range of one segment. If that is not cold,
+    /// the range has all messages of the subject there.
+    fn nearest_in(
+        &self,
+        segment: &Segment,
+        subject: &ColdSubject,
+        range: Range<Sequence>,
+        end: Unknown,
+    ) -> Result<Option<Sequence>, Waiting> {
+        self.meter.count(price::LOOK_UP);
+        if let Some(rows) = segment.rows() {
+            return Ok(rows.get(subject.id).map(|own| own.end(end)));
+        }
+        if segment.is_evicted() {
+            let mut all = segment.postings_of(subject.number, range);
+            let found = if end == Unknown::First {
+                all.next()
+            } else {
+                all.next_back()
+            };
+            let found = found
+                .transpose()
+                .map_err(|it| self.await_postings(segment, it))?;
+            segment.note_use();
+            return Ok(found);
+        }
+
+        let mut visits = 0;
+        let is_its = |(_, entry): &(Sequence, &Entry)| {
+            visits += 1;
+            entry.subject() == subject.id
+        };
+        let found = match end {
+            Unknown::First => segment.from(range.start).find(is_its),
+            Unknown::Last => segment.before(range.end).find(is_its),
+        };
+        self.meter.count(visits / super::search::VISITS_A_STEP);
+        segment.note_use();
+        Ok(found.map(|(sequence, _)| sequence))
+    }
+
+    /// The segment at `index` has lost the messages `gone` of a subject that has cold ones. It has
+    /// none between them.
+    pub(super) fn remove_of_cold_subject(
+        &mut self,
+        index: usize,
+        id: SubjectId,
+        gone: SubjectState,
+    ) {
+        let mut state = self.subjects.state(id).expect("it had them");
+        state.count -= gone.count;
+        let subject = self.cold.get(id).expect("it has cold messages");
+        let mut first = match subject.first.get() {
+            Search::Found(first) if first == gone.first => Search::At(gone.last + 1),
+            other => other,
+        };
+
+        let mut last_cold = Some(subject.last);
+        if self.segments[index].is_cold() {
+            let left = subject.count - gone.count;
+            if gone.last == subject.last {
+                let found = (left > 0).then(|| self.before_last(subject));
+                last_cold = found.and_then(|it| it.expect("the message was indexed"));
+            }
+            let subject = self.cold.get_mut(id).expect("it has cold messages");
+            subject.count = left;
+            match last_cold {
+                Some(last) if last == subject.last => {}
+                Some(last) => subject.set_last(last),
+                // Any that are left were counted for another subject after damage.
+                None => {
+                    state.count -= left;
+                    self.cold.end(id);
+                }
+            }
+        }
+
+        if state.count > 0 && gone.last == state.last {
+            state.last = self.last_before(id, gone.first, last_cold);
+        }
+        // A limit for each subject asks for the next one at once.
+        if state.count > 1
+            && first == Search::At(gone.last + 1)
+            && !self.segments[index].is_evicted()
+        {
+            let mut visits = 0;
+            let next = self.segments[index].neighbour(id, Unknown::First, gone.last, &mut visits);
+            let later = self.segments.get(index + 1).map_or(self.next, |it| it.base);
+            first = next.map_or(Search::At(later), Search::Found);
+            self.meter.count(visits / super::search::VISITS_A_STEP);
+        }
+        state.first = match (state.count, first) {
+            (0 | 1, _) => state.last,
+            (_, Search::At(from)) if last_cold.is_none() => self.first_from(id, from),
+            (_, Search::At(first) | Search::Found(first)) => first,
+        };
+        if let Some(subject) = self.cold.get(id) {
+            subject.first.set(if state.count == 1 {
+                Search::Found(state.last)
+            } else {
+                first
+            });
+        }
+        self.subjects.set_state(id, state);
+    }
+
+    /// The last message of a subject, if it has none from `gone` on.
+    fn last_before(&mut self, id: SubjectId, gone: Sequence, cold: Option<Sequence>) -> Sequence {
+        let (index, mut visits) = (self.segments.nearest(gone), 0);
+        let earlier = self.segments.range_mut(..=index).rev();
+        let found = earlier
+            .take_while(|it| cold.is_none_or(|cold| it.base > cold))
+            .filter(|it| !it.is_cold())
+            .find_map(|it| it.neighbour(id, Unknown::Last, gone, &mut visits));
+        self.meter.count(visits / super::search::VISITS_A_STEP);
+        found
+            .or(cold)
+            .expect("a subject has the messages that it counts")
+    }
+
+    /// The first message of a subject that has no cold ones, and none before `from`.
+    fn first_from(&mut self, id: SubjectId, from: Sequence) -> Sequence {
+        let (index, mut visits) = (self.segments.nearest(from), 0);
+        let mut later = self.segments.range_mut(index..).filter(|it| !it.is_cold());
+        let found = later.find_map(|it| it.neighbour(id, Unknown::First, from - 1, &mut visits));
+        self.meter.count(visits / super::search::VISITS_A_STEP);
+        found.expect("a subject has the messages that it counts")
+    }
+
+    /// Takes in what a rebuild has found in the file of a cold segment. The messages that it lacks
+    /// stay, as damaged ones. Only those that end a subject are known to belong to it.
+    pub(crate) fn load_collected_cold(&mut self, index: usize, found: Vec<Entry>) {
+        let missing = self.segments[index].missing_among(&found);
+        let mut subjects = vec![None; missing.len()];
+        for subject in self.cold.iter().filter(|_| !missing.is_empty()) {
+            let searches = [
+                subject.first.get(),
+                subject.before_last.get(),
+                Search::Found(subject.last),
+            ];
+            for search in searches {
+                if let Search::Found(sequence) = search
+                    && let Ok(place) = missing.binary_search(&sequence)
+                {
+                    subjects[place] = Some(subject.id);
+                }
+            }
+        }
+
+        let subjects = missing.iter().zip(subjects);
+        let subjects =
+            subjects.map(|(sequence, id)| id.unwrap_or_else(|| self.add_damaged(*sequence)));
+        let subjects: Vec<SubjectId> = subjects.collect();
+        self.segments[index].load_completed(&found, subjects);
+    }
+
+    fn add_damaged(&mut self, sequence: Sequence) -> SubjectId {
+        let id = self
+            .subjects
+            .number(Subject::new(DAMAGED_SUBJECT).expect("a subject"));
+        let one = SubjectState::of_one(sequence);
+        let state = self.subjects.state(id).map_or(one, |known| SubjectState {
+            count: known.count + 1,
+            first: known.first.min(sequence),
+            last: known.last.max(sequence),
+        });
+        self.subjects.set_state(id, state);
+        self.cold.add(id, one, state.first);
+        self.cold.has_guessed = true;
+        self.cold
+            .get(id)
+            .expect("it was added")
+            .first
+            .set(Search::At(state.first));
+        id
+    }
+}

@@ -1,0 +1,115 @@
+//! The messages of a cold segment by their subjects: the second part of its index file. *Both
+//! paths.*
+//!
+//! ```text
+//! posting: distance from the number before | distance of the sequence: from the posting before if
+//!          that has the same number, and else from the segment's base. Both with 7 bits a byte
+//! ```
+//!
+//! They ascend, so one block tells where the next message of a subject is. They also list messages
+//! that were removed after the file was written.
+
+use super::{Segment, index_file::PostingBlock};
+use crate::Sequence;
+use crate::messages::content::Need;
+use crate::messages::subjects::SubjectState;
+use std::ops::Range;
+use trunkline_base::codec::{Put, Take};
+
+/// The number of a subject (`cold.rs`), and the distance of one of its messages.
+pub(super) type Posting = (u32, u32);
+
+/// A block that is needed, and is not in memory. `None`: there is no index file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Missing(pub(crate) Option<usize>);
+
+pub(super) fn write(postings: &[Posting], out: &mut Vec<u8>) {
+    let mut before = (0, 0);
+    for &(number, distance) in postings {
+        out.number((number - before.0).into());
+        out.number((distance - if number == before.0 { before.1 } else { 0 }).into());
+        before = (number, distance);
+    }
+}
+
+pub(super) fn read(mut bytes: &[u8], postings: &mut Vec<Posting>) -> Option<()> {
+    let mut before: Posting = (0, 0);
+    while !bytes.is_empty() {
+        let mut number = || u32::try_from(bytes.number()?).ok();
+        before = match (number()?, number()?) {
+            (0, step) => (before.0, before.1.checked_add(step)?),
+            (step, distance) => (before.0.checked_add(step)?, distance),
+        };
+        postings.push(before);
+    }
+    Some(())
+}
+
+impl Segment {
+    /// The messages of a subject in a range, in an evicted segment. Each block is asked for only
+    /// when the iterator comes to it.
+    pub(crate) fn postings_of(
+        &self,
+        number: u32,
+        range: Range<Sequence>,
+    ) -> impl DoubleEndedIterator<Item = Result<Sequence, Missing>> {
+        let [start, end] = [range.start, range.end].map(|at| (number, self.distance_to(at)));
+        let blocks = self.index_file.as_ref().map(|file| {
+            let before = |key| {
+                file.postings
+                    .partition_point(|it: &PostingBlock| it.first < key)
+            };
+            before((start.0, start.1 + 1)).saturating_sub(1)..before(end)
+        });
+        let lacks_file = blocks.is_none().then_some(Err(Missing(None)));
+        let summary = self.evicted().expect("its entries are on the disk");
+
+        let in_block = move |block: usize| {
+            let loaded = self.postings.get(&block);
+            let all = loaded.map_or(&[][..], |all| &all[..all.partition_point(|it| *it < end)]);
+            let own = all[all.partition_point(|it| *it < start)..].iter();
+            let left = own.filter(|(_, distance)| summary.contains(*distance));
+            left.map(|(_, distance)| Ok(self.sequence_at(*distance)))
+                .chain(loaded.is_none().then_some(Err(Missing(Some(block)))))
+        };
+        blocks
+            .into_iter()
+            .flatten()
+            .flat_map(in_block)
+            .chain(lacks_file)
+    }
+
+    /// Takes in one block of postings. `None` if it does not fit.
+    pub(crate) fn load_postings(&mut self, block: usize, bytes: &[u8]) -> Option<()> {
+        let file = self.index_file.as_ref()?;
+        let postings = file.read_postings(block..block + 1, bytes, self.file.as_ref()?)?;
+        self.postings.insert(block, postings.into());
+        Some(())
+    }
+
+    /// A search has had all that it needs of this segment.
+    pub(crate) fn note_use(&self) {
+        self.need.set(Need::Used);
+    }
+
+    /// The numbers of its subjects, each with its messages, from all postings. `None` if these do
+    /// not list just the messages that it has.
+    pub(crate) fn tally_postings(&self, bytes: &[u8]) -> Option<Vec<(u32, SubjectState)>> {
+        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let mut postings =
+            file.read_postings(0..file.postings.len(), bytes, self.file.as_ref()?)?;
+        postings.retain(|(_, distance)| summary.contains(*distance));
+        let of_subject = |own: &[Posting]| {
+            let state = SubjectState {
+                count: own.len() as u64,
+                first: self.sequence_at(own[0].1),
+                last: self.sequence_at(own[own.len() - 1].1),
+            };
+            (own[0].0, state)
+        };
+        let subjects = postings
+            .chunk_by(|one, next| one.0 == next.0)
+            .map(of_subject);
+        (postings.len() == self.alive).then(|| subjects.collect())
+    }
+}
