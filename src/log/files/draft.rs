@@ -13,7 +13,7 @@
 //! | the parts of the memo | an empty part | the newest file u32, and its length u32
 //! ```
 //!
-//! Invariant: no segment is copied or becomes cold meanwhile, and a batch that fails ends the draft.
+//! Invariant: meanwhile no segment is copied or becomes cold. A batch that fails ends the draft.
 
 use super::checkpointing::{CheckpointSource, MemoPlace, MemoSource};
 use crate::format::body::{BodyWriter, add_field};

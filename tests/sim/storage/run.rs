@@ -339,7 +339,7 @@ impl App {
     /// Waits until each stream has a leader, and all its replicas are current.
     pub(super) async fn settle(&self) -> Checked {
         for name in self.stream_names().await? {
-            // A torn first write looks like damage, so such a stream is offline until it is deleted.
+            // A torn first write looks like damage, so its stream is offline until it is deleted.
             let may_be_torn =
                 self.plan.is_single() && !self.stage().model.streams.contains_key(&name);
             let is_settled = |info: &Value| {

@@ -14,7 +14,7 @@
 //!
 //! 1. Copy `republishing.rs`, and give its streams names and subjects that no other workload has.
 //!    A stream that gets messages from another one needs `is_fed`.
-//! 2. Add its `mod` line here, its variant before `Archive`, its place in `ALL` and its arm in `run`.
+//! 2. Add its `mod` line here, a variant before `Archive`, a place in `ALL` and an arm in `run`.
 //! 3. Give it a variant in `mutant.rs`, and a line in `mutants.rs`.
 //! 4. Add what it counts to `CASES`, so that the fixed seeds must meet it. Each seed is another run
 //!    now, so search some hundred of them.
