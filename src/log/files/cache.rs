@@ -284,10 +284,18 @@ impl LogCache<'_> {
         }
     }
 
-    /// For tests: segments of any size get an index, and entries go as soon as they may.
+    /// For tests: segments of any size get an index, and entries go as soon as they may. Most
+    /// segments become cold.
     pub fn evict_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
-            files.index.is_eager = true;
+            (files.index.is_eager, files.index.is_often_cold) = (true, true);
+        }
+    }
+
+    /// For tests, after [`Self::evict_eagerly`]: only the usual segments become cold.
+    pub fn keep_few_rows(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.index.is_often_cold = false;
         }
     }
 

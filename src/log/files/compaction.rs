@@ -529,9 +529,7 @@ impl Compaction {
                     self.state_bytes += length(bytes.len()) * u32::from(is_in_use);
                     is_in_use
                 }
-                Record::RemoveState { name } => {
-                    states.latest(name).is_some_and(|latest| latest <= self.old)
-                }
+                Record::RemoveState { name } => states.needs_removal(name, self.old),
                 Record::Commit(commit) => {
                     self.commit = commit;
                     false

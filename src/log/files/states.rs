@@ -4,7 +4,8 @@
 //! cannot go. The values themselves are `StateValues`.
 //!
 //! A state that was removed stays noted too, as long as older files may have a value of it: without
-//! the record of its removal, it would come back with the next start.
+//! the record of its removal, it would come back with the next start. Beyond a few, such
+//! removals are *folded*: only their file is noted, and it is read again if it is to go first.
 //!
 //! The copy of a file has the states that were in use then. When copies have much more of them than
 //! is in use now, the oldest one is given up as their place, and may be copied again.
@@ -27,6 +28,8 @@ pub(crate) struct StateLocations {
     values: BTreeSet<(FileNumber, Box<[u8]>)>,
     /// Those that were removed, by the file that says so.
     removals: BTreeSet<(FileNumber, Box<[u8]>)>,
+    /// The files with folded removals, each with the oldest file that has a value of one.
+    folded: BTreeMap<FileNumber, FileNumber>,
     /// What it takes to write all of them anew.
     bytes: u64,
     /// Removals that are not durable yet, each with the number of its change.
@@ -38,6 +41,9 @@ pub(crate) struct StateLocations {
 
 /// The memory for a removed state, with a name of the greatest length.
 const REMOVAL_BYTES: u64 = 640;
+
+/// Further removals are folded.
+const REMOVALS_MAX: usize = if cfg!(test) { 1 } else { 16 };
 
 /// What a state takes at most beside its name and value: the head of its record, and perhaps a
 /// batch and a file of its own.
@@ -62,6 +68,8 @@ pub(crate) enum Hold {
     Value,
     /// The removal of this state must be written anew.
     Removal(Box<[u8]>),
+    /// The file must be read for [`StateLocations::unfold`].
+    Folded,
 }
 
 impl StateLocations {
@@ -72,6 +80,11 @@ impl StateLocations {
                 out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
             }
         });
+        for (file, oldest) in &self.folded {
+            add_field(out, |out| {
+                out.extend([file.0, oldest.0].map(u32::to_le_bytes).as_flattened())
+            });
+        }
         for (_, name) in self.values.iter().chain(&self.removals) {
             let state = &self.by_name[name];
             add_field(out, |out| {
@@ -98,7 +111,13 @@ impl StateLocations {
             }
         }
         while !rest.is_empty() {
-            let (fields, name) = next_field(&mut rest)?.split_at_checked(17)?;
+            let field = next_field(&mut rest)?;
+            if field.len() == 8 {
+                let [file, oldest] = [u32_at(field, 0)?, u32_at(field, 4)?].map(FileNumber);
+                states.folded.insert(file, oldest);
+                continue;
+            }
+            let (fields, name) = field.split_at_checked(17)?;
             let state = State {
                 latest: FileNumber(u32_at(fields, 0)?),
                 oldest: FileNumber(u32_at(fields, 4)?),
@@ -111,6 +130,7 @@ impl StateLocations {
                 states.bytes += state.bytes;
                 states.by_name.insert(name.into(), state);
                 states.like(state).insert((state.latest, name.into()));
+                states.removal_is_durable(name);
             }
         }
         Some(states)
@@ -178,6 +198,13 @@ impl StateLocations {
         if self.value_up_to(file).is_some() {
             return Some(Hold::Value);
         }
+        if let Some(oldest) = self.folded.get(&file)
+            && has_any(*oldest..file)
+        {
+            return Some(Hold::Folded);
+        }
+        self.folded
+            .retain(|latest, oldest| has_any(*oldest..*latest));
         loop {
             let (latest, name) = self
                 .removals
@@ -213,15 +240,41 @@ impl StateLocations {
         }
     }
 
-    /// Forgets a removed state if it has begun and ended in one file.
+    /// Forgets a removed state if it has begun and ended in one file, or folds it.
     pub(crate) fn removal_is_durable(&mut self, name: &[u8]) {
-        if self
-            .by_name
-            .get(name)
-            .is_some_and(|state| state.oldest == state.latest)
-        {
-            self.forget(name);
+        let Some(state) = self.by_name.get(name).copied().filter(|it| it.is_removed) else {
+            return;
+        };
+        if state.oldest < state.latest {
+            if self.removals.len() <= REMOVALS_MAX {
+                return;
+            }
+            let oldest = self.folded.entry(state.latest).or_insert(state.oldest);
+            *oldest = state.oldest.min(*oldest);
         }
+        self.forget(name);
+    }
+
+    /// Whether the copy of `file` needs its record that removes this state.
+    pub(super) fn needs_removal(&self, name: &[u8], file: FileNumber) -> bool {
+        self.folded.contains_key(&file) || self.latest(name).is_some_and(|latest| latest <= file)
+    }
+
+    /// A file with folded removals has a record that removes this state.
+    pub(super) fn unfold(&mut self, name: &[u8], file: FileNumber) {
+        let Some(oldest) = self.folded.get(&file).copied() else {
+            return;
+        };
+        if !self.by_name.contains_key(name) {
+            self.set(name, None, file);
+        }
+        let state = self.by_name.get_mut(name).expect("it is noted");
+        state.oldest = state.oldest.min(oldest);
+    }
+
+    /// All records of the file are read.
+    pub(super) fn end_unfolding(&mut self, file: FileNumber) {
+        self.folded.remove(&file);
     }
 
     /// Notes that the copy of a file has these further bytes of values and their changes.

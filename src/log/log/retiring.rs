@@ -63,6 +63,9 @@ impl Log {
     /// durable before the file goes, or `None` if it is still needed.
     fn prepare_removal(&mut self, index: usize, is_oldest: bool) -> Option<u64> {
         let number = self.messages.segments[index].number();
+        if self.files.as_ref()?.index.is_unfolding(number) {
+            return None;
+        }
         if self
             .files
             .as_ref()?
@@ -85,6 +88,10 @@ impl Log {
             match files.states.hold(number, has_any) {
                 None => break,
                 Some(Hold::Value) => return None,
+                Some(Hold::Folded) => {
+                    files.index.unfold_later(number);
+                    return None;
+                }
                 Some(Hold::Removal(name)) => self.remove_state(&name),
             }
         }

@@ -100,6 +100,45 @@ fn states_that_end_in_their_first_file_are_forgotten() {
 }
 
 #[test]
+fn removed_states_take_no_memory_while_their_first_file_stays() {
+    for seed in seeds(10) {
+        let mut run = Run::new(seed);
+        let fill = |run: &mut Run| {
+            run.log.set_segment_bytes_max(20_000);
+            let messages = (0..300).map(|_| run.store_payload(&[0; 100]));
+            let messages: Vec<_> = messages.collect();
+            run.write_batch(&mut [0; 3]);
+            messages
+        };
+        let rounds: Vec<_> = (0..4)
+            .map(|round| {
+                (0..100).for_each(|name| run.put_state(&[round, name], b"value"));
+                let mut messages = fill(&mut run);
+                (0..100).for_each(|name| run.remove_state(&[round, name]));
+                messages.extend(fill(&mut run));
+                messages
+            })
+            .collect();
+        let memory = run.log.memory().removed_states;
+        assert!(memory < 5000, "{memory} bytes for 400 removed states");
+
+        // The files with the removals go, and those with the values stay.
+        if seed % 2 == 0 {
+            run.disk.kill();
+            run.recover_and_compare();
+        }
+        for sequence in rounds.iter().flat_map(|round| &round[150..]) {
+            run.remove(*sequence);
+        }
+        for _ in 0..10 {
+            fill(&mut run);
+        }
+        run.disk.crash();
+        run.recover_and_compare();
+    }
+}
+
+#[test]
 fn states_that_fill_several_files_are_not_written_without_end() {
     let mut run = Run::new(0);
     run.log.set_segment_bytes_max(1000);

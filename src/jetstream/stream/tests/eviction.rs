@@ -332,6 +332,7 @@ fn eviction_and_dropped_segments_change_no_answer() {
 fn large_world(fields: &str) -> World {
     let mut world = World::new(fields, true, 1);
     world.stream.core.log.set_segment_bytes_max(32 << 10);
+    world.stream.core.log.cache().keep_few_rows();
     let hundred = (0..100).map(|number| (format!("a.{}", number % 4), ""));
     let hundred = Step::Publish(hundred.collect());
     for _ in 0..200 {

@@ -2,8 +2,8 @@
 //!
 //! A closed segment gets an index file. Then its entries are a part of the cache, and a summary
 //! stands for them while they are out. To read a message takes one block of the file. A search in
-//! the segment, a removal and a copy take all of it. In a cold segment, a removal and a search for a
-//! few subjects take single blocks too.
+//! the segment, a removal and a copy take all of it. In a cold segment, a removal and a search for
+//! a few subjects take single blocks too.
 //!
 //! Invariants
 //! - Nothing rests on an index file, so it is never synced. If it is missing, damaged or stale, the
@@ -14,6 +14,7 @@
 mod evicting;
 mod loading;
 mod rebuilding;
+mod unfolding;
 mod writing;
 
 use super::Files;
@@ -21,6 +22,7 @@ use super::checkpointing::Checkpoints;
 use super::compaction::Compactor;
 use super::orders::Orders;
 use super::reading::READ_ATTEMPTS;
+use super::states::StateLocations;
 use crate::format::file_op::{FileNumber, FileResult};
 use crate::messages::Messages;
 use crate::messages::content::{Need, Shortage};
@@ -29,6 +31,7 @@ use crate::messages::segments::Segments;
 use crate::messages::wanted::Part;
 use rebuilding::Rebuild;
 use std::collections::{BTreeMap, BTreeSet};
+use unfolding::Unfolding;
 
 /// Which entries stay in memory, used or not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,6 +54,8 @@ pub enum Pinned {
 pub(crate) struct IndexFiles {
     pub(super) pinned: Pinned,
     pub(crate) is_eager: bool,
+    /// For tests: two of three segments become cold, whatever subjects they have.
+    pub(crate) is_often_cold: bool,
     pub(crate) is_disk_full: bool,
     /// Closed segments that are to get an index file.
     unwritten: BTreeSet<FileNumber>,
@@ -62,6 +67,7 @@ pub(crate) struct IndexFiles {
     /// Some segment may have rows and should be cold.
     may_have_rows: bool,
     rebuilds: BTreeMap<FileNumber, Rebuild>,
+    unfolding: Option<Box<Unfolding>>,
     /// Segments with entries that can go, and their memory.
     cached: BTreeMap<FileNumber, u64>,
     pub(super) cached_bytes: u64,
@@ -77,6 +83,7 @@ pub(crate) enum Indexing {
     /// With the stamp of the index file.
     Read(Part, u32),
     Rebuild,
+    Unfold,
 }
 
 impl IndexFiles {
@@ -193,6 +200,7 @@ impl IndexFiles {
             // These have no rule here.
             pinned: _,
             is_eager: _,
+            is_often_cold: _,
             is_disk_full: _,
             unwritten: _,
             writing: _,
@@ -200,6 +208,7 @@ impl IndexFiles {
             rests: _,
             may_have_rows: _,
             rebuilds: _,
+            unfolding: _,
             cached: _,
             cached_bytes: _,
         } = self;
@@ -217,6 +226,7 @@ pub(crate) struct Indexer<'a> {
     orders: &'a mut Orders,
     compactor: &'a Compactor,
     checkpoints: &'a mut Checkpoints,
+    states: &'a mut StateLocations,
 }
 
 impl Files {
@@ -227,6 +237,7 @@ impl Files {
             orders: &mut self.orders,
             compactor: &self.compactor,
             checkpoints: &mut self.checkpoints,
+            states: &mut self.states,
         }
     }
 }
@@ -262,6 +273,7 @@ impl Indexer<'_> {
         if has_writes {
             self.order_write();
         }
+        self.order_unfolding();
     }
 
     pub(crate) fn finish(&mut self, file: FileNumber, done: Indexing, result: &FileResult) {
@@ -269,6 +281,7 @@ impl Indexer<'_> {
             Indexing::Write(written, end) => self.finish_write(file, written, end, result),
             Indexing::Read(part, stamp) => self.finish_read(file, part, stamp, result),
             Indexing::Rebuild => self.finish_rebuild_read(file, result),
+            Indexing::Unfold => self.finish_unfolding_read(file, result),
         }
     }
 }

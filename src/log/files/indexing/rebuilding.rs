@@ -45,7 +45,26 @@ impl Rebuild {
     }
 
     /// Takes in what was read. Returns whether the file has ended.
-    pub(super) fn take_in(&mut self, mut rest: &[u8], segment: &Segment, names: &Subjects) -> bool {
+    pub(super) fn take_in(&mut self, bytes: &[u8], segment: &Segment, names: &Subjects) -> bool {
+        let mut found = std::mem::take(&mut self.found);
+        let has_ended = self.scan(bytes, segment, |record, place| {
+            if let Record::Message(message) = record
+                && let Some(id) = names.find(message.subject)
+            {
+                segment.collect(&mut found, &message, id, place);
+            }
+        });
+        self.found = found;
+        has_ended
+    }
+
+    /// As [`Rebuild::take_in`]. `each` gets each intact record, with its offset and length.
+    pub(super) fn scan(
+        &mut self,
+        mut rest: &[u8],
+        segment: &Segment,
+        mut each: impl FnMut(Record<'_>, (u32, u32)),
+    ) -> bool {
         let salt = segment.file.as_ref().expect("it has a file").salt;
         // Damage may have cut the file short.
         let end = match length(rest.len()) < self.wanted(segment) {
@@ -62,10 +81,8 @@ impl Rebuild {
             }
             let verified = is_possible.then(|| record::verified(rest, salt, self.offset));
             let verified = verified.flatten();
-            if let Some(Record::Message(message)) = verified.and_then(record::parse)
-                && let Some(id) = names.find(message.subject)
-            {
-                segment.collect(&mut self.found, &message, id, (self.offset, bytes));
+            if let Some(record) = verified.and_then(record::parse) {
+                each(record, (self.offset, bytes));
             }
             // After damage, the next record may begin at any byte.
             let step = verified.map_or(1, <[u8]>::len);

@@ -66,8 +66,7 @@ impl Indexer<'_> {
     fn should_be_cold(&self, segment: &Segment, rows: usize) -> bool {
         match self.index.pinned {
             Pinned::Changed | Pinned::All => false,
-            // Tests get both kinds.
-            _ if self.index.is_eager => !segment.number().0.is_multiple_of(3),
+            _ if self.index.is_often_cold => !segment.number().0.is_multiple_of(3),
             Pinned::Nothing | Pinned::Oldest => self.messages.are_too_many_rows(rows),
             Pinned::OldestOfSubjects => true,
         }

@@ -1,0 +1,70 @@
+//! Reads a segment for the removals of states that only its file knows (`states.rs`). They are
+//! written anew before it goes. *Control path.*
+
+use super::rebuilding::Rebuild;
+use super::{IndexFiles, Indexer, Indexing};
+use crate::format::file_op::{FileNumber, FileResult};
+use crate::format::record::Record;
+
+#[derive(Debug)]
+pub(super) struct Unfolding {
+    file: FileNumber,
+    reading: Rebuild,
+    is_out: bool,
+}
+
+impl IndexFiles {
+    /// One file is read at a time, so the caller asks again.
+    pub(crate) fn unfold_later(&mut self, file: FileNumber) {
+        self.unfolding.get_or_insert_with(|| {
+            Box::new(Unfolding {
+                file,
+                reading: Rebuild::default(),
+                is_out: false,
+            })
+        });
+    }
+
+    pub(crate) fn is_unfolding(&self, file: FileNumber) -> bool {
+        self.unfolding.as_ref().is_some_and(|it| it.file == file)
+    }
+}
+
+impl Indexer<'_> {
+    pub(super) fn order_unfolding(&mut self) {
+        let is_resting = self.index.rests > 0;
+        let Some(own) = self
+            .index
+            .unfolding
+            .as_mut()
+            .filter(|it| !it.is_out && !is_resting)
+        else {
+            return;
+        };
+        let index = self.messages.segments.with_file(own.file);
+        let segment = &self.messages.segments[index.expect("it stays while it is read")];
+        own.is_out = true;
+        let work = own.reading.next_read(segment);
+        self.orders.add_index(own.file, Indexing::Unfold, work);
+    }
+
+    pub(super) fn finish_unfolding_read(&mut self, file: FileNumber, read: &FileResult) {
+        let own = self.index.unfolding.as_mut().expect("its read was out");
+        own.is_out = false;
+        let Ok(bytes) = read else {
+            self.index.rests = self.index.rests.max(1);
+            return;
+        };
+        let index = self.messages.segments.with_file(file);
+        let segment = &self.messages.segments[index.expect("it stays while it is read")];
+        let has_ended = own.reading.scan(bytes, segment, |record, _| {
+            if let Record::RemoveState { name } = record {
+                self.states.unfold(name, file);
+            }
+        });
+        if has_ended {
+            self.states.end_unfolding(file);
+            self.index.unfolding = None;
+        }
+    }
+}
