@@ -49,10 +49,7 @@ fn a_store_of_format_11_is_read() {
         let store = Folder::create().expect("a folder");
         write(store.path());
         add_large_stream(store.path());
-        let mut tar = Command::new("tar");
-        tar.arg("-czf").arg(Path::new(&folder).join("11.tar.gz"));
-        tar.arg("-C").arg(store.path()).arg("jetstream");
-        return assert!(tar.status().expect("tar runs").success());
+        return pack(&store, &Path::new(&folder).join("11.tar.gz"));
     }
     check_large(&unpack(11));
 }
@@ -70,7 +67,68 @@ fn a_downgrade_puts_what_the_wal_has_into_a_store_of_format_3() {
     check_large(&store);
 }
 
-fn unpack(format: u32) -> Folder {
+/// Its segments are cold, and its checkpoint has more removed consumers than it names.
+#[test]
+fn a_store_with_cold_segments_is_read() {
+    const SUBJECTS: u64 = 300;
+    const MESSAGES: u64 = 6000;
+    let message = |number: u64| {
+        (
+            format!("cold.{}", number % SUBJECTS),
+            format!("{number:>3500}"),
+        )
+    };
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let store = Folder::create().expect("a folder");
+        write(store.path());
+        let mut server = launch(store.path()).start().expect("the server starts");
+        let mut client = server.join(OPTIONS);
+        let config = r#"{"name":"COLD","subjects":["cold.*"],"max_msgs_per_subject":100,
+            "max_bytes":33554432}"#;
+        ask(&mut client, "STREAM.CREATE.COLD", config);
+        for name in 0..=40 {
+            let config =
+                format!(r#"{{"stream_name":"COLD","config":{{"durable_name":"{name}"}}}}"#);
+            ask(
+                &mut client,
+                &format!("CONSUMER.CREATE.COLD.{name}"),
+                &config,
+            );
+        }
+        for (subject, body) in (1..=MESSAGES).map(message) {
+            request(&mut client, &subject, &body);
+        }
+        for name in 1..=40 {
+            ask(&mut client, &format!("CONSUMER.DELETE.COLD.{name}"), "");
+        }
+        let stopped = server.stop("TERM", TEST_TIMEOUT);
+        assert!(stopped.expect("the server stops").success());
+        return pack(&store, &Path::new(&folder).join("11-cold.tar.gz"));
+    }
+
+    let store = unpack("11-cold");
+    let server = check_and_start(&store);
+    let mut client = server.join(OPTIONS);
+    let info = ask(&mut client, "STREAM.INFO.COLD", "");
+    let state = ["messages", "num_subjects", "consumer_count"].map(|it| &info["state"][it]);
+    assert_eq!(state, [MESSAGES, SUBJECTS, 1], "{info}");
+    for sequence in 1..=MESSAGES {
+        let (subject, body) = message(sequence);
+        let first = sequence.saturating_sub(SUBJECTS) + 1;
+        let get = format!(r#"{{"seq":{first},"next_by_subj":"{subject}"}}"#);
+        let answer = ask(&mut client, "STREAM.MSG.GET.COLD", &get);
+        assert_eq!(text(&answer["message"]["data"]), body);
+    }
+}
+
+fn pack(store: &Folder, archive: &Path) {
+    let mut tar = Command::new("tar");
+    tar.arg("-czf").arg(archive);
+    tar.arg("-C").arg(store.path()).arg("jetstream");
+    assert!(tar.status().expect("tar runs").success());
+}
+
+fn unpack(format: impl std::fmt::Display) -> Folder {
     let store = Folder::create().expect("a folder");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut tar = Command::new("tar");
