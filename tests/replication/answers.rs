@@ -171,6 +171,27 @@ fn the_next_leader_ends_the_pulls_of_a_killed_one() {
 }
 
 #[test]
+fn twenty_thousand_pulls_hear_of_a_killed_leader() {
+    const EACH: usize = 10_000;
+    let (mut cluster, leader, follower) = begin();
+    let mut client = cluster[follower].client();
+    let body = json!({"batch": 1, "expires": seconds(600)}).to_string();
+    let mut pulls = Vec::new();
+    for name in ["A", "B"] {
+        (cluster.client()).add_consumer("S", name, json!({"max_waiting": EACH}));
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}");
+        pulls.extend((0..EACH).map(|_| client.begin(&subject, &[], &body)));
+        let waits = |info: &Value| info["num_waiting"] == EACH;
+        (cluster.client()).until(&format!("CONSUMER.INFO.S.{name}"), EMPTY, waits);
+    }
+    assert!(pulls.join(" ").len() > 256 << 10, "one part holds all");
+    // The followers get so long a list once a second.
+    std::thread::sleep(Duration::from_secs(4));
+    cluster[leader].stop("KILL");
+    (answers(&mut client, &pulls).iter()).for_each(assert_leadership_change);
+}
+
+#[test]
 fn each_publish_has_an_answer_while_the_leader_steps_down() {
     let (cluster, leader, follower) = begin();
     let (mut client, mut operator) = (cluster[follower].client(), cluster[leader].client());

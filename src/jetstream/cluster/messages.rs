@@ -88,6 +88,9 @@ pub enum ToReplica {
     Pulls {
         term: u64,
         replies: String,
+        /// They follow those of the last message.
+        #[serde(default)]
+        continues: bool,
     },
 }
 

@@ -154,7 +154,11 @@ impl Replicas {
                 from,
                 with_info,
             }) => self[key].take_survey(&mut streams.view(key, context), number, from, with_info),
-            Some(ToReplica::Pulls { term, replies }) => self[key].inherit_pulls(term, replies),
+            Some(ToReplica::Pulls {
+                term,
+                replies,
+                continues,
+            }) => self[key].inherit_pulls(term, replies, continues),
             _ => {}
         }
     }

@@ -27,6 +27,8 @@ use trunkline_base::fnv::fnv_1a_64;
 pub(super) struct Pulls {
     /// The reply subjects of pulls with heartbeats, and when each was last used.
     steady: BTreeMap<Box<[u8]>, Now>,
+    /// The pulls that have waited at the last look.
+    waiting: usize,
     /// Stands for the last list and its receivers. It is 0 while the followers have no pulls.
     sent: u64,
     look_at: Option<Now>,
@@ -46,8 +48,10 @@ const ENDED_AFTER: Duration = Duration::from_millis(250);
 /// The pause after a list, and for each consumer and pull that it has looked at.
 const LIST_REST: Duration = Duration::from_millis(100);
 const ITEM_REST: Duration = Duration::from_micros(50);
-const LIST_BYTES_MAX: usize = 256 << 10;
-const STEADY_MAX: usize = 1024;
+/// A longer list goes in several messages.
+const PART_BYTES: usize = 256 << 10;
+/// So many clients are remembered between their pulls, beside two for each pull that waits.
+const STEADY_SPARE: usize = 1024;
 const STEADY_BYTES_MAX: usize = 256;
 const STEADY_FOR: Duration = Duration::from_secs(5);
 /// The leaf nodes of a dead server need some seconds to connect to another one.
@@ -93,7 +97,7 @@ impl StreamReplica {
         pulls.look_by(now.after(NEW_AFTER));
         if let Some(used) = pulls.steady.get_mut(pull.reply) {
             *used = now;
-        } else if pulls.steady.len() < STEADY_MAX
+        } else if pulls.steady.len() < STEADY_SPARE + 2 * pulls.waiting
             && pull.reply.len() <= STEADY_BYTES_MAX
             && has_heartbeats(pull.payload)
         {
@@ -101,12 +105,15 @@ impl StreamReplica {
         }
     }
 
-    /// Takes the list of the leader of `term`.
-    pub(super) fn inherit_pulls(&mut self, term: u64, replies: String) {
-        let is_current = (self.member.as_ref()).is_some_and(|it| it.group.term() <= term);
-        if is_current && replies.len() <= LIST_BYTES_MAX {
+    /// Takes a part of the list of the leader of `term`.
+    pub(super) fn inherit_pulls(&mut self, term: u64, replies: String, continues: bool) {
+        if (self.member.as_ref()).is_some_and(|it| it.group.term() <= term) {
             let pulls = self.pulls.get_or_insert_default();
-            (pulls.inherited, pulls.inherited_term, pulls.search) = (replies, term, None);
+            match continues && pulls.inherited_term == term {
+                true => pulls.inherited.push_str(&replies),
+                false => pulls.inherited = replies,
+            }
+            (pulls.inherited_term, pulls.search) = (term, None);
         }
     }
 
@@ -115,7 +122,7 @@ impl StreamReplica {
     pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
         let leads = self.member.as_ref().is_some_and(|it| it.group.is_leader());
         if self.pulls.take().is_some_and(|it| it.sent != 0) && leads {
-            self.send_pulls(view, String::new());
+            self.send_pulls(view, "");
         }
     }
 
@@ -160,12 +167,14 @@ impl StreamReplica {
             .retain(|reply, used| now.since(*used) < STEADY_FOR && clients.exists(reply));
         let mut all: BTreeSet<Box<[u8]>> = pulls.steady.keys().cloned().collect();
         let consumers = open.stream.consumers();
+        pulls.waiting = 0;
         consumers.visit_pulls(|reply| {
+            pulls.waiting += 1;
             all.insert(reply.into());
         });
         let mut list = String::new();
         for reply in all.iter().filter_map(|it| std::str::from_utf8(it).ok()) {
-            if !reply.is_empty() && list.len() + reply.len() < LIST_BYTES_MAX {
+            if !reply.is_empty() {
                 list.extend([reply, " "]);
             }
         }
@@ -183,22 +192,32 @@ impl StreamReplica {
         };
         if std::mem::replace(&mut pulls.sent, stamp) != stamp {
             pulls.rest_until = pulls.rest_until.max(now.after(LIST_REST));
-            self.send_pulls(view, list);
+            self.send_pulls(view, &list);
         }
     }
 
-    fn send_pulls(&self, view: &mut StreamView<'_>, replies: String) {
+    fn send_pulls(&self, view: &mut StreamView<'_>, mut list: &str) {
         let Some(member) = &self.member else {
             return;
         };
         let (term, cluster) = (member.group.term(), view.context.cluster_mut());
-        let message = messages::write(&ToReplica::Pulls { term, replies });
         let (known, number) = (&cluster.known_peers, self.assignment.number);
-        for peer in member.group.members().voting_replicas() {
-            if peer != known.me && known.is_up(peer) {
-                let subject = subjects::replica(known.cluster, peer, number);
-                cluster.messages.push_back((subject, message.clone()));
+        let mut continues = false;
+        while !list.is_empty() || !continues {
+            let beyond = list.bytes().skip(PART_BYTES).position(|byte| byte == b' ');
+            let (part, rest) = list.split_at(beyond.map_or(list.len(), |at| PART_BYTES + at + 1));
+            let message = messages::write(&ToReplica::Pulls {
+                term,
+                replies: part.to_owned(),
+                continues,
+            });
+            for peer in member.group.members().voting_replicas() {
+                if peer != known.me && known.is_up(peer) {
+                    let subject = subjects::replica(known.cluster, peer, number);
+                    cluster.messages.push_back((subject, message.clone()));
+                }
             }
+            (list, continues) = (rest, true);
         }
     }
 }
