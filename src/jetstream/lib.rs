@@ -17,6 +17,7 @@
 //! | `api` | the requests of the crate `api`, and the server that answers them |
 //! | `restored` | the streams that a start finds in the store |
 //! | `interest` | subscriptions that begin or end |
+//! | `unheard` | who waits for a subscriber of which subject |
 //! | `ids` | the numbers of streams and of their logs |
 //! | `file_work` | file operations between a shard and the threads of the disk |
 //!
@@ -38,6 +39,7 @@ pub mod owners;
 pub mod restored;
 pub mod room;
 pub mod stream;
+mod unheard;
 
 pub use trunkline_api::{
     advisory, backup, config, config_readers, errors, failures, json, ledger, patterns, portable,

@@ -51,7 +51,7 @@ const ORDERS: &[(&str, &[&str])] = &[
     (
         "jetstream",
         &[
-            "account_directory answers ids interest",
+            "account_directory answers ids interest unheard",
             "file_work room",
             "capacity consumer",
             "owners",

@@ -109,12 +109,18 @@ impl StreamView<'_> {
 }
 
 impl StreamHost {
-    /// The account has new subscriptions: push consumers look again whether they have a receiver.
-    pub(super) fn look_for_receivers(&mut self) {
-        while let Some(key) = self.context.scheduler.unheard.take() {
-            if let Some(open) = self.streams[key].as_open_mut() {
-                open.stream.dispatcher().look_for_receivers();
-                self.context.scheduler.busy.add(key);
+    /// The subscriptions of the patterns with these hashes have changed. The push consumers that
+    /// wait for one of them look again whether they have a receiver.
+    pub(super) fn look_for_receivers(&mut self, patterns: &[u64]) {
+        let scheduler = &mut self.context.scheduler;
+        for &pattern in patterns {
+            for key in scheduler.unheard.waiting_for(pattern) {
+                if let Some(open) = self.streams[key].as_open_mut() {
+                    open.stream
+                        .dispatcher()
+                        .look_for_receivers(pattern..=pattern);
+                    scheduler.busy.add(key);
+                }
             }
         }
     }

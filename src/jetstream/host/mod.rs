@@ -501,9 +501,10 @@ impl JetStreamAccount {
         }
     }
 
-    /// The account has new subscriptions: push consumers look again whether they have a receiver.
-    pub fn look_for_receivers(&mut self) {
-        self.host.look_for_receivers();
+    /// The subscriptions of the patterns with these hashes have changed: push consumers look again
+    /// whether they have a receiver.
+    pub fn look_for_receivers(&mut self, patterns: &[u64]) {
+        self.host.look_for_receivers(patterns);
     }
 
     /// The next work for the files of a stream.

@@ -3,6 +3,7 @@
 use super::ready_queue::ReadyQueue;
 use crate::file_work::WalRequest;
 use crate::ids::LogId;
+use crate::unheard::Unheard;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::clock::{Now, WallClock};
 use trunkline_log::FileOp;
@@ -24,7 +25,7 @@ pub(super) struct Scheduler {
     /// Updates of members and news of moves, for the write-ahead log.
     pub(super) wal_requests: Vec<WalRequest>,
     /// Streams with push consumers that have no subscriber.
-    pub(super) unheard: ReadyQueue,
+    pub(super) unheard: Unheard,
     /// Streams that have worked since the driver last asked.
     pub(super) active: ReadyQueue,
     /// The server is about to stop.
@@ -67,11 +68,11 @@ impl Scheduler {
     /// A stream is gone, and another one may get its key.
     pub(super) fn forget(&mut self, key: u32, wake: Now) {
         self.wakes.remove(&(wake, key));
+        self.unheard.forget(key);
         for queue in [
             &mut self.busy,
             &mut self.speaking,
             &mut self.changed,
-            &mut self.unheard,
             &mut self.active,
         ] {
             queue.remove(key);

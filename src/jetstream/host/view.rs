@@ -103,8 +103,11 @@ impl StreamView<'_> {
         }
         self.context.usage.cache.update(self.key, open);
         self.context.responder.troubles.extend(open.next_trouble());
-        if open.stream.consumers().has_unheard() {
-            self.context.scheduler.unheard.add(self.key);
+        while let Some((subject, is_awaited)) = open.stream.dispatcher().next_unheard() {
+            self.context
+                .scheduler
+                .unheard
+                .set(self.key, subject, is_awaited);
         }
         let (wake, is_ready) = (open.next_time(time), open.stream.is_ready());
         self.context

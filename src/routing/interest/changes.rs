@@ -214,7 +214,7 @@ impl Interest {
         self.hashed_depths.note(key, &self.hasher);
         self.budget
             .charge(price::LOOK_UP + key.bytes().len() / price::SUBJECT_BYTES);
-        self.watches.note(key.layer.account());
+        self.watches.note(key.layer.account(), key.bytes());
         outdate(&mut self.cache, &mut self.epochs, key);
     }
 
@@ -263,7 +263,7 @@ impl Interest {
         if user_inbox::is_qualified(wish.pattern.as_bytes()) {
             self.delivery_counts.mark_user_inbox(id);
         }
-        self.watches.note(key.layer.account());
+        self.watches.note(key.layer.account(), key.bytes());
         outdate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {
@@ -440,7 +440,7 @@ impl Interest {
     ) {
         let key = self.patterns.key_of(id);
         self.budget.charge(price_of_change(key));
-        self.watches.note(key.layer.account());
+        self.watches.note(key.layer.account(), key.bytes());
         outdate(&mut self.cache, &mut self.epochs, key);
         if let Some(weight) = weight {
             announce(&InterestUpdate {

@@ -56,7 +56,7 @@ impl Interest {
         if own.is_empty() {
             self.routed_replies.0.remove(&account);
         }
-        self.watches.note(account);
+        self.watches.note(account, subject);
         let hash = self.hasher.hash_bytes(subject);
         self.cache.outdate(account, subject, hash);
     }

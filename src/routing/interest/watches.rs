@@ -3,15 +3,17 @@
 
 use super::prefixed::Prefixed;
 use super::{Interest, Layer, NONE};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
 #[derive(Debug, Default)]
 pub struct Watches {
     watched: BTreeSet<AccountId>,
-    /// The watched accounts that have changed since they were last taken.
-    changed: BTreeSet<AccountId>,
+    /// The watched accounts that have changed since they were last taken, each with the
+    /// [`fnv_1a_64`] of the patterns. The next chores of the shard take them.
+    changed: BTreeMap<AccountId, Vec<u64>>,
 }
 
 impl Watches {
@@ -26,9 +28,12 @@ impl Watches {
     }
 
     #[inline]
-    pub(super) fn note(&mut self, account: AccountId) {
+    pub(super) fn note(&mut self, account: AccountId, pattern: &[u8]) {
         if self.watched.contains(&account) {
-            self.changed.insert(account);
+            self.changed
+                .entry(account)
+                .or_default()
+                .push(fnv_1a_64(pattern));
         }
     }
 
@@ -37,8 +42,9 @@ impl Watches {
         !self.changed.is_empty()
     }
 
-    /// A watched account in which subscriptions have begun or ended since the last call.
-    pub fn next_changed(&mut self) -> Option<AccountId> {
+    /// A watched account in which subscriptions have begun or ended since the last call, with the
+    /// hashes of their patterns.
+    pub fn next_changed(&mut self) -> Option<(AccountId, Vec<u64>)> {
         self.changed.pop_first()
     }
 }

@@ -492,7 +492,8 @@ fn subscriptions_behind_links_count_on_each_shard() {
             let wants = InterestUpdate::new(Layer::links(account), text, &queue, weight);
             all[0].peer_wants(ShardId(1), &wants);
             for router in &mut all {
-                assert_eq!(router.interest.watches.next_changed(), Some(account));
+                let changed = router.interest.watches.next_changed();
+                assert_eq!(changed.map(|(account, _)| account), Some(account));
             }
         }
         for router in &mut all {

@@ -227,7 +227,7 @@ impl Role for ClusterCoordinator {
         self.intake.fall_behind();
     }
 
-    fn clients_changed(&mut self) {
+    fn clients_changed(&mut self, _patterns: &[u64]) {
         self.get_mut().handle_interest_change();
     }
 

@@ -89,9 +89,9 @@ pub trait Role {
     ) {
     }
 
-    /// Clients of the session's account have begun or ended subscriptions, on any shard. Only hosts
-    /// are told.
-    fn clients_changed(&mut self) {}
+    /// Clients of the session's account have begun or ended subscriptions, on any shard, of the
+    /// patterns with these hashes. Only hosts are told.
+    fn clients_changed(&mut self, _patterns: &[u64]) {}
 
     /// The system's clock has stepped, so what is due at a date is due at another [`Now`].
     fn follow_clock(&mut self, _context: &Context<'_>) {}

@@ -346,7 +346,7 @@ impl Moves {
         open.stream
             .set_limits(tier.unwrap_or(context.limits), server);
         // It has missed the news of subscriptions on its way.
-        open.stream.dispatcher().look_for_receivers();
+        open.stream.dispatcher().look_for_receivers(0..=u64::MAX);
         if context.scheduler.is_closing {
             open.stream.dispatcher().shut_down();
         }

@@ -706,13 +706,21 @@ fn what_reaches_no_client_is_delivered_again() {
     world.create_consumer(r#","deliver_subject":"to""#);
     assert_eq!(world.ask("a.1", "x").len(), 1, "the acknowledgement");
     world.clients.0.insert("to".to_owned());
-    world.account.look_for_receivers();
+    world
+        .account
+        .look_for_receivers(&[trunkline_base::fnv::fnv_1a_64(b"other")]);
+    assert!(
+        world.heard().is_empty(),
+        "it looks only for its own subject"
+    );
+    let to = [trunkline_base::fnv::fnv_1a_64(b"to")];
+    world.account.look_for_receivers(&to);
     // The client leaves before the message does.
     world.account.run(world.time, &mut world.clients);
     world.clients.0.remove("to");
     assert_eq!(world.heard().len(), 1);
     world.clients.0.insert("to".to_owned());
-    world.account.look_for_receivers();
+    world.account.look_for_receivers(&to);
     let heard = world.heard();
     assert!(heard[0].starts_with("a.1|$JS.ACK.S.c."), "{heard:?}");
 }

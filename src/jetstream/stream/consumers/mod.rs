@@ -21,6 +21,7 @@ mod unanswered;
 use super::Rest;
 use crate::consumer::{Action, Consumer, Event, Moment, Output, ReplySubject, Status};
 use crate::json::Time;
+use crate::unheard::Unheard;
 use filters::Filters;
 use outputs::Outputs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -48,7 +49,9 @@ pub struct Consumers {
     /// When the others have.
     wakes: BTreeSet<(Now, u32)>,
     /// Push consumers without a subscriber.
-    unheard: BTreeSet<u32>,
+    unheard: Unheard,
+    /// The subjects of those that have come or gone, until the host takes them.
+    untold: Vec<u64>,
     /// Those that may have delivered messages which their filters no longer let through.
     refiltered: BTreeSet<u32>,
     /// Those that no client has used for too long.
@@ -174,7 +177,7 @@ impl Consumers {
         self.bytes -= entry.counted;
         self.wakes.remove(&(entry.wake, key));
         self.ready.retain(|ready| *ready != key);
-        self.unheard.remove(&key);
+        self.set_unheard(key, None);
         self.refiltered.remove(&key);
         let filter = entry.consumer.filter().clone();
         self.filters.remove(key, &filter);
@@ -285,11 +288,6 @@ impl Consumers {
         false
     }
 
-    /// Whether there are push consumers without a subscriber.
-    pub fn has_unheard(&self) -> bool {
-        !self.unheard.is_empty()
-    }
-
     /// Whether something waits until the log is durable.
     pub(super) fn await_log(&self, log: &Log) -> bool {
         self.wants_durable
@@ -336,6 +334,7 @@ impl Consumers {
             ready,
             wakes,
             unheard,
+            untold: _,
             refiltered,
             direct,
             // These have no rule here.
@@ -364,7 +363,12 @@ impl Consumers {
         assert_eq!(configs.filter(|config| config.direct).count(), *direct);
 
         let has_entry = |key: &u32| entries.get(*key).is_some();
-        assert!(unheard.iter().chain(refiltered).all(has_entry));
+        assert!(
+            unheard
+                .waiting_among(0..=u64::MAX)
+                .all(|key| has_entry(&key))
+        );
+        assert!(refiltered.iter().all(has_entry));
         assert!(ready.iter().all(|key| entries[*key].is_ready));
 
         let waiting = entries.iter().map(|(key, entry)| (entry.wake, key));

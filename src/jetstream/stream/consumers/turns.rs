@@ -10,10 +10,12 @@ use crate::consumer::{
 };
 use crate::stream::Rest;
 use crate::stream::scan::Slice;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::{Filter, Log};
 
 /// Consumers that are run in one slice.
@@ -122,11 +124,13 @@ impl Consumers {
         let mut look_at = Now::NEVER;
         if consumer.config().is_push() {
             look_at = time.now.after(look_every(consumer.config()));
-            match consumer.look_for_receiver(time, interest) {
-                true => self.unheard.insert(key),
-                false => self.unheard.remove(&key),
-            };
+            let is_unheard = consumer.look_for_receiver(time, interest);
+            let subject = consumer.config().deliver_subject.as_bytes();
+            let subject = is_unheard.then(|| fnv_1a_64(subject));
+            self.set_unheard(key, subject);
         }
+        let entry = &mut *self.entries[key];
+        let consumer = &mut entry.consumer;
         let rest = consumer.run(time, log, interest, &mut self.said);
         // Deliveries are paid for when they leave. A price here would let publishers outrun them.
         let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
@@ -220,11 +224,30 @@ impl Consumers {
         }
     }
 
-    /// The account has new subscriptions: push consumers without a subscriber look again.
-    pub(in crate::stream) fn look_for_receivers(&mut self) {
-        for key in std::mem::take(&mut self.unheard) {
+    /// The push consumers that lack a subscriber of these subjects look again.
+    pub(in crate::stream) fn look_for_receivers(&mut self, subjects: RangeInclusive<u64>) {
+        for key in self.unheard.waiting_among(subjects).collect::<Vec<_>>() {
+            self.set_unheard(key, None);
             self.wake(key);
         }
+    }
+
+    /// Notes the subject for whose subscriber a consumer waits, if any.
+    pub(super) fn set_unheard(&mut self, key: u32, subject: Option<u64>) {
+        let before = self.unheard.subject_of(key);
+        if before != subject {
+            self.unheard.forget(key);
+            subject
+                .into_iter()
+                .for_each(|it| self.unheard.set(key, it, true));
+            self.untold.extend(before.into_iter().chain(subject));
+        }
+    }
+
+    #[inline]
+    pub(in crate::stream) fn next_unheard(&mut self) -> Option<(u64, bool)> {
+        let subject = self.untold.pop()?;
+        Some((subject, self.unheard.waiting_for(subject).next().is_some()))
     }
 
     /// Tells the clients of waiting pull requests to ask elsewhere.

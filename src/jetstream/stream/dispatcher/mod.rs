@@ -127,8 +127,15 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// The account has new subscriptions: push consumers without a subscriber look again.
-    pub fn look_for_receivers(&mut self) {
-        self.core.consumers.look_for_receivers();
+    pub fn look_for_receivers(&mut self, subjects: std::ops::RangeInclusive<u64>) {
+        self.core.consumers.look_for_receivers(subjects);
+    }
+
+    /// The hash of a deliver subject of which the host should hear, and whether a consumer now
+    /// waits for a subscriber of it.
+    #[inline]
+    pub fn next_unheard(&mut self) -> Option<(u64, bool)> {
+        self.core.consumers.next_unheard()
     }
 
     /// Writes the progress of all consumers to the log.

@@ -490,8 +490,8 @@ impl Role for JetStreamSession {
         self.intake.fall_behind();
     }
 
-    fn clients_changed(&mut self) {
-        self.jetstream.look_for_receivers();
+    fn clients_changed(&mut self, patterns: &[u64]) {
+        self.jetstream.look_for_receivers(patterns);
         self.intake.fall_behind();
     }
 

@@ -459,7 +459,7 @@ impl Sessions {
 
     /// Tells JetStream sessions that clients of their accounts have begun or ended subscriptions.
     pub(super) fn tell_jetstream_of_clients(&mut self) {
-        while let Some(account) = self.router.interest.watches.next_changed() {
+        while let Some((account, patterns)) = self.router.interest.watches.next_changed() {
             let jetstream_accounts = &self.members.jetstream_accounts;
             let coordinator = jetstream_accounts
                 .coordinator
@@ -468,7 +468,7 @@ impl Sessions {
                 coordinator.or_else(|| jetstream_accounts.by_account.get(&account).copied())
             {
                 self.step(id, |session, _| {
-                    session.clients_changed();
+                    session.clients_changed(&patterns);
                     Ok(())
                 });
                 self.enqueue(id);
