@@ -22,7 +22,7 @@
 //! | `left_out` | why the cluster does not run a stream whose files are here |
 //! | `found` | the streams that the start has found; offers them for adoption |
 //! | `hosts` | the hosts here, and the choice of a shard for a stream |
-//! | `usage` | what the streams of accounts hold |
+//! | `usage`, `sums` | what the streams of accounts hold |
 //! | `balancer` | spreads the leaders of streams |
 //! | `assignments` | tells the hosts here which replicas to run |
 //! | `stream_moves` | holds back commands while a stream moves to another shard |
@@ -69,6 +69,7 @@ mod rooms;
 mod setup;
 mod status;
 mod stream_moves;
+mod sums;
 mod usage;
 
 pub use outbox::{Address, Output};
@@ -384,7 +385,7 @@ impl Coordinator {
             HostEvent::StepsDown(number) => {
                 self.balancer.handle_own_stepdown(number, catalog, context)
             }
-            HostEvent::Resigned(number) => self.usage.handle_resignation(number, catalog),
+            HostEvent::Resigned(number) => self.usage.handle_resignation(number),
             HostEvent::WantsMove(number, to) => {
                 self.moves.request(host, number, to, &mut context.outbox)
             }
@@ -453,6 +454,9 @@ impl Coordinator {
         self.run_assignments(network);
         self.send_updates();
         self.run_requests(network);
+        if let Some(catalog) = self.membership.catalog() {
+            self.usage.recount(catalog);
+        }
         self.run_leader(network);
         let is_current = self.is_catalog_current();
         let (context, catalog) = (&mut self.context, self.membership.catalog());

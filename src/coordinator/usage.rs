@@ -8,13 +8,15 @@
 use super::catalog::Catalog;
 use super::context::Context;
 use super::outbox::{HostId, Outbox};
+use super::sums::{AccountSums, Part, Sum, Sums};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_consensus::Peer;
+use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::messages::{BytesByTier, HostCommand, StreamUsage};
-use trunkline_jetstream::cluster::{BEAT_EVERY, Phase, storage_index};
+use trunkline_jetstream::cluster::{Assignment, BEAT_EVERY, Phase, storage_index};
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
@@ -28,6 +30,9 @@ pub(super) struct Usage {
     must_report_all: bool,
     /// The hosts of each account, with what they were told. `None` if a host has changed that.
     hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
+    sums: Sums,
+    /// The streams whose parts of the sums may be outdated.
+    uncounted: BTreeSet<u64>,
     /// Accounts whose hosts may have to be told again.
     changed: BTreeSet<String>,
     /// When the hosts are told.
@@ -68,8 +73,7 @@ impl Usage {
     pub(super) fn handle_catalog_changes(&mut self, changed: &BTreeSet<u64>, catalog: &Catalog) {
         for number in changed {
             let stream = catalog.streams.get(number);
-            self.changed
-                .extend(stream.map(|stream| stream.account.clone()));
+            self.uncounted.insert(*number);
             match stream.filter(|stream| stream.phase != Phase::Deleted) {
                 Some(stream) => self
                     .led
@@ -122,12 +126,14 @@ impl Usage {
             if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
                 *told = None;
             }
+            self.changed.extend(stream.map(|it| it.account.clone()));
             // A scaling keeps the leader, so the catalog's leader must know it.
             context
                 .beat_timer
                 .send_within(context.time.now, NEW_LEAD_TOLD_WITHIN);
         }
         self.unreported.insert(figures.number);
+        self.uncounted.insert(figures.number);
         self.handle_figures(
             context.known_peers.me,
             vec![figures],
@@ -146,6 +152,7 @@ impl Usage {
     ) {
         if let Some((host, name)) = place {
             self.led.entry(number).and_modify(|it| it.0 = host);
+            self.uncounted.insert(number);
             self.watch(host, name);
         }
         let is_it =
@@ -156,12 +163,10 @@ impl Usage {
         }
     }
 
-    pub(super) fn handle_resignation(&mut self, number: u64, catalog: Option<&Catalog>) {
+    pub(super) fn handle_resignation(&mut self, number: u64) {
         self.led.remove(&number);
         self.unreported.remove(&number);
-        let stream = catalog.and_then(|it| it.streams.get(&number));
-        self.changed
-            .extend(stream.map(|stream| stream.account.clone()));
+        self.uncounted.insert(number);
     }
 
     pub(super) fn handle_figures(
@@ -183,9 +188,7 @@ impl Usage {
             let stream = catalog.and_then(|it| it.streams.get(&figures.number));
             if stream.is_some_and(|it| it.phase != Phase::Deleted) || !has_been_current {
                 self.streams.insert(figures.number, (figures, from));
-            }
-            if let Some(stream) = stream.filter(|stream| !self.changed.contains(&stream.account)) {
-                self.changed.insert(stream.account.clone());
+                self.uncounted.insert(figures.number);
             }
         }
     }
@@ -193,44 +196,64 @@ impl Usage {
     /// Takes the figures with which a stream has answered a survey.
     pub(super) fn handle_surveyed(&mut self, figures: StreamUsage) {
         self.streams.entry(figures.number).or_default().0 = figures;
+        self.uncounted.insert(figures.number);
+    }
+
+    /// As of the last [`Usage::recount`].
+    pub(super) fn sums_of(&self, account: &str) -> Option<&AccountSums> {
+        self.sums.of(account)
+    }
+
+    /// Brings the sums up to date.
+    pub(super) fn recount(&mut self, catalog: &Catalog) {
+        while let Some(number) = self.uncounted.pop_first() {
+            let account = match catalog.streams.get(&number) {
+                Some(stream) => self.sums.set(number, self.part_of(stream)),
+                None => self.sums.forget(number),
+            };
+            self.changed.extend(account);
+        }
+        // Another catalog has taken the place of the last one.
+        if catalog.changed.is_empty() && self.sums.numbers().len() != catalog.streams.len() {
+            self.uncounted
+                .extend(self.sums.numbers().chain(catalog.streams.keys().copied()));
+            self.recount(catalog);
+        }
+    }
+
+    fn part_of(&self, stream: &Assignment) -> Option<Part> {
+        let figures = self.of(stream.number).unwrap_or_default().0;
+        (stream.phase != Phase::Deleted).then(|| Part {
+            account: stream.account.clone(),
+            place: (stream.replicas(), storage_index(stream.config.storage)),
+            sum: Sum {
+                bytes: figures.bytes.into(),
+                reserved: reservation(&stream.config).into(),
+                streams: 1,
+                consumers: figures.consumers as i128,
+            },
+            host: self.led.get(&stream.number).map(|(host, _)| *host),
+        })
     }
 
     /// Tells the hosts of the accounts that have changed, if that is due.
     pub(super) fn run(&mut self, catalog: Option<&Catalog>, context: &mut Context) {
-        let now = context.time.now;
+        let (Some(catalog), now) = (catalog, context.time.now) else {
+            return;
+        };
+        self.recount(catalog);
         if self.tell_at.is_none_or(|at| at <= now) && !self.changed.is_empty() {
             self.tell_at = Some(now.after(BEAT_EVERY / 2));
             for account in std::mem::take(&mut self.changed) {
-                self.tell_hosts_of(&account, catalog, &mut context.outbox);
+                self.tell_hosts_of(&account, &mut context.outbox);
             }
         }
     }
 
-    fn tell_hosts_of(&mut self, account: &str, catalog: Option<&Catalog>, outbox: &mut Outbox) {
-        let (Some(catalog), Some(hosts)) = (catalog, self.hosts.get_mut(account)) else {
-            return;
-        };
-        let (mut all, mut own) = (
-            BytesByTier::default(),
-            BTreeMap::<HostId, BytesByTier>::new(),
-        );
-        for stream in catalog.of_account(account) {
-            let bytes = self
-                .streams
-                .get(&stream.number)
-                .map_or(0, |(it, _)| it.bytes);
-            let (tier, kind) = (stream.replicas(), storage_index(stream.config.storage));
-            all[tier][kind] = all[tier][kind].saturating_add(bytes);
-            if let Some((host, _)) = self.led.get(&stream.number) {
-                let sum = &mut own.entry(*host).or_default()[tier][kind];
-                *sum = sum.saturating_add(bytes);
-            }
-        }
-
-        for (host, told) in hosts {
-            let own = own.get(host).copied().unwrap_or_default();
-            let others =
-                std::array::from_fn(|tier| [0, 1].map(|kind| all[tier][kind] - own[tier][kind]));
+    fn tell_hosts_of(&mut self, account: &str, outbox: &mut Outbox) {
+        let sums = self.sums.of(account);
+        for (host, told) in self.hosts.get_mut(account).into_iter().flatten() {
+            let others = sums.map(|it| it.beside(*host)).unwrap_or_default();
             if told.replace(others) != Some(others) {
                 outbox.send_to_host(*host, HostCommand::Elsewhere(Box::new(others)));
             }

@@ -7,6 +7,7 @@ use super::round::leader_subject;
 use crate::catalog::Catalog;
 use crate::context::Context;
 use crate::setup::Network;
+use crate::sums::{RECENT_MAX, clamped};
 use crate::usage::Usage;
 use serde::Serialize;
 use serde_json::Value;
@@ -16,9 +17,8 @@ use std::time::Duration;
 use trunkline_api::config::{AccountLimits, Storage};
 use trunkline_base::clock::Now;
 use trunkline_jetstream::api::{self, AccountInfo, AccountStats, Call, List, Page, Server, Tier};
-use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::messages::{self, ClientRequest, StreamUsage, ToReplica};
-use trunkline_jetstream::cluster::{Assignment, subjects};
+use trunkline_jetstream::cluster::{Assignment, Phase, storage_index, subjects};
 
 #[derive(Debug, Default)]
 pub(crate) struct Gatherings {
@@ -60,6 +60,19 @@ impl Gathering {
             streams,
             ..Gathering::default()
         })
+    }
+
+    /// Of an account with many streams, only those are asked that have changed last. The others
+    /// count with the figures of the last beats.
+    pub(super) fn narrow(&mut self, account: &str, catalog: &Catalog, usage: &Usage) {
+        if self.page.is_none() && self.streams.len() > RECENT_MAX {
+            let recent = usage.sums_of(account).into_iter().flat_map(|it| &it.recent);
+            let known = recent.filter_map(|number| catalog.streams.get(number));
+            self.streams = known
+                .filter(|it| it.phase != Phase::Creating)
+                .cloned()
+                .collect();
+        }
     }
 }
 
@@ -129,7 +142,7 @@ impl Gatherings {
     }
 
     /// Answers the requests that have all their figures, and those that have waited too long.
-    pub(super) fn review(&mut self, catalog: &Catalog, usage: &Usage, context: &mut Context) {
+    pub(super) fn review(&mut self, usage: &Usage, context: &mut Context) {
         let now = context.time.now;
         let is_over = |it: &Gathering| {
             let is_late = |at| at <= now && (it.page.is_none() || context.is_overdue(at));
@@ -152,7 +165,7 @@ impl Gatherings {
                 None => api::answer(
                     kind,
                     Ok(AccountInfo {
-                        stats: account_stats(&asked, catalog, usage, &context.setup.server),
+                        stats: account_stats(&asked, usage, &context.setup.server),
                     }),
                 ),
                 Some(page) => {
@@ -186,12 +199,7 @@ impl Gatherings {
 }
 
 /// A plain limit counts the bytes of each replica, and a tier those of one.
-fn account_stats(
-    asked: &ClientRequest,
-    catalog: &Catalog,
-    usage: &Usage,
-    server: &Server,
-) -> Option<AccountStats> {
+fn account_stats(asked: &ClientRequest, usage: &Usage, server: &Server) -> Option<AccountStats> {
     let limits = AccountLimits::from_numbers(&asked.limits)?;
     let empty = |limits| Tier {
         memory: 0,
@@ -211,25 +219,25 @@ fn account_stats(
     } else {
         limits
     });
-    for stream in catalog.of_account(&asked.account) {
-        let figures = usage
-            .of(stream.number)
-            .map(|(it, _)| it)
-            .unwrap_or_default();
-        let bytes = figures.bytes.saturating_mul(stream.replicas() as u64);
+    let sums = usage.sums_of(&asked.account).map(|it| it.all);
+    for (replicas, of_tier) in sums.into_iter().flatten().enumerate() {
+        let [in_memory, in_files] =
+            [Storage::Memory, Storage::File].map(|it| of_tier[storage_index(it)]);
         for sum in tiers
-            .get_mut(&format!("R{}", stream.replicas()))
+            .get_mut(&format!("R{replicas}"))
             .into_iter()
             .chain([&mut whole])
         {
-            let (used, reserved) = match stream.config.storage {
-                Storage::Memory => (&mut sum.memory, &mut sum.reserved_memory),
-                Storage::File => (&mut sum.storage, &mut sum.reserved_storage),
-            };
-            *used = used.saturating_add(bytes);
-            *reserved = reserved.saturating_add(reservation(&stream.config));
-            sum.streams += 1;
-            sum.consumers = sum.consumers.saturating_add(figures.consumers);
+            let add = |sum: &mut u64, more: i128| *sum = sum.saturating_add(clamped(more));
+            add(&mut sum.memory, in_memory.bytes * replicas as i128);
+            add(&mut sum.storage, in_files.bytes * replicas as i128);
+            add(&mut sum.reserved_memory, in_memory.reserved);
+            add(&mut sum.reserved_storage, in_files.reserved);
+            let count = |sum: i128| usize::try_from(sum).unwrap_or(usize::MAX);
+            sum.streams += count(in_memory.streams + in_files.streams);
+            sum.consumers = sum
+                .consumers
+                .saturating_add(count(in_memory.consumers + in_files.consumers));
         }
     }
     Some(AccountStats {

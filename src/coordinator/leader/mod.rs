@@ -168,14 +168,15 @@ impl Leader {
                     .transfer(next, "a step-down was requested", context.time.now);
             }
             match outcome {
-                Outcome::Gather(gathering) => {
+                Outcome::Gather(mut gathering) => {
+                    gathering.narrow(&asked.account, &own.catalog, view.usage);
                     self.gatherings.begin(asked, *gathering, context, network)
                 }
                 outcome => self.awaited.add(asked, outcome, requests, context),
             }
         }
         self.awaited.review(&own.catalog, requests, context);
-        self.gatherings.review(&own.catalog, view.usage, context);
+        self.gatherings.review(view.usage, context);
         if own.is_ready_to_lead() && self.round.is_none() {
             self.begin_round(own, view, context, network);
         }

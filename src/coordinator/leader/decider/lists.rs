@@ -3,6 +3,7 @@
 use super::Decider;
 use crate::leader::gathering::Gathering;
 use crate::leader::outcome::Outcome;
+use crate::sums::RECENT_MAX;
 use std::sync::Arc;
 use trunkline_api::errors::ApiError;
 use trunkline_api::{config, json};
@@ -11,9 +12,6 @@ use trunkline_jetstream::catalog::{NAMES_SHOWN, STREAMS_SHOWN, read, shown_bytes
 use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 use trunkline_jetstream::stream::Request;
-
-/// An account with more streams is shown with the figures of the last beats.
-const SURVEYED_MAX: usize = 256;
 
 impl Decider<'_> {
     pub(super) fn plan_gathering(
@@ -30,8 +28,7 @@ impl Decider<'_> {
             return Ok(Outcome::Later);
         }
         if request.call.kind == Kind::AccountInfo {
-            let streams = Some(all.clone()).filter(|all| all.clone().nth(SURVEYED_MAX).is_none());
-            let streams = streams.into_iter().flatten().cloned().collect();
+            let streams = all.take(RECENT_MAX + 1).cloned().collect();
             return Ok(Outcome::Gather(Gathering::new(None, streams)));
         }
         let mut options = NamesRequest::default();

@@ -1,0 +1,152 @@
+//! Running sums over the streams of each account. *Control path.*
+//!
+//! Invariant: the sums are those of the parts that are noted for the streams, so a change of one
+//! stream costs the same beside any number of others.
+
+use super::outbox::HostId;
+use std::collections::{BTreeMap, VecDeque};
+use trunkline_jetstream::cluster::messages::BytesByTier;
+
+#[derive(Debug, Default)]
+pub(super) struct Sums {
+    /// By the number of the stream. `None` if it is deleted.
+    parts: BTreeMap<u64, Option<Part>>,
+    accounts: BTreeMap<String, AccountSums>,
+}
+
+/// What one stream adds to the sums.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Part {
+    pub(super) account: String,
+    /// Its place in [`BytesByTier`].
+    pub(super) place: (usize, usize),
+    pub(super) sum: Sum,
+    /// The host here that leads it.
+    pub(super) host: Option<HostId>,
+}
+
+/// Of one replica of each stream. No sum of 64-bit figures overflows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sum {
+    pub(super) bytes: i128,
+    pub(super) reserved: i128,
+    pub(super) streams: i128,
+    pub(super) consumers: i128,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct AccountSums {
+    /// As in [`BytesByTier`].
+    pub(super) all: [[Sum; 2]; 6],
+    /// The bytes of the streams that each host here leads.
+    led: BTreeMap<HostId, [[i128; 2]; 6]>,
+    /// The streams that have changed last, the newest one at the end.
+    pub(super) recent: VecDeque<u64>,
+}
+
+pub(super) const RECENT_MAX: usize = 8;
+
+impl Sums {
+    pub(super) fn of(&self, account: &str) -> Option<&AccountSums> {
+        self.accounts.get(account)
+    }
+
+    /// All streams that it has heard of.
+    pub(super) fn numbers(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.parts.keys().copied()
+    }
+
+    /// Returns the account whose sums this changes.
+    pub(super) fn set(&mut self, number: u64, new: Option<Part>) -> Option<String> {
+        let old = self.parts.insert(number, new.clone()).flatten();
+        if old == new {
+            return None;
+        }
+        for (part, sign) in [(&new, 1), (&old, -1)] {
+            part.iter().for_each(|part| self.add(part, sign));
+        }
+
+        let account = new.as_ref().or(old.as_ref())?.account.clone();
+        if let Some(AccountSums { recent, .. }) = self.accounts.get_mut(&account) {
+            recent.retain(|it| *it != number);
+            recent.extend(new.map(|_| number));
+            recent.drain(..recent.len().saturating_sub(RECENT_MAX));
+        }
+        Some(account)
+    }
+
+    /// The catalog does not know the stream any more.
+    pub(super) fn forget(&mut self, number: u64) -> Option<String> {
+        let account = self.set(number, None);
+        self.parts.remove(&number);
+        account
+    }
+
+    fn add(&mut self, part: &Part, sign: i128) {
+        let own = self.accounts.entry(part.account.clone()).or_default();
+        let (tier, kind) = part.place;
+        let sum = &mut own.all[tier][kind];
+        sum.bytes += sign * part.sum.bytes;
+        sum.reserved += sign * part.sum.reserved;
+        sum.streams += sign * part.sum.streams;
+        sum.consumers += sign * part.sum.consumers;
+        if let Some(host) = part.host {
+            own.led.entry(host).or_default()[tier][kind] += sign * part.sum.bytes;
+        }
+        if own.all.as_flattened().iter().all(|it| it.streams == 0) {
+            self.accounts.remove(&part.account);
+        }
+    }
+}
+
+impl AccountSums {
+    /// The bytes of the streams that this host does not lead.
+    pub(super) fn beside(&self, host: HostId) -> BytesByTier {
+        let own = self.led.get(&host).copied().unwrap_or_default();
+        std::array::from_fn(|tier| {
+            [0, 1].map(|kind| clamped(self.all[tier][kind].bytes - own[tier][kind]))
+        })
+    }
+}
+
+pub(super) fn clamped(sum: i128) -> u64 {
+    u64::try_from(sum).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn part(account: &str, bytes: u64) -> Option<Part> {
+        Some(Part {
+            account: account.to_owned(),
+            place: (3, 1),
+            sum: Sum {
+                bytes: bytes.into(),
+                streams: 1,
+                ..Sum::default()
+            },
+            host: None,
+        })
+    }
+
+    #[test]
+    fn sums_follow_their_parts_and_go_with_the_last_one() {
+        let mut sums = Sums::default();
+        for number in 0..20 {
+            assert_eq!(sums.set(number, part("A", u64::MAX)).as_deref(), Some("A"));
+        }
+        for number in (0..20).rev() {
+            sums.set(number, part("A", number));
+        }
+        assert_eq!(sums.set(7, part("A", 7)), None);
+        let own = sums.of("A").expect("it has streams");
+        assert_eq!((own.all[3][1].bytes, own.all[3][1].streams), (190, 20));
+        assert!(own.recent.iter().copied().eq((0..RECENT_MAX as u64).rev()));
+
+        for number in 0..20 {
+            assert_eq!(sums.forget(number).as_deref(), Some("A"));
+        }
+        assert!(sums.accounts.is_empty() && sums.parts.is_empty());
+    }
+}
