@@ -63,7 +63,7 @@ groups:
       - alert: TrunklineNearALimit
         expr: >
           max without (level, instance, server_name) (trunkline_trouble{kind=~"stream_full|account_full"})
-          or max without (level) (trunkline_trouble{kind=~"store_full|max_connections"})
+          or max without (level) (trunkline_trouble{kind=~"store_full|budget_full|max_connections"})
         for: 2m
         labels: {level: warning}
         annotations:
@@ -71,7 +71,7 @@ groups:
       - alert: TrunklineNearALimit
         expr: >
           max without (level, instance, server_name) (trunkline_trouble{kind=~"stream_full|account_full", level="critical"})
-          or max without (level) (trunkline_trouble{kind=~"store_full|max_connections", level="critical"})
+          or max without (level) (trunkline_trouble{kind=~"store_full|budget_full|max_connections", level="critical"})
         for: 2m
         labels: {level: critical}
         annotations:

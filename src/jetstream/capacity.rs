@@ -336,6 +336,27 @@ impl FairPool {
     }
 }
 
+/// What a stream and its consumers may take of a pool.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// For what is new.
+    pub bytes: u64,
+    /// Consumers go on with few pending messages and requests.
+    pub is_short: bool,
+}
+
+impl From<u64> for Allowance {
+    fn from(bytes: u64) -> Allowance {
+        let is_short = bytes == 0;
+        Allowance { bytes, is_short }
+    }
+}
+
+/// What one account can use of a [`FairPool`] of `max` bytes.
+pub fn without_reserve(max: u64) -> u64 {
+    max - max / RESERVE_PART
+}
+
 impl Share {
     pub fn new(pool: &Arc<FairPool>, account: &Holding) -> Share {
         Share {
@@ -392,10 +413,15 @@ impl Share {
         for_all.saturating_sub(self.pool.used()).max(of_reserve)
     }
 
+    /// Whether half of the reserve is used, with `unsettled` further bytes. What exists may work
+    /// with that half, so the last thing that was admitted slows nothing down.
+    pub fn is_short(&self, unsettled: u64) -> bool {
+        self.room().saturating_sub(unsettled) <= self.pool.max.load(Relaxed) / RESERVE_PART / 2
+    }
+
     /// The bytes of the pool without the reserve, and what each of its holders is due of them.
     fn parts(&self) -> (u64, u64) {
-        let max = self.pool.max.load(Relaxed);
-        let for_all = max - max / RESERVE_PART;
+        let for_all = without_reserve(self.pool.max.load(Relaxed));
         let holders = self.pool.holders.load(Relaxed) + u64::from(self.account.bytes() == 0);
         (for_all, for_all / holders.max(1))
     }

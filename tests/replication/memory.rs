@@ -2,6 +2,7 @@
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, code};
+use super::repeats::Repeats;
 use crate::support::cluster::Cluster;
 use crate::trunkline;
 use serde_json::json;
@@ -146,4 +147,29 @@ fn a_thousand_publishers_stay_within_the_limit() {
         println!("{}: {peak} KiB", member.name);
         assert!(peak >> 10 <= 230, "{}: {peak} KiB", member.name);
     }
+}
+
+#[test]
+fn consumers_that_were_admitted_work_in_full_after_a_failover() {
+    const STREAMS: usize = 6;
+    let mut cluster = start_with_limit(STREAMS, 80);
+    let mut client = cluster.client();
+    let mut is_admitted = |number: &usize| {
+        let (stream, name) = (format!("S{}", number % STREAMS), format!("C{number}"));
+        let config = json!({"durable_name": name, "ack_policy": "explicit"});
+        let body = json!({"stream_name": stream, "config": config});
+        code(&client.api(&format!("CONSUMER.CREATE.{stream}.{name}"), body)) == 0
+    };
+    // 5 MiB for all streams, whoever leads them.
+    let admitted = (0..5000).take_while(&mut is_admitted).count();
+    assert!((900..1500).contains(&admitted), "{admitted}");
+
+    let leader = cluster.leader("S0");
+    cluster[leader].stop("KILL");
+    let mut client = cluster[cluster.others(leader)[0]].client();
+    let _repeats = Repeats::allow();
+    for _ in 0..100 {
+        client.store("S0.a", &[], "job");
+    }
+    assert_eq!(client.fetch("S0", "C0", 100).len(), 100);
 }

@@ -10,8 +10,8 @@ const COPIES: usize = 4;
 /// most, and this is what was measured for it with two shards.
 const PART_BYTES: usize = 384;
 
-/// About the most bytes that the configuration of a stream or a consumer takes, with all that is
-/// made from it. It goes by the JSON, so that no field can be forgotten.
+/// About the most bytes that the configuration of a stream takes, with all that is made from it.
+/// It goes by the JSON, so that no field can be forgotten.
 pub fn memory_of(config: &impl Serialize) -> usize {
     let text = json::write(config);
     let parts = memchr::memchr2_iter(b',', b'.', &text).count();

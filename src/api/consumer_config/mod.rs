@@ -176,6 +176,19 @@ impl ConsumerConfig {
         one.into_iter()
             .chain(self.filter_subjects.iter().map(|filter| &**filter))
     }
+
+    /// About the bytes that it takes, with its filters in the stream's index.
+    pub fn memory(&self) -> usize {
+        /// An item of a list, or a token of a filter, beside its text.
+        const PART_BYTES: usize = 128;
+        let filters = self.filters();
+        let of_filter = |it: &str| 2 * it.len() + PART_BYTES * it.split('.').count();
+        let items = self.metadata.len() + self.priority_groups.len();
+        crate::json::write(self).len()
+            + filters.map(of_filter).sum::<usize>()
+            + PART_BYTES * items
+            + size_of_val(&self.backoff[..])
+    }
 }
 
 /// What the rules need to know beside the configuration itself.

@@ -44,6 +44,9 @@ pub enum Part {
 /// For the program, its threads, its buffers and its connections. At most half of the limit.
 const RESERVE_BYTES: u64 = 64 << 20;
 
+/// What a limit of 256 MiB has beside the reserve. Further bytes are divided in another way.
+const FIRST_BYTES: u64 = 192 << 20;
+
 /// The default of `max_pending`.
 const USUAL_PENDING_BYTES: u64 = 64 << 20;
 
@@ -72,13 +75,17 @@ impl MemoryBudget {
 
     /// The bytes of a part, in a server with JetStream.
     pub fn part(&self, part: Part) -> u64 {
-        let divisor = match part {
-            Part::MemoryStreams | Part::Index => 4,
-            Part::Assets | Part::Unwritten | Part::Backlogs => 8,
-            Part::Entries => 16,
-            Part::Cache | Part::LookUps => 32,
+        let (of_first, of_further) = match part {
+            Part::MemoryStreams | Part::Index => (4, 4),
+            // What waits for the disk follows the load, and not the size of a server.
+            Part::Assets => (8, 4),
+            Part::Unwritten => (8, 32),
+            Part::Entries => (16, 32),
+            Part::Backlogs => (8, 8),
+            Part::Cache | Part::LookUps => (32, 32),
         };
-        self.without_reserve() / divisor
+        let first = self.without_reserve().min(FIRST_BYTES);
+        first / of_first + (self.without_reserve() - first) / of_further
     }
 
     /// What the limits of accounts may promise for memory streams together: as in nats-server.

@@ -8,7 +8,6 @@ use super::progress::{Ending, Recount, Worker};
 use super::{Action, Consumer, Moment, Side, filter_of, say};
 use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
-use crate::config::memory_of;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::json::Time;
 use trunkline_api::ledger::Cause;
@@ -203,7 +202,7 @@ impl Consumer {
         self.sampling.0 = config::sampling(&config.sample_frequency).unwrap_or(0);
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());
-        self.config_bytes = memory_of(&config);
+        self.config_bytes = config.memory();
         (*self.config, self.owner_verdict) = (config, None);
         self.paused_until = self.end_of_pause(time).filter(|end| *end > time.now);
     }

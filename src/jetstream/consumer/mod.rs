@@ -200,11 +200,12 @@ pub struct ConsumerContext {
     pub has_replicas: bool,
 }
 
-/// What a consumer takes beside its configuration, with the first of its messages and requests.
-pub const OWN_BYTES: usize = 8 << 10;
+/// What a consumer takes beside its configuration, its messages and its requests.
+pub const OWN_BYTES: usize = 2560;
+/// The same with a usual configuration.
+pub const USUAL_BYTES: usize = OWN_BYTES + 1024;
 
-/// Pending messages that a consumer may have while memory is short, and waiting requests too. They
-/// are within [`OWN_BYTES`], so they take nothing from other accounts.
+/// Pending messages that a consumer may have while memory is short, and waiting requests too.
 const FEW: usize = 32;
 /// The same for the reply subjects of these requests.
 const FEW_REPLY_BYTES: usize = 2 << 10;

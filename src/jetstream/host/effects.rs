@@ -21,7 +21,7 @@ impl StreamView<'_> {
             return;
         };
         open.stream
-            .allow_memory(self.context.usage.assets.allowance());
+            .allow_memory(self.context.usage.assets.for_stream());
         if let StreamSubscription::Feed(id) = subscription {
             let room = self.context.room(open, Some(message));
             open.stream

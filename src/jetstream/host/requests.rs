@@ -148,7 +148,7 @@ impl StreamHost {
             return Err(STREAM_NOT_FOUND);
         }
         open.stream
-            .allow_memory(self.context.usage.assets.allowance());
+            .allow_memory(self.context.usage.assets.for_stream());
         open.stream.update(config)?;
         let subjects = open.stream.config().served_subjects();
         self.context.interests.set((key, Role::Messages), subjects);
@@ -242,7 +242,7 @@ impl StreamView<'_> {
             };
         };
         let stream = &mut open.stream;
-        stream.allow_memory(self.context.usage.assets.allowance());
+        stream.allow_memory(self.context.usage.assets.for_stream());
         // Whether the stream, or its consumer, has a subscription for the request in nats-server.
         let has_responder = match call.kind {
             Kind::DirectGet | Kind::DirectGetLast

@@ -1,7 +1,7 @@
 //! What the streams of a host hold, beside what their account and the server may hold. *Hot path.*
 
 use super::cache::HostCache;
-use crate::capacity::{AccountCapacity, Capacity, FairPool, Holding, Pool, Share};
+use crate::capacity::{AccountCapacity, Allowance, Capacity, FairPool, Holding, Pool, Share};
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::host::open_stream::OpenStream;
 use crate::stream::{BATCHES_BYTES_MAX, Publication, Quota};
@@ -93,6 +93,16 @@ impl SharedUse {
         match self.allowance.saturating_sub(unsettled) {
             0 => self.share.allowance().saturating_sub(unsettled),
             allowance => allowance,
+        }
+    }
+
+    #[inline]
+    pub(super) fn for_stream(&self) -> Allowance {
+        let bytes = self.allowance();
+        let unsettled = self.bytes.saturating_sub(self.share.bytes());
+        Allowance {
+            bytes,
+            is_short: bytes == 0 && self.share.is_short(unsettled),
         }
     }
 

@@ -87,7 +87,7 @@ impl StreamView<'_> {
         self.context.usage.cache.update(self.key, open);
         let room = self.context.room(open, None);
         open.stream
-            .allow_memory(self.context.usage.assets.allowance());
+            .allow_memory(self.context.usage.assets.for_stream());
         if open.stream.may_have_effects() {
             self.run_background(room, clients);
         }

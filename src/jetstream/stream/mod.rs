@@ -72,6 +72,7 @@ mod update;
 use self::core::Core;
 use crate::answers::Answers;
 use crate::api::{Cluster, Server};
+use crate::capacity::Allowance;
 use crate::capacity::Shortages;
 use crate::config::extensions::OF_STREAMS;
 use crate::config::{AccountLimits, PersistMode, StreamConfig};
@@ -335,9 +336,17 @@ impl Stream {
             + (self.admission.ids_bytes() + self.core.timers.bytes() + queued) as u64
     }
 
-    /// About the memory for the stream itself and its consumers.
+    /// About the memory for the stream itself and its consumers. A follower counts those that it
+    /// would run as the leader, so a failover finds their room.
     pub fn asset_bytes(&self) -> u64 {
-        (self.core.config_bytes + self.core.consumers.bytes()) as u64
+        /// The states of the stream itself, at most. A consumer has two.
+        const OWN_STATES: usize = 6;
+        let followed = match self.core.role == Role::Following && !self.core.has_service {
+            true => self.core.log.states().len().saturating_sub(OWN_STATES) / 2,
+            false => 0,
+        };
+        let consumers = self.core.consumers.bytes() + followed * crate::consumer::USUAL_BYTES;
+        (self.core.config_bytes + consumers) as u64
             + self.core.log.memory().removed_states
             + self.core.log.files().states_bytes()
             + self.service().map_or(0, Service::asset_bytes)
@@ -348,10 +357,10 @@ impl Stream {
         self.admission.atomic.bytes()
     }
 
-    /// Says how much more memory the stream and its consumers may take. Without any, consumers go
-    /// on with little.
-    pub fn allow_memory(&mut self, bytes: u64) {
-        self.core.allowance = bytes;
+    /// Says how much more memory the stream and its consumers may take.
+    pub fn allow_memory(&mut self, allowance: impl Into<Allowance>) {
+        let Allowance { bytes, is_short } = allowance.into();
+        (self.core.allowance, self.core.is_short_of_memory) = (bytes, is_short);
     }
 
     /// Does one slice of the work that is left. `quota` is for the messages that it stores.

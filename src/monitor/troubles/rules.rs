@@ -21,6 +21,7 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::failures::Whom;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
+use trunkline_jetstream::capacity::without_reserve;
 
 /// A limit is near from here on.
 pub(super) const NEAR_PERCENT: u64 = 90;
@@ -307,6 +308,19 @@ async fn of_server(
                 near("store_full", percent(used, limit)).map(|one| {
                     one.about(format!("The {kind} store of {}", state.info.server_name))
                 }),
+            );
+        }
+        for (key, used, limit) in [
+            ("max_index", totals.index_bytes, options.index()),
+            (
+                "max_asset_memory",
+                totals.asset_bytes,
+                options.asset_memory(),
+            ),
+        ] {
+            let trouble = near("budget_full", percent(used, without_reserve(limit)));
+            all.extend(
+                trouble.map(|one| one.about(format!("{key} of {}", state.info.server_name))),
             );
         }
     }

@@ -450,7 +450,7 @@ impl StreamReplica {
             && assigned.revision >= stream.revision()
             && !is_refused
         {
-            stream.allow_memory(view.context.usage.assets.allowance());
+            stream.allow_memory(view.context.usage.assets.for_stream());
             let limits = view
                 .context
                 .limits

@@ -9,7 +9,7 @@ use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_
 use crate::advisory::Transfer;
 use crate::api::{self, BackupState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
 use crate::backup::{Entry, Next, Reader};
-use crate::config::{Storage, is_asset_name, memory_of};
+use crate::config::{Storage, is_asset_name};
 use crate::consumer::config::{self, ConsumerConfig};
 use crate::consumer::{Moment, OWN_BYTES};
 use crate::errors::{self, ApiError};
@@ -408,7 +408,7 @@ pub(super) fn check_consumer(
     let around = stream.surroundings();
     config::fill_in(own, &around, false)
         .and_then(|()| config::check(own, &around))
-        .and_then(|()| stream.check_growth(0, OWN_BYTES + memory_of(own) + other_bytes))
+        .and_then(|()| stream.check_growth(0, OWN_BYTES + own.memory() + other_bytes))
         .map_err(|error| refusal(name, &error.description))
 }
 
@@ -501,7 +501,7 @@ impl Content {
         }
         self.consumers_bytes += bytes;
         check_consumer(stream, name, &mut own.config, self.consumers_bytes)?;
-        self.consumers_bytes += OWN_BYTES + memory_of(&own.config);
+        self.consumers_bytes += OWN_BYTES + own.config.memory();
         match self.consumers.insert(name.to_owned(), own) {
             Some(_) => Err(refusal(name, &"it is in the archive twice")),
             None => Ok(()),

@@ -9,7 +9,7 @@ use crate::api::{
 };
 use crate::config::channel::channel_of;
 use crate::config::extensions::OF_CONSUMERS;
-use crate::config::{Retention, memory_of, set_required_level};
+use crate::config::{Retention, set_required_level};
 use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy};
 use crate::consumer::{Interest, OWN_BYTES};
 use crate::errors::{self, ApiError};
@@ -277,10 +277,10 @@ impl<'a> ConsumerRequests<'a> {
         }
         // With other filters, it may list the last messages of subjects anew, like a new consumer.
         let before = match old.filters().eq(new.filters()) {
-            true => memory_of(old),
+            true => old.memory(),
             false => 0,
         };
-        self.core.check_growth(before, memory_of(&new))?;
+        self.core.check_growth(before, new.memory())?;
         self.definitions().update_consumer(&old.name, new);
         Ok(())
     }
@@ -294,7 +294,7 @@ impl<'a> ConsumerRequests<'a> {
         }
         self.core.check_key_order(new)?;
         self.core.check_disk(new)?;
-        self.core.check_growth(0, OWN_BYTES + memory_of(new))?;
+        self.core.check_growth(0, OWN_BYTES + new.memory())?;
         match self.core.config.retention {
             Retention::WorkQueue => config::check_work_queue(new, counted, &self.core.log.meter),
             _ => Ok(()),

@@ -29,7 +29,7 @@ impl Core {
     pub(in crate::stream) fn consumer_context(&self) -> ConsumerContext {
         ConsumerContext {
             releases: self.config.retention != Retention::Limits,
-            is_short_of_memory: self.allowance == 0,
+            is_short_of_memory: self.is_short_of_memory,
             has_replicas: self.config.num_replicas > 1,
         }
     }

@@ -104,6 +104,8 @@ pub(super) struct Core {
     pub(super) config_bytes: usize,
     /// What it and its consumers may take in addition.
     pub(super) allowance: u64,
+    /// See [`Allowance::is_short`](crate::capacity::Allowance::is_short).
+    pub(super) is_short_of_memory: bool,
     pub(super) created: Time,
     pub(super) role: Role,
     /// The revision of the cluster's catalog that its configuration has.
@@ -147,6 +149,7 @@ impl Core {
             random: Secrets::from_seed(seed),
             config_bytes: memory_of(&config),
             allowance: u64::MAX,
+            is_short_of_memory: false,
             config,
             has_consistent_reads: false,
             is_async: false,
