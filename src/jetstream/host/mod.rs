@@ -309,6 +309,13 @@ impl JetStreamAccount {
         }
     }
 
+    /// The account has no JetStream for now. A host without streams gives their table back.
+    pub fn rest(&mut self) {
+        if self.host.streams.is_empty() {
+            self.host.streams = Default::default();
+        }
+    }
+
     /// The work since the last call in steps of a budget, beyond that of an ordinary message.
     pub fn take_steps(&mut self) -> usize {
         self.host.context.responder.meter.take()

@@ -347,6 +347,7 @@ impl JetStreamSession {
             let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
             self.jetstream
                 .poll_shard_outputs(|output| carry_out(output, port, own, context));
+            self.jetstream.rest();
             return self.give_out_files(context);
         }
         let time = self.time(context);

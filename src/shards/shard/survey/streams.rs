@@ -33,6 +33,12 @@ pub struct AccountStreams {
 }
 
 impl Survey<'_> {
+    /// An account that a reload has removed keeps its session.
+    fn has_jetstream(&self, account: AccountId) -> bool {
+        let account = self.sessions.settings.accounts.get(account);
+        account.is_some_and(|it| it.jetstream.is_some())
+    }
+
     pub(super) fn stream_totals(&self, from: AccountId) -> SurveyPage {
         let (jetstream_accounts, slots) = (
             &self.sessions.members.jetstream_accounts,
@@ -40,8 +46,10 @@ impl Survey<'_> {
         );
         let mut jetstream_accounts = jetstream_accounts.all_from(from, slots);
         let mut totals = StreamTotals::default();
-        for (_, jetstream) in jetstream_accounts.by_ref().take(SURVEYED_ACCOUNTS) {
-            totals.add(&jetstream.totals());
+        for (account, jetstream) in jetstream_accounts.by_ref().take(SURVEYED_ACCOUNTS) {
+            let mut own = jetstream.totals();
+            own.accounts *= usize::from(self.has_jetstream(account));
+            totals.add(&own);
         }
         let next = jetstream_accounts.next().map(|(account, _)| account);
         SurveyPage::StreamTotals { totals, next }
@@ -71,6 +79,10 @@ impl Survey<'_> {
                 }
             }
             room -= usize::from(streams.is_empty());
+            if streams.is_empty() && !self.has_jetstream(account) {
+                after = "";
+                continue;
+            }
             let last = streams.last().filter(|_| room == 0);
             let next = last.map(|last| StreamCursor {
                 account,
