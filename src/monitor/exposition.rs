@@ -3,9 +3,12 @@
 //!
 //! Without these headers, the answer is plain OpenMetrics. Invalid headers are ignored.
 
-use super::reply::Reply;
+use super::reply::{Pieces, Reply};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, ACCEPT_ENCODING, HeaderName};
+use std::io::Write;
 use trunkline_base::encoding::Encoding;
 
 pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -16,17 +19,43 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     if reply.content_type != OPEN_METRICS {
         return reply;
     }
-    if wants_older_text(headers) {
-        let text = String::from_utf8_lossy(&reply.body);
-        reply.body = older_text(&text).into_bytes();
+    let (is_older, is_gzip) = (wants_older_text(headers), takes_gzip(headers));
+    let convert = move |text: Vec<u8>| match is_older {
+        true => older_text(&String::from_utf8_lossy(&text)).into_bytes(),
+        false => text,
+    };
+    if is_older {
         reply.content_type = PROMETHEUS_TEXT;
     }
-    if takes_gzip(headers) {
+
+    if let Some(Pieces { held_bytes, rest }) = reply.pieces.take() {
+        let rest: Box<dyn Iterator<Item = _> + Send> = match is_gzip {
+            true => Box::new(compressed(rest.map(convert))),
+            false => Box::new(rest.map(convert)),
+        };
+        (reply.pieces, reply.is_gzip) = (Some(Pieces { held_bytes, rest }), is_gzip);
+        return reply;
+    }
+    reply.body = convert(reply.body);
+    if is_gzip {
         let (body, used) = Encoding::Gzip.apply(reply.body, usize::MAX);
         reply.body = body;
         reply.is_gzip = used == Encoding::Gzip;
     }
     reply
+}
+
+/// The pieces of one gzip file.
+fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item = Vec<u8>> {
+    let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
+    std::iter::from_fn(move || {
+        let Some(piece) = pieces.next() else {
+            return encoder.take()?.finish().ok();
+        };
+        let encoder = encoder.as_mut()?;
+        encoder.write_all(&piece).expect("a vector takes all");
+        Some(std::mem::take(encoder.get_mut()))
+    })
 }
 
 fn wants_older_text(headers: &HeaderMap) -> bool {

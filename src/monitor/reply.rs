@@ -8,7 +8,7 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 use std::cell::Cell;
 use std::rc::Rc;
-use tokio::sync::mpsc::Receiver;
+use tokio::sync::mpsc::{Receiver, channel};
 use trunkline_net::http_body::HttpBody;
 
 /// Bytes of all pages that are being sent. A page of 50,000 connections has some 30 MB.
@@ -47,8 +47,37 @@ pub struct Reply {
     pub(super) is_gzip: bool,
     /// Data that follows later, for streams.
     pub more: Option<Receiver<Bytes>>,
+    pub(super) pieces: Option<Pieces>,
     /// The new address, for a redirect.
     pub(super) location: Option<String>,
+}
+
+/// A large page, which is written while it is sent.
+pub(super) struct Pieces {
+    /// The memory of what it is made from.
+    pub(super) held_bytes: usize,
+    pub(super) rest: Box<dyn Iterator<Item = Vec<u8>> + Send>,
+}
+
+impl std::fmt::Debug for Pieces {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "pieces from {} bytes", self.held_bytes)
+    }
+}
+
+impl Pieces {
+    /// Writes each piece when the client has taken the one before.
+    fn start(self) -> Receiver<Bytes> {
+        let (sender, receiver) = channel(1);
+        tokio::task::spawn_local(async move {
+            for piece in self.rest.filter(|piece| !piece.is_empty()) {
+                if sender.send(piece.into()).await.is_err() {
+                    return;
+                }
+            }
+        });
+        receiver
+    }
 }
 
 /// Why there is no page.
@@ -71,19 +100,29 @@ impl Reply {
             body: body.into(),
             is_gzip: false,
             more: None,
+            pieces: None,
             location: None,
+        }
+    }
+
+    pub(super) fn in_pieces(content_type: &'static str, pieces: Pieces) -> Reply {
+        Reply {
+            pieces: Some(pieces),
+            ..Reply::page(content_type, "")
         }
     }
 
     pub(super) fn elsewhere(path: &str) -> Reply {
         Reply {
             status: StatusCode::TEMPORARY_REDIRECT,
-            content_type: HTML,
-            body: b"Temporary Redirect\n".to_vec(),
-            is_gzip: false,
-            more: None,
             location: Some(path.to_owned()),
+            ..Reply::page(HTML, "Temporary Redirect\n")
         }
+    }
+
+    /// The memory that it takes until it is sent.
+    fn bytes(&self) -> usize {
+        self.body.len() + self.pieces.as_ref().map_or(0, |it| it.held_bytes)
     }
 }
 
@@ -97,11 +136,7 @@ impl From<Refusal> for Reply {
         };
         Reply {
             status,
-            content_type: TEXT,
-            body: text.into_bytes(),
-            is_gzip: false,
-            more: None,
-            location: None,
+            ..Reply::page(TEXT, text)
         }
     }
 }
@@ -113,17 +148,24 @@ pub struct Outgoing(Rc<Owed>);
 #[derive(Debug, Default)]
 struct Owed {
     bytes: Cell<usize>,
+    /// In place of [`BYTES_MAX`], for a server with little memory.
+    bytes_max: Cell<Option<usize>>,
     /// Pages of more than [`QUICK_BYTES_MAX`].
     slow_pages: Cell<usize>,
 }
 
 impl Outgoing {
+    pub(super) fn keep_within(&self, bytes: u64) {
+        let bytes = usize::try_from(bytes).ok();
+        self.0.bytes_max.set(bytes.filter(|it| *it < BYTES_MAX));
+    }
+
     /// Sends a reply, or refuses because too many pages are being sent. A small reply is always
     /// sent: slow readers of large pages must not make a health check fail.
     pub fn send(&self, reply: Reply) -> Response<Sending> {
         let owed = self.0.bytes.get();
-        let size = reply.body.len();
-        let bytes_are_spent = owed > 0 && owed + size > BYTES_MAX && size > SMALL_BYTES_MAX;
+        let (size, max) = (reply.bytes(), self.0.bytes_max.get().unwrap_or(BYTES_MAX));
+        let bytes_are_spent = owed > 0 && owed + size > max && size > SMALL_BYTES_MAX;
         let pages_are_spent = size > QUICK_BYTES_MAX && self.0.slow_pages.get() >= SLOW_PAGES_MAX;
         if bytes_are_spent || pages_are_spent {
             let text = "too many pages are being read; try again".to_owned();
@@ -133,12 +175,13 @@ impl Outgoing {
     }
 
     fn response(&self, reply: Reply) -> Response<Sending> {
-        self.0.add(reply.body.len());
+        self.0.add(reply.bytes());
         let counted = Counted {
-            bytes: reply.body.len(),
+            bytes: reply.bytes(),
             outgoing: self.clone(),
         };
-        let mut response = Response::new(Sending::new(reply.body.into(), reply.more, counted));
+        let more = reply.pieces.map(Pieces::start).or(reply.more);
+        let mut response = Response::new(Sending::new(reply.body.into(), more, counted));
         *response.status_mut() = reply.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));

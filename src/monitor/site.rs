@@ -53,6 +53,8 @@ impl Site {
 
     /// The shards run, and the pages may ask them.
     pub(super) fn open(&self, context: Rc<MonitorContext>) {
+        let options = &context.server_state.options;
+        self.outgoing.keep_within(options.backlogs_max());
         self.context.send_replace(Some(context));
     }
 

@@ -11,7 +11,6 @@ use crate::troubles::ledger_rules;
 use crate::troubles::rules::Trouble;
 use crate::troubles::stream_rules::{of_consumer, of_stream};
 use serde::Serialize;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
@@ -391,6 +390,19 @@ impl<'a> Jsz<'a> {
         }
         Ok(page)
     }
+
+    /// Takes the streams out of the page, each with its account's name and its consumers.
+    pub(super) fn take_streams(&mut self) -> Vec<(&'a str, StreamDetail, Vec<ConsumerInfo>)> {
+        let mut all = Vec::new();
+        for account in std::mem::take(&mut self.account_details) {
+            for mut stream in account.stream_detail {
+                (stream.consumer_raft_groups, stream.consumer_ledgers) = Default::default();
+                let consumers = std::mem::take(&mut stream.consumer_detail).into_iter();
+                all.push((account.name, stream, consumers.map(|it| it.info).collect()));
+            }
+        }
+        all
+    }
 }
 
 /// The accounts whose details are wanted, by name.
@@ -480,7 +492,7 @@ impl<'a> AccountDetail<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct StreamDetail {
+pub(super) struct StreamDetail {
     name: String,
     created: json::Time,
     cluster: Cluster,
@@ -592,6 +604,10 @@ fn gravest_troubles(
 }
 
 impl StreamDetail {
+    pub(super) fn bytes(&self) -> u64 {
+        self.state.bytes
+    }
+
     fn new(
         stream: StreamInfo,
         cluster: Cluster,
@@ -617,9 +633,9 @@ impl StreamDetail {
         let ledgers = with_ledgers.filter_map(|it| Some((it.name.clone(), it.ledger.clone()?)));
         let consumer_ledgers = ledgers.collect();
 
-        let detail = |consumer| match wanted.config {
-            true => ConsumerDetail::Full(Box::new(consumer)),
-            false => ConsumerDetail::without_config(&consumer),
+        let detail = |info| ConsumerDetail {
+            info,
+            with_config: wanted.config,
         };
         let direct = direct.into_iter().filter(|_| wanted.direct_consumers);
         StreamDetail {
@@ -642,19 +658,21 @@ impl StreamDetail {
     }
 }
 
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum ConsumerDetail {
-    Full(Box<ConsumerInfo>),
-    Bare(Value),
+#[derive(Debug)]
+struct ConsumerDetail {
+    info: ConsumerInfo,
+    with_config: bool,
 }
 
-impl ConsumerDetail {
-    fn without_config(consumer: &ConsumerInfo) -> ConsumerDetail {
-        let mut json = serde_json::to_value(consumer).unwrap_or_default();
+impl Serialize for ConsumerDetail {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.with_config {
+            return self.info.serialize(serializer);
+        }
+        let mut json = serde_json::to_value(&self.info).unwrap_or_default();
         if let Some(fields) = json.as_object_mut() {
             fields.remove("config");
         }
-        ConsumerDetail::Bare(json)
+        json.serialize(serializer)
     }
 }

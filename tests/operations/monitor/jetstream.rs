@@ -3,8 +3,9 @@
 use crate::operations::monitor::metrics::samples;
 use crate::operations::monitor::parity::compare;
 use crate::support::actors::TEST_TIMEOUT;
-use crate::support::http::get;
+use crate::support::http::{get, get_with};
 use crate::support::{Folder, Launch, RawClient, Server, wait_until};
+use flate2::read::GzDecoder;
 use serde_json::Value;
 
 /// A server with a stream of three messages, a memory stream, and a consumer.
@@ -280,6 +281,8 @@ fn streams_themselves_keep_their_limit_and_show_it() {
     let max = store_metric(&server, "asset_max_bytes");
     assert_eq!(max, f64::from(256 << 10));
     assert!((max * 0.8..=max * 0.875).contains(&store_metric(&server, "asset_bytes")));
+    let is_told = |name: &String| name.contains(r#"kind="budget_full""#);
+    assert!(samples(&server).keys().any(is_told));
 
     assert_eq!(server.reload(&config("1MB")), Ok(true), "{}", server.log());
     assert!(!is_refused(100));
@@ -301,4 +304,53 @@ fn store_metric(server: &Server, name: &str) -> f64 {
     let mut samples = samples(server).into_iter();
     let sample = samples.find(|(sample, _)| sample.starts_with(&name));
     sample.expect("the metric is there").1
+}
+
+#[test]
+fn a_large_page_of_metrics_is_written_while_it_is_sent() {
+    const CONSUMERS: usize = 1500;
+    let store = Folder::create().expect("a folder");
+    let (server, _) = start_with_limit(&store, "max_asset_memory", "64MB");
+    let mut client = server.join(r#"{"verbose":false}"#);
+    let stream = r#"{"name":"S","storage":"memory","max_consumers":2000}"#;
+    client.ask("$JS.API.STREAM.CREATE.S", stream);
+    for name in 0..CONSUMERS {
+        let body = format!(r#"{{"stream_name":"S","config":{{"durable_name":"{name}"}}}}"#);
+        client.ask(&format!("$JS.API.CONSUMER.CREATE.S.{name}"), &body);
+    }
+    let is_counted = |line: &&str| line.starts_with("jetstream_consumer_num_pending{");
+    let all = samples(&server);
+    assert_eq!(
+        all.keys().map(String::as_str).filter(is_counted).count(),
+        CONSUMERS
+    );
+
+    let headers = "Accept: text/plain\r\nAccept-Encoding: gzip\r\n";
+    let page = get_with(server.monitor(), "/metrics", headers).expect("a page");
+    assert_eq!(page.header("content-length"), None);
+    let text = std::io::read_to_string(GzDecoder::new(&page.body[..])).expect("gzip");
+    assert_eq!(text.lines().filter(is_counted).count(), CONSUMERS);
+    assert!(text.contains("# TYPE trunkline_shard_turns_total counter") && !text.contains("# EOF"));
+}
+
+#[test]
+fn an_account_that_a_reload_has_removed_is_not_counted() {
+    let store = Folder::create().expect("a folder");
+    let config = |name: &str| {
+        let account = format!("{name} {{ jetstream: enabled, users: [{{user: u, password: p}}] }}");
+        format!(
+            "jetstream {{ store_dir: {:?} }}\naccounts {{ {account} }}",
+            store.path()
+        )
+    };
+    let launch = Launch::trunkline(2).flags(["-m", "-1"]);
+    let server = launch.config_line(&config("A")).start().expect("it starts");
+    for name in ["B", "C", "A"] {
+        assert_eq!(server.reload(&config(name)), Ok(true), "{}", server.log());
+        let page = get(server.monitor(), "/jsz?accounts=1")
+            .expect("a page")
+            .json();
+        assert_eq!([&page["accounts"], &page["total"]], [1, 1], "{page}");
+        assert_eq!(page["account_details"][0]["name"], name);
+    }
 }

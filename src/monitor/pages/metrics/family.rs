@@ -2,19 +2,31 @@
 //! added.
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, LabelSetEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::Arc;
 
 pub(super) type Labels = Vec<(&'static str, String)>;
+
+/// The labels of a sample. It shares the first ones with others, such as those of its stream.
+#[derive(Clone, Debug)]
+pub(super) struct SharedLabels(Arc<(Option<SharedLabels>, Labels)>);
+
+/// Samples that are written at a time, which makes up to half a megabyte.
+const PIECE_SAMPLES: usize = 1000;
+
+/// About the memory of a sample, with its part of the labels.
+const SAMPLE_BYTES: usize = 128;
 
 /// One metric with all its samples.
 #[derive(Debug)]
 pub(super) struct Family {
     name: String,
     help: String,
-    samples: Vec<(Arc<Labels>, Value)>,
+    samples: Vec<(SharedLabels, Value)>,
 }
 
 /// The value of a sample. All samples of a family have the same variant.
@@ -43,7 +55,7 @@ impl Families {
         &mut self,
         name: &str,
         help: &str,
-        labels: impl Into<Arc<Labels>>,
+        labels: impl Into<SharedLabels>,
         value: Value,
     ) {
         let labels = labels.into();
@@ -57,34 +69,85 @@ impl Families {
             }),
         }
     }
+
+    pub(super) fn bytes(&self) -> usize {
+        let samples: usize = self.0.iter().map(|family| family.samples.len()).sum();
+        samples * SAMPLE_BYTES
+    }
+
+    /// The page, in pieces of whole lines. A sample is freed when its piece is written.
+    pub(super) fn into_text(self) -> impl Iterator<Item = String> {
+        let pieces = self.0.into_iter().flat_map(|mut family| {
+            let mut samples = std::mem::take(&mut family.samples).into_iter();
+            (0..samples.len().div_ceil(PIECE_SAMPLES)).map(move |number| {
+                let piece = Family {
+                    name: family.name.clone(),
+                    help: family.help.clone(),
+                    samples: samples.by_ref().take(PIECE_SAMPLES).collect(),
+                };
+                piece.into_text(number == 0)
+            })
+        });
+        pieces.chain(["# EOF\n".to_owned()])
+    }
 }
 
-impl Collector for Families {
+impl Family {
+    fn into_text(self, with_head: bool) -> String {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        encode_registry(&mut text, &registry).expect("a string takes any text");
+        if !with_head {
+            let head = text
+                .split_inclusive('\n')
+                .take_while(|it| it.starts_with('#'));
+            text.drain(..head.map(str::len).sum::<usize>());
+        }
+        text
+    }
+}
+
+impl Collector for Family {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        for family in &self.0 {
-            let Some((_, first)) = family.samples.first() else {
-                continue;
-            };
-            let mut metric =
-                encoder.encode_descriptor(&family.name, &family.help, None, first.kind())?;
-            for (labels, value) in &family.samples {
-                let mut sample = metric.encode_family(&**labels)?;
-                match value {
-                    Value::Count(count) => {
-                        sample.encode_counter::<NoLabelSet, _, u64>(count, None)?
-                    }
-                    Value::Seconds(seconds) => {
-                        sample.encode_counter::<NoLabelSet, _, f64>(seconds, None)?;
-                    }
-                    Value::Gauge(value) => sample.encode_gauge(value)?,
-                    Value::Histogram { sum, classes } => {
-                        let count = classes.iter().map(|(_, count)| count).sum();
-                        sample.encode_histogram::<NoLabelSet>(*sum, count, classes, None)?;
-                    }
+        let Some((_, first)) = self.samples.first() else {
+            return Ok(());
+        };
+        let mut metric = encoder.encode_descriptor(&self.name, &self.help, None, first.kind())?;
+        for (labels, value) in &self.samples {
+            let mut sample = metric.encode_family(labels)?;
+            match value {
+                Value::Count(count) => sample.encode_counter::<NoLabelSet, _, u64>(count, None)?,
+                Value::Seconds(seconds) => {
+                    sample.encode_counter::<NoLabelSet, _, f64>(seconds, None)?;
+                }
+                Value::Gauge(value) => sample.encode_gauge(value)?,
+                Value::Histogram { sum, classes } => {
+                    let count = classes.iter().map(|(_, count)| count).sum();
+                    sample.encode_histogram::<NoLabelSet>(*sum, count, classes, None)?;
                 }
             }
         }
         Ok(())
+    }
+}
+
+impl SharedLabels {
+    pub(super) fn with(&self, further: Labels) -> SharedLabels {
+        SharedLabels(Arc::new((Some(self.clone()), further)))
+    }
+}
+
+impl From<Labels> for SharedLabels {
+    fn from(labels: Labels) -> SharedLabels {
+        SharedLabels(Arc::new((None, labels)))
+    }
+}
+
+impl EncodeLabelSet for SharedLabels {
+    fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> Result<(), fmt::Error> {
+        let (first, own) = &*self.0;
+        first.iter().try_for_each(|it| it.encode(encoder))?;
+        own.encode(encoder)
     }
 }
 

@@ -1,12 +1,12 @@
 //! The metrics of streams and consumers, with the names and labels of prometheus-nats-exporter
 //! (`collector/jsz.go`).
 
-use super::family::{Families, Labels, Value, figure};
+use super::family::{Families, SharedLabels, Value, figure};
 use super::ledger;
+use crate::pages::jsz::Jsz;
 use serde::Serialize;
 use serde_json::Value as Json;
 use std::cmp::Reverse;
-use std::sync::Arc;
 use trunkline_base::cold::SortCold;
 use trunkline_protocols::protocol::info::ServerInfo;
 
@@ -89,50 +89,44 @@ const OF_CONSUMER: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Adds what `/jsz` shows.
-pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serialize) {
-    let page = serde_json::to_value(page).unwrap_or_default();
+/// Adds what `/jsz` shows. Only one stream or consumer at a time is held as JSON.
+pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>) {
+    let mut streams = page.take_streams();
+    let page = json_of(&page);
     // Without a cluster, no leader is named, and this server leads.
     let leads = |json: &Json, group: &str| {
         json.get(group)
             .is_none_or(|group| group["leader"] == info.server_name)
             .to_string()
     };
-    let labels = vec![
+    let labels = SharedLabels::from(vec![
         ("server_id", info.server_id.clone()),
         ("server_name", info.server_name.clone()),
         ("cluster", text(&page, "/meta_cluster/name")),
         ("domain", info.domain.clone()),
         ("meta_leader", text(&page, "/meta_cluster/leader")),
         ("is_meta_leader", leads(&page, "meta_cluster")),
-    ];
+    ]);
     add_all(families, "server", OF_SERVER, &labels, &page);
-    let mut consumers = 0;
-    let streams = list(&page, "account_details").flat_map(|account| {
-        let streams = list(account, "stream_detail");
-        streams.map(move |stream| (account, stream))
-    });
-    let mut streams: Vec<_> = streams.collect();
+
     if streams.len() > STREAMS_MAX {
-        streams.sort_cold_by_key(|(_, stream)| Reverse(stream["state"]["bytes"].as_u64()));
+        streams.sort_cold_by_key(|(_, stream, _)| Reverse(stream.bytes()));
     }
-    let all_consumers: usize = streams
-        .iter()
-        .map(|(_, stream)| list(stream, "consumer_detail").count())
-        .sum();
-    let omitted_streams = streams.len().saturating_sub(STREAMS_MAX);
-    for (account, stream) in streams.into_iter().take(STREAMS_MAX) {
-        let mut labels = labels.clone();
-        labels.extend([
-            ("account", text(account, "/name")),
-            ("account_id", text(account, "/id")),
+    let all_consumers: usize = streams.iter().map(|(.., consumers)| consumers.len()).sum();
+    let (omitted_streams, mut shown) = (streams.len().saturating_sub(STREAMS_MAX), 0);
+    for (account, stream, consumers) in streams.into_iter().take(STREAMS_MAX) {
+        let stream = &json_of(&stream);
+        let mut own = vec![
+            ("account", account.to_owned()),
+            ("account_id", account.to_owned()),
             ("stream_name", text(stream, "/name")),
             ("stream_leader", text(stream, "/cluster/leader")),
             ("is_stream_leader", leads(stream, "cluster")),
-        ]);
+        ];
         if page.get("meta_cluster").is_some() {
-            labels.push(("stream_raft_group", text(stream, "/stream_raft_group")));
+            own.push(("stream_raft_group", text(stream, "/stream_raft_group")));
         }
+        let labels = labels.with(own);
         add_all(families, "stream", OF_STREAM, &labels, stream);
         if let Some(sequences) = stream.pointer("/losses/sequences").and_then(Json::as_f64) {
             let help = "Sequences in the list of a stream's losses";
@@ -144,58 +138,54 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
                 value,
             );
         }
-        let names = vec![
+        let names = SharedLabels::from(vec![
             ("server_name", info.server_name.clone()),
-            ("account", text(account, "/name")),
+            ("account", account.to_owned()),
             ("stream_name", text(stream, "/name")),
-        ];
+        ]);
         ledger::add_stream(families, &names, &stream["ledger"]);
 
-        let left = CONSUMERS_MAX - consumers;
-        for consumer in list(stream, "consumer_detail").take(left) {
-            consumers += 1;
-            let mut labels = labels.clone();
-            labels.extend([
-                ("consumer_name", text(consumer, "/name")),
-                ("consumer_leader", text(consumer, "/cluster/leader")),
+        for consumer in consumers.into_iter().take(CONSUMERS_MAX - shown) {
+            shown += 1;
+            let json = &json_of(&consumer);
+            let labels = labels.with(vec![
+                ("consumer_name", consumer.name.clone()),
+                ("consumer_leader", text(json, "/cluster/leader")),
                 ("is_consumer_leader", leads(stream, "cluster")),
-                ("consumer_desc", text(consumer, "/config/description")),
-                ("consumer_created", text(consumer, "/created")),
+                ("consumer_desc", text(json, "/config/description")),
+                ("consumer_created", text(json, "/created")),
             ]);
-            add_all(families, "consumer", OF_CONSUMER, &labels, consumer);
+            add_all(families, "consumer", OF_CONSUMER, &labels, json);
 
-            let (name, mut names) = (text(consumer, "/name"), names.clone());
-            let own = &stream["consumer_ledgers"][&name];
-            names.push(("consumer_name", name));
-            ledger::add_consumer(families, &names, own);
+            let names = names.with(vec![("consumer_name", consumer.name)]);
+            ledger::add_consumer(families, &names, &json_of(&consumer.ledger));
         }
     }
-    for (kind, omitted) in [
-        ("stream", omitted_streams),
-        ("consumer", all_consumers - consumers),
-    ] {
-        let labels = vec![
-            ("server_id", info.server_id.clone()),
-            ("kind", kind.to_owned()),
-        ];
-        let help = "Streams and consumers without metrics of their own";
-        families.add(
-            "trunkline_metrics_omitted",
-            help,
-            labels,
-            Value::Gauge(figure(omitted as u64)),
-        );
-    }
+    add_omitted(families, info, "stream", omitted_streams);
+    add_omitted(families, info, "consumer", all_consumers - shown);
+}
+
+pub(super) fn add_omitted(families: &mut Families, info: &ServerInfo, kind: &str, count: usize) {
+    let labels = vec![
+        ("server_id", info.server_id.clone()),
+        ("kind", kind.to_owned()),
+    ];
+    let help = "Streams, consumers and troubles without metrics of their own";
+    let value = Value::Gauge(figure(count as u64));
+    families.add("trunkline_metrics_omitted", help, labels, value);
+}
+
+fn json_of(value: &impl Serialize) -> Json {
+    serde_json::to_value(value).unwrap_or_default()
 }
 
 fn add_all(
     families: &mut Families,
     kind: &str,
     metrics: &[(&str, &str, &str)],
-    labels: &Labels,
+    labels: &SharedLabels,
     json: &Json,
 ) {
-    let labels = Arc::new(labels.clone());
     for (name, help, field) in metrics {
         let value = match json.pointer(field) {
             Some(Json::Bool(is_set)) => f64::from(*is_set),
@@ -203,15 +193,8 @@ fn add_all(
             None => 0.0,
         };
         let name = format!("jetstream_{kind}_{name}");
-        families.add(&name, help, Arc::clone(&labels), Value::Gauge(value));
+        families.add(&name, help, labels.clone(), Value::Gauge(value));
     }
-}
-
-fn list<'a>(json: &'a Json, field: &str) -> impl Iterator<Item = &'a Json> + use<'a> {
-    json.get(field)
-        .and_then(Json::as_array)
-        .into_iter()
-        .flatten()
 }
 
 fn text(json: &Json, field: &str) -> String {

@@ -1,7 +1,7 @@
 //! The metrics of the ledgers of streams and consumers, from their JSON on `/jsz`. A count of zero
 //! has no series.
 
-use super::family::{Families, Labels, Value};
+use super::family::{Families, SharedLabels, Value};
 use serde_json::Value as Json;
 
 /// The name of a counter, its help, and its field. A field with an object has a count for each
@@ -64,19 +64,27 @@ const OF_CONSUMER: &[Counter] = &[
     ),
 ];
 
-pub(super) fn add_stream(families: &mut Families, labels: &Labels, ledger: &Json) {
+pub(super) fn add_stream(families: &mut Families, labels: &SharedLabels, ledger: &Json) {
     add(families, "stream", OF_STREAM, labels, ledger);
 }
 
-pub(super) fn add_consumer(families: &mut Families, labels: &Labels, ledger: &Json) {
+pub(super) fn add_consumer(families: &mut Families, labels: &SharedLabels, ledger: &Json) {
     add(families, "consumer", OF_CONSUMER, labels, ledger);
 }
 
-fn add(families: &mut Families, kind: &str, counters: &[Counter], labels: &Labels, ledger: &Json) {
+fn add(
+    families: &mut Families,
+    kind: &str,
+    counters: &[Counter],
+    labels: &SharedLabels,
+    ledger: &Json,
+) {
     let mut count = |name: &str, help: &str, cause: Option<&str>, count: &Json| {
         if let Some(count) = count.as_u64().filter(|count| *count > 0) {
-            let mut labels = labels.clone();
-            labels.extend(cause.map(|cause| ("cause", cause.to_owned())));
+            let labels = match cause {
+                Some(cause) => labels.with(vec![("cause", cause.to_owned())]),
+                None => labels.clone(),
+            };
             let name = format!("trunkline_{kind}_{name}");
             families.add(&name, help, labels, Value::Count(count));
         }

@@ -30,16 +30,17 @@ use super::subsz::Subsz;
 use super::varz::Varz;
 use crate::context::MonitorContext;
 use crate::exposition::OPEN_METRICS;
-use crate::reply::{Refusal, Reply};
+use crate::reply::{Pieces, Refusal, Reply};
 use crate::slow_consumers::newest_slow_consumers;
 use crate::totals::Totals;
 use exporter::Exporter;
 use family::Families;
-use prometheus_client::encoding::text::encode;
-use prometheus_client::registry::Registry;
 
 /// Slow consumers that are listed.
 const SLOW_CONSUMERS_MAX: usize = 16;
+
+/// With more bytes of samples, the page is written while it is sent.
+const WHOLE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let shards = context.surveyor.counts().await?;
@@ -65,7 +66,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
     exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
     let streams = Jsz::new(context, &Wanted::everything()).await?;
-    jetstream::add(&mut families, &context.server_state.info, &streams);
+    jetstream::add(&mut families, &context.server_state.info, streams);
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
@@ -110,13 +111,11 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     for one in &slow {
         own::add_slow_consumer(&mut families, context.account_name(one.account), one);
     }
-    let mut registry = Registry::default();
-    registry.register_collector(Box::new(families));
-    let mut text = String::new();
-    match encode(&mut text, &registry) {
-        Ok(()) => Ok(Reply::page(OPEN_METRICS, text)),
-        Err(error) => Err(Refusal::Unavailable(format!(
-            "the metrics could not be written: {error}"
-        ))),
+    let held_bytes = families.bytes();
+    if held_bytes <= WHOLE_BYTES_MAX {
+        let text: String = families.into_text().collect();
+        return Ok(Reply::page(OPEN_METRICS, text));
     }
+    let rest = Box::new(families.into_text().map(String::into_bytes));
+    Ok(Reply::in_pieces(OPEN_METRICS, Pieces { held_bytes, rest }))
 }

@@ -1,7 +1,7 @@
 //! The metrics that say what is wrong, what has failed, and which limits hold clients back.
 
 use super::family::{Families, Value};
-use super::jetstream::STREAMS_MAX;
+use super::jetstream::{STREAMS_MAX, add_omitted};
 use crate::context::MonitorContext;
 use crate::reply::Refusal;
 use crate::surveyor::ShardCounts;
@@ -17,11 +17,10 @@ pub(super) async fn add(
 ) -> Result<(), Refusal> {
     let server = || ("server_name", context.server_state.info.server_name.clone());
     let census = census::take(context, Urgency::Usual).await?;
-    for trouble in rules::find(context, &census)
-        .await?
-        .into_iter()
-        .take(STREAMS_MAX)
-    {
+    let troubles = rules::find(context, &census).await?;
+    let omitted = troubles.len().saturating_sub(STREAMS_MAX);
+    add_omitted(families, &context.server_state.info, "trouble", omitted);
+    for trouble in troubles.into_iter().take(STREAMS_MAX) {
         let level = match trouble.level {
             Level::Critical => "critical",
             Level::Warning => "warning",
