@@ -75,6 +75,7 @@ mod cases {
     mod planned_changes;
     mod publish_batches;
     mod publisher;
+    mod rebalancing;
     mod repairs;
     mod repeats;
     mod replica_links;

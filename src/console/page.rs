@@ -29,7 +29,8 @@ pub(super) const FILES: &[Route] = files! {
         "dialogs.js" "failures.js" "files.js" "find.js" "first-programs.js" "first-steps.js" "flow.js"
         "format.js" "jetstream.js" "keys.js" "ledger.js" "letters.js" "live.js" "login.js" "losses.js"
         "messages.js" "objects.js" "overview.js" "page.js" "pairs.js" "payload.js" "picture.js"
-        "polling.js" "scan.js" "server.js" "stores.js" "streams.js" "table.js" "topology.js"
+        "polling.js" "rebalance.js"
+        "scan.js" "server.js" "stores.js" "streams.js" "table.js" "topology.js"
         "topology-details.js" "topology-picture.js" "trace-events.js" "trace-stream.js"
         "trace.js" "trouble-actions.js" "units.js" "vendor/charts.js" "vendor/nats.js"
         "vendor/sha256.js" "vendor/views.js";

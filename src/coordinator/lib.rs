@@ -345,6 +345,12 @@ impl Coordinator {
             (ControlMessage::Surveyed(number, figures, info), Some(leader)) => leader
                 .gatherings
                 .handle_surveyed(number, figures, info, &mut self.usage),
+            (ControlMessage::HandOver(number, to), _) => {
+                if let Some(host) = self.usage.leading_host(number) {
+                    let command = HostCommand::HandOver(number, to);
+                    self.context.outbox.send_to_host(host, command);
+                }
+            }
             // The sender repeats its message to the next leader, or its survey has ended.
             (
                 ControlMessage::Updates(..)
@@ -662,6 +668,9 @@ impl Coordinator {
             usage: &self.usage,
         };
         leader.run(own, view, &mut self.requests, &mut self.context, network);
+        for (from, number, to) in std::mem::take(&mut leader.rebalancing.handovers) {
+            self.deliver(from, ControlMessage::HandOver(number, to));
+        }
     }
 
     fn end_leader(&mut self) {

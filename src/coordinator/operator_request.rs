@@ -21,6 +21,7 @@ pub(super) const RESCUE_SUBJECT: &str = "$JS.API.META.RESCUE";
 pub(super) enum OperatorRequest<'a> {
     StepDown,
     Rescue,
+    Rebalance,
     RemoveServer,
     EvacuateServer,
     Purge(&'a str),
@@ -83,6 +84,7 @@ impl<'a> OperatorRequest<'a> {
                 (OperatorRequest::StepDown, answer!("meta_leader_stepdown"))
             }
             ["META", "RESCUE"] => (OperatorRequest::Rescue, answer!("meta_rescue")),
+            ["META", "REBALANCE"] => (OperatorRequest::Rebalance, answer!("meta_rebalance")),
             ["SERVER", "REMOVE"] => (OperatorRequest::RemoveServer, answer!("meta_server_remove")),
             ["SERVER", "EVACUATE"] => (
                 OperatorRequest::EvacuateServer,

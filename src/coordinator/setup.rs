@@ -27,6 +27,9 @@ pub struct Setup {
     pub unreachable_timeout: Duration,
     /// `on_lost_majority: continue`.
     pub continues_without_majority: bool,
+    /// Whether the catalog's leader evens out the servers unasked, and its bytes a second.
+    pub rebalances: bool,
+    pub rebalance_rate: u64,
     /// The bytes that streams may reserve: in memory, and in files.
     pub capacity: [u64; 2],
     pub shards: usize,

@@ -53,6 +53,10 @@ impl Usage {
         self.led.iter().map(|(number, (host, _))| (*number, *host))
     }
 
+    pub(super) fn leading_host(&self, number: u64) -> Option<HostId> {
+        self.led.get(&number).map(|(host, _)| *host)
+    }
+
     pub(super) fn replicated_leads(&self) -> usize {
         self.led
             .values()
@@ -232,7 +236,7 @@ impl Usage {
                 streams: 1,
                 consumers: figures.consumers as i128,
             },
-            host: self.led.get(&stream.number).map(|(host, _)| *host),
+            host: self.leading_host(stream.number),
         })
     }
 

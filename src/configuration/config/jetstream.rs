@@ -54,6 +54,9 @@ pub struct Jetstream {
     pub unreachable_timeout: Duration,
     /// `on_lost_majority: continue`: the cluster goes on from the best copy that is left.
     pub continues_without_majority: bool,
+    /// Whether a cluster evens out its servers unasked, and the bytes that it moves in a second.
+    pub rebalances: bool,
+    pub rebalance_rate: u64,
     /// Replicated streams on one server. Zero or less means no limit.
     pub max_ha_assets: i64,
     /// Whether requests with unknown fields are refused.
@@ -339,6 +342,8 @@ impl Default for Jetstream {
             unique_tag: String::new(),
             peer_timeout: Duration::from_secs(4),
             continues_without_majority: false,
+            rebalances: false,
+            rebalance_rate: 32 << 20,
             unreachable_timeout: Duration::from_secs(1),
             max_ha_assets: 0,
             strict: true,

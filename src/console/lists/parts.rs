@@ -400,6 +400,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal
     let catalog = context.catalog().await?;
     let row = json!({
         "name": state.info.server_name,
+        "system_account": context.system_account(),
         "leads_catalog": catalog.is_some_and(|it| it.cluster.leader == state.info.server_name),
         "id": state.info.server_id,
         "cluster": state.info.topology.cluster,

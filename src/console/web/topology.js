@@ -5,6 +5,7 @@ import { bytes, count, percent, plain, some, span, time } from "./format.js";
 import { FIGURES, figureOf, TroubleList } from "./overview.js";
 import { PAIRS_MAX, usePairs } from "./pairs.js";
 import { useList } from "./polling.js";
+import { Rebalance } from "./rebalance.js";
 import { List, Measure, Pending, Search, Table, text, Unanswered } from "./table.js";
 import { Details, LINKS } from "./topology-details.js";
 import { TopologyPicture } from "./topology-picture.js";
@@ -106,10 +107,11 @@ export function Topology({ place }) {
   /** @type {Row[]} */
   const troubles = useList("troubles", { of_servers: true, grouped: false, limit: 1000 }).data?.rows ?? [];
   const rows = serversOf(servers.data?.rows ?? [], servers.data?.silent_servers ?? [], troubles);
+  const leader = rows.find(row => row.leads_catalog);
   return html`
     <${Drawing} servers=${servers.data ? rows : []} place=${place} />
     <section aria-label="Servers">
-      <h2>Servers</h2>
+      <div class="row"><h2>Servers</h2>${leader && html`<div class="row end"><${Rebalance} account=${leader.system_account} /></div>`}</div>
       <${Pending} answer=${servers} />
       <${TroubleList} troubles=${troubles.filter((/** @type {Row} */ trouble) => !trouble.cause)} />
       <${Unanswered} answer=${servers} missing="figures" />

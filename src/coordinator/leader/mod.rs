@@ -18,6 +18,8 @@
 //! | `statuses` | hears replicas without a leader, and restarts their groups |
 //! | `restart` | whether a group that has lost its majority can begin anew |
 //! | `redefinitions` | takes the definitions of consumers into the catalog |
+//! | `rebalancing` | evens out the servers, step by step |
+//! | `rebalance_plan`, `evening` | which replicas and leads it moves |
 //! | `placer` | the servers of a stream, for each kind of change |
 //! | `placement` | the rules by which servers are chosen |
 //!
@@ -28,11 +30,14 @@
 mod adoption;
 mod awaited;
 mod decider;
+mod evening;
 mod gathering;
 mod offers;
 mod outcome;
 mod placement;
 mod placer;
+mod rebalance_plan;
+mod rebalancing;
 mod redefinitions;
 mod restart;
 mod round;
@@ -55,6 +60,7 @@ use awaited::AwaitedAnswers;
 use decider::Decider;
 use gathering::Gatherings;
 use outcome::Outcome;
+use rebalancing::Rebalancing;
 use round::RoundContext;
 use trunkline_api::advisory::ClusterEvent;
 use trunkline_api::errors;
@@ -73,6 +79,7 @@ pub(super) struct Leader {
     pub(super) queue: DecisionQueue,
     pub(super) upkeep: Upkeep,
     pub(super) gatherings: Gatherings,
+    pub(super) rebalancing: Rebalancing,
     awaited: AwaitedAnswers,
     round: Option<Round>,
     /// Requests have had the last round.
@@ -105,6 +112,7 @@ impl Leader {
             queue: DecisionQueue::default(),
             upkeep: Upkeep::new(),
             gatherings: Gatherings::default(),
+            rebalancing: Rebalancing::default(),
             awaited: AwaitedAnswers::default(),
             round: None,
             were_requests_last: false,
@@ -201,11 +209,15 @@ impl Leader {
         let is_turn_of_upkeep = self.were_requests_last || self.queue.is_empty();
         if is_turn_of_upkeep {
             self.upkeep.draft(&mut self.awaited, &mut round, &mut draft);
+            if draft.is_empty() && is_established {
+                self.rebalancing.draft(&mut round, &mut draft);
+            }
         }
         self.were_requests_last = draft.is_empty();
         let mut decider = Decider {
             round,
             awaited: &mut self.awaited,
+            rebalancing: &mut self.rebalancing,
             gatherings: &self.gatherings,
             offers: &self.upkeep.offers,
             statuses: &self.upkeep.statuses,

@@ -59,10 +59,51 @@ pub(super) fn unmet_tags<'t>(
     })
 }
 
+impl<'a> Rules<'a> {
+    /// The prefix of the tags in which the servers of a stream must differ.
+    fn unique_prefix(&self, config: &StreamConfig) -> Option<&'a str> {
+        // A placement that names such a tag asks for its servers.
+        let mut tags = config.placement.iter().flat_map(|it| &it.tags);
+        Some(self.unique_tag).filter(|prefix| {
+            !prefix.is_empty() && !tags.any(|tag| tag.to_lowercase().starts_with(prefix))
+        })
+    }
+}
+
 impl Candidate<'_> {
     /// The tags of a placement that it does not meet.
     pub(super) fn lacks<'t>(&self, config: &'t StreamConfig) -> impl Iterator<Item = &'t String> {
         unmet_tags(config, self.presence)
+    }
+
+    pub(super) fn is_excluded(&self) -> bool {
+        self.presence.has_tag(EXCLUDED)
+    }
+
+    /// Whether it should be given work that can wait.
+    pub(super) fn is_ready(&self) -> bool {
+        self.presence.is_up && !self.presence.is_leaving && !self.is_stalled
+    }
+
+    /// Whether [`choose`] would add it to the `others`. This is quick enough to try many streams.
+    pub(super) fn can_join<'o>(
+        &self,
+        config: &StreamConfig,
+        mut others: impl Iterator<Item = &'o Candidate<'o>>,
+        rules: &Rules<'_>,
+    ) -> bool {
+        let is_unique = |prefix| {
+            let own = self.unique_tag(prefix);
+            own.is_some() && others.all(|it| it.unique_tag(prefix) != own)
+        };
+        self.lacks(config).next().is_none()
+            && self.free(config) >= reservation(config).max(1)
+            && (config.num_replicas <= 1 || !self.is_crowded(rules))
+            && rules.unique_prefix(config).is_none_or(is_unique)
+    }
+
+    fn is_crowded(&self, rules: &Rules<'_>) -> bool {
+        (1..=self.load.replicated).contains(&rules.replicated_max)
     }
 
     fn free(&self, config: &StreamConfig) -> u64 {
@@ -138,10 +179,7 @@ fn choose_among<'a>(
     rules: &Rules<'_>,
     reasons: &mut Reasons<'a>,
 ) -> Option<Vec<Peer>> {
-    // A placement that names such a tag asks for its servers.
-    let mut tags = config.placement.iter().flat_map(|it| &it.tags);
-    let is_named = tags.any(|tag| tag.to_lowercase().starts_with(rules.unique_tag));
-    let prefix = Some(rules.unique_tag).filter(|prefix| !prefix.is_empty() && !is_named);
+    let prefix = rules.unique_prefix(config);
     let (old, mut new): (Vec<_>, Vec<_>) =
         candidates.iter().partition(|it| kept.contains(&it.peer));
     let tag_of = |it: &&Candidate<'_>| it.unique_tag(prefix?).map(str::to_owned);
@@ -162,7 +200,7 @@ fn choose_among<'a>(
     let mut up = old.iter().filter(|it| can_store(it)).count();
     let mut chosen = Vec::new();
     for it in new {
-        let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
+        let is_crowded = count > 1 && it.is_crowded(rules);
         let may_come_later = rules.takes_offline && up >= majority(count);
         // The catalog cannot tell how much a server with a full disk can reserve.
         let may_be_full = may_come_later && it.has_full_disk(config) && reservation(config) == 0;
@@ -170,7 +208,7 @@ fn choose_among<'a>(
             break;
         } else if !(it.presence.is_up || may_come_later) {
             (0, "peer offline")
-        } else if it.presence.has_tag(EXCLUDED) {
+        } else if it.is_excluded() {
             (1, "exclude tag set")
         } else if it.lacks(config).next().is_some() {
             reasons.lacked.extend(it.lacks(config).take(1));

@@ -26,7 +26,7 @@ pub(super) struct Placer<'a> {
 
 impl Placer<'_> {
     /// The servers that may get replicas.
-    fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
+    pub(super) fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
         let catalog = self.catalog;
         let admitted = catalog
             .servers
@@ -99,7 +99,7 @@ impl Placer<'_> {
         error
     }
 
-    fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> Rules<'a> {
+    pub(super) fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> Rules<'a> {
         Rules {
             clusters,
             unique_tag: &self.context.setup.unique_tag,
@@ -204,6 +204,20 @@ impl Placer<'_> {
         let mut new = stream.clone();
         new.move_to(wanted, |peer| self.context.boot_of(peer));
         Ok(new)
+    }
+
+    /// A stream with its replica on `from` moved to `to`, if the rules of placement allow that.
+    pub(super) fn moved(&self, stream: &Assignment, from: Peer, to: Peer) -> Option<Assignment> {
+        let mut kept = stream.wanted.clone();
+        kept.remove(kept.iter().position(|it| *it == from)?);
+        let mut servers = self.candidates(&[from]);
+        servers.retain(|it| kept.contains(&it.peer) || it.peer == to && it.is_ready());
+        let own = [self.context.known_peers.cluster_of(&stream.wanted)];
+        let count = stream.wanted.len();
+        let wanted = placement::choose(&stream.config, count, &kept, &servers, &self.rules(&own));
+        let mut new = stream.clone();
+        new.move_to(wanted.ok()?, |peer| self.context.boot_of(peer));
+        Some(new)
     }
 
     /// Replaces one server of a stream: the named one, or else preferably one that lacks a tag.

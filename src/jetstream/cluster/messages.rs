@@ -71,6 +71,8 @@ pub enum ControlMessage {
     Redefined(Peer, DefinitionChanges),
     /// With the number of the survey, and the stream as lists show it.
     Surveyed(u64, StreamUsage, Option<serde_json::Value>),
+    /// For the leader of the stream with this number, from 0.6 on: this server is to lead it.
+    HandOver(u64, Peer),
 }
 
 /// A message for a replica.

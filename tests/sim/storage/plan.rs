@@ -64,6 +64,12 @@ pub(super) const SMALL_STORE_BYTES: u64 = 1 << 20;
 pub(super) const SCARCE_BYTES: u64 = 128 << 10;
 
 impl Plan {
+    /// Whether the cluster moves replicas and leaders by itself, beside the faults that do so.
+    pub(super) fn rebalances(&self) -> bool {
+        let is_scaled = self.faults.contains(&Fault::Scaling) && self.mutant == Mutant::None;
+        is_scaled && self.servers > 3 && self.clients.is_multiple_of(2)
+    }
+
     /// Some of its choices may contradict each other, until [`Plan::settled`].
     pub(super) fn any(rng: &mut Rng) -> Plan {
         let servers = *pick(rng, &[1, 1, 1, 1, 3, 3, 3, 3, 4, 5]);
@@ -237,6 +243,9 @@ impl Plan {
         }
         if self.continues_without_majority {
             jetstream += "on_lost_majority: continue\n";
+        }
+        if self.rebalances() {
+            jetstream += "rebalance: true\n";
         }
         jetstream += match (self.mutant, self.weather) {
             (Mutant::HastyDetector, _) => "peer_timeout: \"1s\"\n",

@@ -102,7 +102,9 @@ impl Run {
         app.await_quiet().await?;
         self.give_disks(app.plan.mutant);
         let stage = &mut *app.stage();
-        stage.unmoved = stage.model.streams.keys().cloned().collect();
+        if !app.plan.rebalances() {
+            stage.unmoved = stage.model.streams.keys().cloned().collect();
+        }
         Ok(levels)
     }
 

@@ -82,6 +82,11 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "peer_timeout" => settings.peer_timeout = silence(reader, &part),
             "unreachable_timeout" => settings.unreachable_timeout = silence(reader, &part),
             "on_lost_majority" => settings.continues_without_majority = continues(reader, &part),
+            "rebalance" => settings.rebalances = part.switch(),
+            "rebalance_rate" => match size(reader, &part).filter(|rate| *rate > 0) {
+                Some(rate) => settings.rebalance_rate = rate,
+                None => reader.fault(part.position(), "rebalance_rate must be above 0".to_owned()),
+            },
             "encryption_key" => {
                 settings.keys.key = secret(&part);
                 settings.has_empty_key = settings.keys.key.is_none();

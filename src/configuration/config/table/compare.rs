@@ -133,6 +133,16 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             lines.push(format!("Reloaded: JetStream {name} = {size}"));
         }
     }
+    if old.rebalances != new.rebalances {
+        lines.push(format!(
+            "Reloaded: JetStream rebalance = {}",
+            new.rebalances
+        ));
+    }
+    if old.rebalance_rate != new.rebalance_rate {
+        let rate = friendly_bytes(new.rebalance_rate);
+        lines.push(format!("Reloaded: JetStream rebalance_rate = {rate}"));
+    }
     if old.continues_without_majority != new.continues_without_majority {
         let policy = if new.continues_without_majority {
             "continue"

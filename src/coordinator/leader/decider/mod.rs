@@ -18,6 +18,7 @@ use super::awaited::AwaitedAnswers;
 use super::gathering::Gatherings;
 use super::offers::Offers;
 use super::outcome::Outcome;
+use super::rebalancing::Rebalancing;
 use super::round::RoundContext;
 use super::statuses::ReplicaStatuses;
 use crate::catalog::Draft;
@@ -41,6 +42,7 @@ use trunkline_jetstream::stream::Request;
 pub(super) struct Decider<'a> {
     pub(super) round: RoundContext<'a>,
     pub(super) awaited: &'a mut AwaitedAnswers,
+    pub(super) rebalancing: &'a mut Rebalancing,
     pub(super) gatherings: &'a Gatherings,
     pub(super) offers: &'a Offers,
     pub(super) statuses: &'a ReplicaStatuses,

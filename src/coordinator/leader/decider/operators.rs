@@ -4,6 +4,7 @@
 use super::Decider;
 use crate::catalog::{Draft, ServerRecord};
 use crate::leader::outcome::Outcome;
+use crate::leader::rebalancing::RebalanceRequest;
 use crate::operator_request::{OperatorRequest, Purged, ServerRequest};
 use crate::setup::Network;
 use trunkline_api::advisory::ClusterEvent;
@@ -88,6 +89,14 @@ impl Decider<'_> {
                     ..StreamInfo::default()
                 };
                 return Ok(Outcome::Answer(api::answer(answer, Ok(Some(info)))));
+            }
+            OperatorRequest::Rebalance => {
+                let request = match json::is_empty(body) {
+                    true => RebalanceRequest::default(),
+                    false => read(body, &self.round.context.setup.server)?,
+                };
+                let shown = self.rebalancing.handle_request(&request, &mut self.round);
+                return Ok(Outcome::Answer(api::answer(answer, Ok(shown))));
             }
             OperatorRequest::Rescue => return Err(errors::BAD_REQUEST),
         }

@@ -64,6 +64,8 @@ impl Sessions {
             max_ha_assets: u64::try_from(jetstream.max_ha_assets).unwrap_or(0),
             peer_timeout: jetstream.peer_timeout,
             continues_without_majority: jetstream.continues_without_majority,
+            rebalances: jetstream.rebalances,
+            rebalance_rate: jetstream.rebalance_rate,
             unreachable_timeout: jetstream.unreachable_timeout,
             capacity: [jetstream.memory_store(), jetstream.file_store()],
             shards: self.router.lanes.peers().count() + 1,

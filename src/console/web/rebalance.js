@@ -1,0 +1,45 @@
+// The button that shows how a cluster would even out its servers, and runs that.
+
+import { html } from "./vendor/views.js";
+import { Ask, NextStep } from "./dialogs.js";
+import { bytes, count, plain, some } from "./format.js";
+import { api } from "./jetstream.js";
+import { useSession } from "./login.js";
+import { number, Table, text } from "./table.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./table.js").Column} Column */
+/** @typedef {import("./vendor/views.js").View} View */
+
+const MOVES_SHOWN = 20;
+
+/** @type {(title: string, field: string, show: (value: number) => string) => Column} */
+const change = (title, field, show) => ({ title, kind: "number", cell: server => `${show(server[field])} → ${show(server.planned[field])}` });
+
+const SERVERS = [text("Server", "name"), change("File store", "storage", bytes), change("Memory store", "memory", bytes), change("Leaders", "leaders", count)];
+const MOVES = [text("Account", "account"), text("Stream", "stream"), text("Moves", "kind"), text("From", "from"), text("To", "to"), number("Bytes", "bytes", bytes)];
+
+/** @type {(props: {plan: Row}) => View} */
+function Plan({ plan: { running, moving, paused, servers, moves, more } }) {
+  const shown = moves.slice(0, MOVES_SHOWN).map((/** @type {Row} */ move) => ({ ...move, key: move.from }));
+  return html`
+    ${running && html`<p>The cluster is rebalancing. The replicas of ${some(moving, "stream")} are on their way.</p>`}
+    ${paused && html`<p class="warning">Nothing moves while ${plain(paused)}.</p>`}
+    <${Table} columns=${SERVERS} rows=${servers} />
+    <p>${moves.length === 0 ? "No further move would help." : `The plan has ${more ? "at least " : ""}${some(moves.length, "move")}.`}
+      ${moves.length > shown.length && " These are the first ones."}</p>
+    ${shown.length > 0 && html`<${Table} columns=${MOVES} rows=${shown} />`}`;
+}
+
+/** Only a user of the system account may ask for it. @type {(props: {account: string}) => View} */
+export function Rebalance({ account }) {
+  const session = useSession();
+  if (!session || ![null, account].includes(session.account)) return html`<p class="quiet">Log in to the system account to rebalance the cluster.</p>`;
+  const title = "Rebalance the cluster";
+  const load = async () => {
+    const plan = await api(session, "META.REBALANCE");
+    const run = plan.running || plan.moves.length > 0 ? () => api(session, "META.REBALANCE", { run: !plan.running }) : undefined;
+    return new NextStep({ title, wide: true, verb: plan.running ? "Stop rebalancing" : "Run the plan", run, children: html`<${Plan} plan=${plan} />` });
+  };
+  return html`<${Ask} atOnce wide label="Rebalance" verb="Show the plan" title=${title} run=${load} />`;
+}

@@ -1,0 +1,103 @@
+//! Chooses moves that even out the loads of some servers. *Control path.* Pure.
+//!
+//! Invariant: a move narrows the gap between its two servers, and an item moves at most once. So
+//! the moves come to an end.
+
+use std::collections::{BTreeSet, VecDeque};
+
+/// Something on a server that may move. Servers are known by their places in a list.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Item {
+    pub(super) id: usize,
+    pub(super) server: usize,
+    pub(super) weight: u64,
+}
+
+/// Moves items until each load is within `percent` of the mean, nothing helps, or `moves_max` are
+/// made. `try_move` gets an item and its new server, and says whether it has moved.
+///
+/// Items are tried in their order and not by size, so a new server gets a fair sample of them.
+pub(super) fn even_out(
+    loads: &mut [u64],
+    items: impl Iterator<Item = Item>,
+    (percent, moves_max): (u64, usize),
+    mut try_move: impl FnMut(Item, usize) -> bool,
+) {
+    let mut queues = vec![VecDeque::new(); loads.len()];
+    items.for_each(|item| queues[item.server].push_back(item));
+    let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
+    let fair = mean - mean * percent / 100..=mean + mean * percent / 100;
+
+    let (mut hopeless, mut moves) = (BTreeSet::new(), 0);
+    while moves < moves_max {
+        let pairs = (0..loads.len()).flat_map(|from| (0..loads.len()).map(move |to| (from, to)));
+        let widest = pairs
+            .filter(|(from, to)| loads[*from] > *fair.end() || loads[*to] < *fair.start())
+            .filter(|(from, to)| loads[*from] > loads[*to] && !hopeless.contains(&(*from, *to)))
+            .max_by_key(|(from, to)| loads[*from] - loads[*to]);
+        let Some((from, to)) = widest else {
+            return;
+        };
+
+        // Small items do not leave a server for one large item that cannot.
+        let (gap, queue) = (loads[from] - loads[to], &mut queues[from]);
+        let helpful = gap / (10 * queue.len().max(1) as u64)..=gap * 7 / 10;
+        let moves_now = |item: &Item| helpful.contains(&item.weight) && try_move(*item, to);
+        match queue.iter().position(moves_now) {
+            Some(place) => {
+                queue.rotate_left(place);
+                let item = queue.pop_front().expect("it was found");
+                loads[from] -= item.weight;
+                loads[to] += item.weight;
+                moves += 1;
+            }
+            None => drop(hopeless.insert((from, to))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The loads after the moves, and their number. Each weight is on the first `copies` servers.
+    fn evened(servers: usize, copies: usize, weights: &[u64]) -> (Vec<u64>, usize) {
+        let mut places = vec![Vec::from_iter(0..copies); weights.len()];
+        let mut loads = vec![0; servers];
+        loads[..copies].fill(weights.iter().sum());
+        let items = weights.iter().copied().enumerate();
+        let items = items
+            .flat_map(|(id, weight)| (0..copies).map(move |server| Item { id, server, weight }));
+        let mut moves = 0;
+        even_out(&mut loads, items, (5, usize::MAX), |item, to| {
+            let is_free = !places[item.id].contains(&to);
+            if is_free {
+                places[item.id][item.server] = to;
+                moves += 1;
+            }
+            is_free
+        });
+        (loads, moves)
+    }
+
+    #[test]
+    fn unequal_streams_spread_from_three_servers_to_five() {
+        let weights = Vec::from_iter((0..500_u64).map(|it| 1000 << (it * 7 % 11)));
+        let (loads, moves) = evened(5, 3, &weights);
+        let mean = weights.iter().sum::<u64>() * 3 / 5;
+        assert!(
+            loads.iter().all(|it| it.abs_diff(mean) <= mean / 20),
+            "{loads:?}"
+        );
+        assert!(moves < 800, "{moves}");
+    }
+
+    #[test]
+    fn nothing_moves_that_does_not_help() {
+        assert_eq!(evened(3, 3, &[5, 6, 7]).1, 0);
+        assert_eq!(evened(2, 1, &[1]).1, 0);
+        assert_eq!(evened(2, 1, &[1_000_000, 1, 1, 1]).1, 0);
+        assert_eq!(evened(2, 1, &[1, 1, 1]), (vec![2, 1], 1));
+        assert_eq!(evened(0, 0, &[]).1, 0);
+    }
+}

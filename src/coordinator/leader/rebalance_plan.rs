@@ -1,0 +1,260 @@
+//! The moves that would even out the stored bytes and the leaders in each cluster. *Control path.*
+//!
+//! It only reads. A plan is soon outdated, so each step is checked again when its turn comes.
+
+use super::evening::{Item, even_out};
+use super::placement::Candidate;
+use super::placer::Placer;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::catalog::reservation;
+use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// Those of replicas come first.
+    pub(super) steps: Vec<Step>,
+    /// What each server has now, and after the steps.
+    pub(super) servers: Vec<(Peer, [Held; 2])>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    pub(super) number: u64,
+    pub(super) what: What,
+    pub(super) from: Peer,
+    pub(super) to: Peer,
+    pub(super) bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum What {
+    Replica,
+    Leader,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Held {
+    /// In memory, and in files.
+    pub(super) bytes: [u64; 2],
+    /// The streams with several replicas that it leads.
+    pub(super) leaders: u64,
+}
+
+/// Whether a replica or a lead of a stream has lately been sent to this server.
+pub(super) type IsRecent<'a> = &'a dyn Fn(u64, What, Peer) -> bool;
+
+/// A longer way takes several plans.
+pub(super) const STEPS_MAX: usize = 1024;
+/// What a replica weighs beside its bytes. So empty streams spread too, and small changes of small
+/// streams move nothing.
+const REPLICA_BYTES: u64 = 64 << 10;
+/// No sum of so many bytes overflows.
+const STREAM_BYTES_MAX: u64 = 1 << 44;
+
+/// One cluster while its steps are planned. Servers are known by their places in `servers`.
+struct Planning<'a> {
+    placer: &'a Placer<'a>,
+    servers: Vec<Candidate<'a>>,
+    streams: Vec<Planned<'a>>,
+    held: Vec<Held>,
+    is_recent: IsRecent<'a>,
+    percent: u64,
+}
+
+struct Planned<'a> {
+    stream: &'a Assignment,
+    bytes: u64,
+    places: Vec<usize>,
+    leader: Option<usize>,
+}
+
+impl Plan {
+    /// A server that is within `percent` of the mean needs no step.
+    pub(super) fn new(placer: &Placer<'_>, percent: u64, is_recent: IsRecent<'_>) -> Plan {
+        let mut clusters: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
+        for server in placer.candidates(&[]) {
+            if !server.is_excluded() {
+                let name = &server.presence.cluster_name;
+                clusters.entry(name).or_default().push(server);
+            }
+        }
+
+        let mut plan = Plan::default();
+        for servers in clusters.into_values() {
+            let mut planning = Planning::new(placer, servers, percent, is_recent);
+            let before = planning.held.clone();
+            planning.move_replicas(0, &mut plan.steps);
+            planning.move_replicas(1, &mut plan.steps);
+            planning.move_leaders(&mut plan.steps);
+            let held = before.into_iter().zip(planning.held).map(<[Held; 2]>::from);
+            plan.servers
+                .extend(planning.servers.iter().map(|it| it.peer).zip(held));
+        }
+        plan
+    }
+}
+
+/// Whether a stream has all its replicas, and no other change is under way.
+pub(super) fn is_movable(stream: &Assignment) -> bool {
+    stream.phase == Phase::Ready
+        && stream.is_settled()
+        && stream.previous.is_none()
+        && (stream.group == 0 || stream.wanted.iter().all(|it| stream.voters.contains(it)))
+}
+
+impl<'a> Planning<'a> {
+    fn new(
+        placer: &'a Placer<'a>,
+        servers: Vec<Candidate<'a>>,
+        percent: u64,
+        is_recent: IsRecent<'a>,
+    ) -> Planning<'a> {
+        let place_of = |peer: &Peer| servers.iter().position(|it| it.peer == *peer);
+        let all = placer.catalog.streams.values();
+        let streams = all.filter(|it| it.phase != Phase::Deleted).map(|stream| {
+            let figures = placer.usage.of(stream.number);
+            Planned {
+                stream,
+                bytes: figures.map_or(0, |(it, _)| it.bytes.min(STREAM_BYTES_MAX)),
+                places: stream.wanted.iter().filter_map(place_of).collect(),
+                leader: figures.and_then(|(_, leader)| place_of(&leader)),
+            }
+        });
+        let streams: Vec<_> = streams.filter(|it| !it.places.is_empty()).collect();
+
+        let mut held = vec![Held::default(); servers.len()];
+        for one in &streams {
+            for place in &one.places {
+                held[*place].bytes[one.kind()] += one.bytes;
+            }
+            if let Some(leader) = one.counted_leader() {
+                held[leader].leaders += 1;
+            }
+        }
+        Planning {
+            placer,
+            servers,
+            streams,
+            held,
+            is_recent,
+            percent,
+        }
+    }
+
+    fn move_replicas(&mut self, kind: usize, steps: &mut Vec<Step>) {
+        let (mut loads, mut items) = (vec![0; self.servers.len()], Vec::new());
+        for (id, one) in self.streams.iter().enumerate() {
+            for server in one.places.iter().copied().filter(|_| one.kind() == kind) {
+                let weight = one.bytes + REPLICA_BYTES;
+                loads[server] += weight;
+                if self.may_leave(one, What::Replica, server) {
+                    items.push(Item { id, server, weight });
+                }
+            }
+        }
+        let limits = (self.percent, STEPS_MAX - steps.len());
+        even_out(&mut loads, items.into_iter(), limits, |item, to| {
+            let step = self.move_replica(item, to);
+            steps.extend(step);
+            step.is_some()
+        });
+    }
+
+    fn move_replica(&mut self, item: Item, to: usize) -> Option<Step> {
+        let (one, from) = (&self.streams[item.id], item.server);
+        let (kind, config) = (one.kind(), &one.stream.config);
+        let others = one.places.iter().filter(|it| **it != from);
+        let others = others.map(|place| &self.servers[*place]);
+        let has_room =
+            self.held[to].bytes[kind] + one.bytes <= self.servers[to].capacity[kind] / 5 * 4;
+        if one.places.contains(&to)
+            || !has_room
+            || !self.may_come(one, What::Replica, to)
+            || !self.servers[to].can_join(config, others, &self.placer.rules(&[]))
+        {
+            return None;
+        }
+
+        let step = self.step(one, What::Replica, from, to);
+        self.held[from].bytes[kind] -= one.bytes;
+        self.held[to].bytes[kind] += one.bytes;
+        let load = &mut self.servers[to].load;
+        load.reserved[kind] = load.reserved[kind].saturating_add(reservation(config));
+        load.replicated += u64::from(one.places.len() > 1);
+        // The group chooses its next leader itself, so this is a guess.
+        if one.counted_leader() == Some(from) {
+            self.move_lead(item.id, to);
+        }
+        let places = &mut self.streams[item.id].places;
+        places.retain(|it| *it != from);
+        places.push(to);
+        Some(step)
+    }
+
+    fn move_leaders(&mut self, steps: &mut Vec<Step>) {
+        let mut loads: Vec<u64> = self.held.iter().map(|it| it.leaders).collect();
+        let items = self.streams.iter().enumerate().filter_map(|(id, one)| {
+            let server = one.counted_leader()?;
+            let weight = 1;
+            self.may_leave(one, What::Leader, server)
+                .then_some(Item { id, server, weight })
+        });
+        let items: Vec<Item> = items.collect();
+        let limits = (self.percent, STEPS_MAX - steps.len());
+        even_out(&mut loads, items.into_iter(), limits, |item, to| {
+            let one = &self.streams[item.id];
+            let suits = one.places.contains(&to) && self.may_come(one, What::Leader, to);
+            if suits {
+                steps.push(self.step(one, What::Leader, item.server, to));
+                self.move_lead(item.id, to);
+            }
+            suits
+        });
+    }
+
+    fn move_lead(&mut self, id: usize, to: usize) {
+        let from = self.streams[id]
+            .leader
+            .replace(to)
+            .expect("it has a leader");
+        self.held[from].leaders -= 1;
+        self.held[to].leaders += 1;
+    }
+
+    fn may_leave(&self, one: &Planned<'_>, what: What, from: usize) -> bool {
+        let is_whole = one.places.len() == one.stream.replicas();
+        is_whole
+            && one.leader.is_some()
+            && is_movable(one.stream)
+            && !(self.is_recent)(one.stream.number, what, self.servers[from].peer)
+    }
+
+    fn may_come(&self, one: &Planned<'_>, what: What, to: usize) -> bool {
+        let server = &self.servers[to];
+        server.is_ready() && !(self.is_recent)(one.stream.number, what, server.peer)
+    }
+
+    fn step(&self, one: &Planned<'_>, what: What, from: usize, to: usize) -> Step {
+        Step {
+            number: one.stream.number,
+            what,
+            from: self.servers[from].peer,
+            to: self.servers[to].peer,
+            bytes: if what == What::Replica { one.bytes } else { 0 },
+        }
+    }
+}
+
+impl Planned<'_> {
+    fn kind(&self) -> usize {
+        storage_index(self.stream.config.storage)
+    }
+
+    /// The only replica of a stream counts by its bytes alone.
+    fn counted_leader(&self) -> Option<usize> {
+        self.leader.filter(|_| self.stream.replicas() > 1)
+    }
+}

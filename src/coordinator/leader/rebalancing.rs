@@ -1,0 +1,290 @@
+//! Carries out plans that even out the servers, by itself or on request. *Control path.*
+//!
+//! A *run* takes the steps of one plan after the other, until a new plan has none.
+//!
+//! Invariants
+//! - A step is an ordinary move or handover, so a replica goes only when its successor votes.
+//! - What was sent to a server stays there for [`RESTS_FOR`], so a run ends.
+//! - Nothing begins while a server is down.
+
+use super::rebalance_plan::{Held, Plan, STEPS_MAX, Step, What, is_movable};
+use super::round::RoundContext;
+use crate::catalog::Draft;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_api::json::is_default;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::Phase;
+
+#[derive(Debug, Default)]
+pub(crate) struct Rebalancing {
+    run: Option<Run>,
+    /// Nothing is due before.
+    next_at: Option<Now>,
+    /// The last look has found the servers uneven.
+    was_uneven: bool,
+    /// When a replica or a lead of a stream was sent to a server.
+    sent: BTreeMap<(u64, What, Peer), Now>,
+    /// Steps for the leaders of streams, until the coordinator sends them.
+    pub(crate) handovers: Vec<(Peer, u64, Peer)>,
+}
+
+#[derive(Debug, Default)]
+struct Run {
+    is_requested: bool,
+    steps: VecDeque<Step>,
+    /// The streams that are not where they should be, whoever has moved them.
+    moving: BTreeSet<u64>,
+    /// The leaders have had time to tell of the last steps.
+    has_rested: bool,
+    replicas: usize,
+    leaders: usize,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RebalanceRequest {
+    /// Begins a run, or ends one.
+    run: Option<bool>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct RebalanceAnswer {
+    running: bool,
+    /// Streams whose replicas are on their way.
+    moving: usize,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    paused: String,
+    servers: Vec<ShownServer>,
+    moves: Vec<ShownStep>,
+    /// Further moves may follow these.
+    #[serde(skip_serializing_if = "is_default")]
+    more: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ShownServer {
+    name: String,
+    cluster: String,
+    #[serde(flatten)]
+    now: ShownHeld,
+    planned: ShownHeld,
+}
+
+#[derive(Debug, Serialize)]
+struct ShownHeld {
+    memory: u64,
+    storage: u64,
+    leaders: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct ShownStep {
+    account: String,
+    stream: String,
+    kind: What,
+    from: String,
+    to: String,
+    bytes: u64,
+}
+
+/// A run begins by itself when a server is so far from the mean, and goes on until all are near.
+const BEGIN_PERCENT: u64 = 15;
+const END_PERCENT: u64 = 5;
+const MOVING_MAX: usize = 4;
+const RESTS_FOR: Duration = Duration::from_secs(3600);
+/// The pauses after some handovers, and before the next plan of a run.
+const HANDOVERS_AT_ONCE: usize = 8;
+const HANDOVER_REST: Duration = Duration::from_millis(200);
+const PLAN_REST: Duration = Duration::from_secs(1);
+
+impl Rebalancing {
+    /// Adds to an empty round what is due.
+    pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
+        let (setup, now) = (&round.context.setup, round.context.time.now);
+        let look_every = setup.peer_timeout * 5 / 2;
+        if !setup.rebalances && self.run.as_ref().is_none_or(|it| !it.is_requested) {
+            return self.end("is switched off", round);
+        }
+        // A new leader has yet to hear of all streams.
+        if *self.next_at.get_or_insert(now.after(look_every)) > now {
+            return;
+        }
+
+        if reason_to_pause(round).is_some() {
+            (self.was_uneven, self.next_at) = (false, Some(now.after(look_every)));
+        } else if self.run.is_some() {
+            self.go_on(round, draft);
+        } else {
+            self.sent.retain(|_, at| now.since(*at) < RESTS_FOR);
+            let is_uneven = !self.plan(round, BEGIN_PERCENT).steps.is_empty();
+            match std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
+                true => self.begin(false, round),
+                false => self.next_at = Some(now.after(look_every)),
+            }
+        }
+    }
+
+    pub(super) fn handle_request(
+        &mut self,
+        request: &RebalanceRequest,
+        round: &mut RoundContext<'_>,
+    ) -> RebalanceAnswer {
+        match (request.run, &self.run) {
+            (Some(true), None) => {
+                self.sent.clear();
+                self.begin(true, round);
+            }
+            (Some(false), Some(_)) => self.end("is stopped", round),
+            _ => {}
+        }
+        // Without a run, it shows what a request would do.
+        let plan = match self.run {
+            Some(_) => self.plan(round, END_PERCENT),
+            None => Plan::new(&round.placer(), END_PERCENT, &|_, _, _| false),
+        };
+
+        let peers = &round.context.known_peers;
+        let held = |it: Held| ShownHeld {
+            memory: it.bytes[0],
+            storage: it.bytes[1],
+            leaders: it.leaders,
+        };
+        let server = |(peer, [now, planned]): &(Peer, [Held; 2])| ShownServer {
+            name: peers.name(*peer),
+            cluster: peers.cluster_of(&[*peer]).to_owned(),
+            now: held(*now),
+            planned: held(*planned),
+        };
+        let step = |step: &Step| {
+            let stream = &round.catalog.streams[&step.number];
+            ShownStep {
+                account: stream.account.clone(),
+                stream: stream.name().to_owned(),
+                kind: step.what,
+                from: peers.name(step.from),
+                to: peers.name(step.to),
+                bytes: step.bytes,
+            }
+        };
+        RebalanceAnswer {
+            running: self.run.is_some(),
+            moving: unsettled(round).count(),
+            paused: reason_to_pause(round).unwrap_or_default(),
+            servers: plan.servers.iter().map(server).collect(),
+            moves: plan.steps.iter().map(step).collect(),
+            more: plan.steps.len() == STEPS_MAX,
+        }
+    }
+
+    fn plan(&self, round: &RoundContext<'_>, percent: u64) -> Plan {
+        let is_recent = |number, what, peer| self.sent.contains_key(&(number, what, peer));
+        Plan::new(&round.placer(), percent, &is_recent)
+    }
+
+    fn begin(&mut self, is_requested: bool, round: &mut RoundContext<'_>) {
+        self.run = Some(Run {
+            is_requested,
+            ..Run::default()
+        });
+        (self.was_uneven, self.next_at) = (false, Some(round.context.time.now));
+        (round.context.outbox).log(Level::Info, "Rebalancing begins".to_owned());
+    }
+
+    fn end(&mut self, how: &str, round: &mut RoundContext<'_>) {
+        self.next_at = None;
+        if let Some(Run {
+            replicas, leaders, ..
+        }) = self.run.take()
+        {
+            let text = format!(
+                "Rebalancing {how}, after moves of {replicas} replicas and {leaders} leaders"
+            );
+            round.context.outbox.log(Level::Info, text);
+        }
+    }
+
+    fn go_on(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
+        let (run, now) = (self.run.as_mut().expect("it runs"), round.context.time.now);
+        let streams = &round.catalog.streams;
+        let is_moving = |number: &u64| {
+            let stream = streams.get(number).filter(|it| it.phase != Phase::Deleted);
+            stream.is_some_and(|it| !it.is_settled())
+        };
+        run.moving.retain(is_moving);
+        if run.steps.is_empty() {
+            return self.plan_next(round);
+        }
+
+        // A step waits for an earlier one of its stream.
+        while run.moving.len() < MOVING_MAX
+            && self.handovers.len() < HANDOVERS_AT_ONCE
+            && let Some(place) = run
+                .steps
+                .iter()
+                .position(|it| !run.moving.contains(&it.number))
+        {
+            let step = run.steps.remove(place).expect("it was found");
+            self.sent.insert((step.number, step.what, step.to), now);
+            let Some(stream) = streams.get(&step.number).filter(|it| is_movable(it)) else {
+                continue;
+            };
+            if step.what == What::Leader {
+                self.handovers.push((step.from, step.number, step.to));
+                self.next_at = Some(now.after(HANDOVER_REST));
+                run.leaders += 1;
+            } else if let Some(new) = round.placer().moved(stream, step.from, step.to) {
+                draft.put(new);
+                run.moving.insert(step.number);
+                run.replicas += 1;
+                let rate = round.context.setup.rebalance_rate.max(1);
+                let rest = Duration::from_millis(step.bytes * 1000 / rate);
+                // The loads of the servers count a move only when it is committed.
+                return self.next_at = Some(now.after(rest.min(RESTS_FOR)));
+            }
+        }
+    }
+
+    fn plan_next(&mut self, round: &mut RoundContext<'_>) {
+        let run = self.run.as_mut().expect("it runs");
+        if !run.moving.is_empty() {
+            return;
+        }
+        if !std::mem::replace(&mut run.has_rested, true) {
+            return self.next_at = Some(round.context.time.now.after(PLAN_REST));
+        }
+
+        let mut steps = self.plan(round, END_PERCENT).steps;
+        if steps.iter().any(|it| it.what == What::Replica) {
+            steps.retain(|it| it.what == What::Replica);
+        }
+        if steps.is_empty() {
+            return self.end("has no further move that helps", round);
+        }
+        let run = self.run.as_mut().expect("it runs");
+        (run.steps, run.has_rested) = (steps.into(), false);
+        run.moving = unsettled(round).collect();
+    }
+}
+
+fn unsettled(round: &RoundContext<'_>) -> impl Iterator<Item = u64> {
+    let all = round.catalog.streams.values();
+    let moving = all.filter(|it| it.phase != Phase::Deleted && !it.is_settled());
+    moving.map(|it| it.number)
+}
+
+fn reason_to_pause(round: &RoundContext<'_>) -> Option<String> {
+    let peers = &round.context.known_peers;
+    let members = round.catalog.servers.iter();
+    let mut members = members.filter(|(_, record)| record.dismissed.is_none());
+    members.find_map(|(peer, record)| match peers.servers.get(peer) {
+        Some(it) if it.is_up && it.lacks_repairs => {
+            Some(format!("server {:?} runs an earlier release", record.name))
+        }
+        Some(it) if it.is_up => None,
+        _ => Some(format!("server {:?} is down", record.name)),
+    })
+}

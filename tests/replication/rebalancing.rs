@@ -1,0 +1,118 @@
+//! A cluster that grows evens out its servers, on request or by itself.
+
+use super::client::{Client, EMPTY, list, text};
+use super::repeats::Repeats;
+use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::ledger::Ledger;
+use crate::trunkline;
+use serde_json::{Value, json};
+
+const REBALANCE: &str = "META.REBALANCE";
+const STREAMS: usize = 20;
+
+/// Three servers with streams of unequal size, and then a fourth and a fifth one.
+fn grown(jetstream: &str, tags: [&str; 5], fields: &Value) -> (Cluster, Ledger) {
+    let mut cluster = Cluster::plan(trunkline(), 3);
+    for (index, tag) in tags.into_iter().enumerate() {
+        if index == 3 {
+            cluster.start_all();
+            fill(&mut cluster.client(), fields);
+        }
+        if index >= 3 {
+            cluster.add(trunkline());
+        }
+        cluster[index].jetstream = Some(jetstream.to_owned());
+        cluster[index].lines = format!("server_tags: [{tag:?}]");
+    }
+    let ledger = Ledger::begin(&cluster, "LEDGER", 10);
+    cluster.start_all();
+    let has_all = |plan: &Value| list(&plan["servers"]).len() == 5;
+    cluster.admin().until(REBALANCE, EMPTY, has_all);
+    (cluster, ledger)
+}
+
+fn fill(client: &mut Client, fields: &Value) {
+    for number in 0..STREAMS {
+        client.add_stream(&format!("S{number}"), fields.clone());
+        for _ in 0..=number % 4 {
+            client.store(&format!("S{number}.a"), &[], &"x".repeat(200_000));
+        }
+    }
+}
+
+fn is_over(plan: &Value) -> bool {
+    plan["running"] == false && plan["moving"] == 0
+}
+
+/// Asks the servers themselves, and not the planner.
+#[track_caller]
+fn assert_even(cluster: &Cluster) {
+    let (mut bytes, mut leads) = ([0; 5], [0; 5]);
+    for number in 0..STREAMS {
+        let name = format!("S{number}");
+        for server in cluster.settled(&name, 3) {
+            cluster[server].await_replica(&name, 1 + number as u64 % 4);
+            bytes[server] += 1 + number % 4;
+        }
+        leads[cluster.leader(&name)] += 1;
+    }
+    assert!(bytes.iter().all(|it| (24..=36).contains(it)), "{bytes:?}");
+    assert!(leads.iter().all(|it| (2..=6).contains(it)), "{leads:?}");
+}
+
+#[test]
+fn a_request_shows_the_plan_and_runs_it_once() {
+    let (mut cluster, mut ledger) = grown("", ["any"; 5], &json!({}));
+    let mut admin = cluster[0].admin();
+    let plan = admin.until(REBALANCE, EMPTY, |it| list(&it["moves"]).len() > STREAMS);
+    assert!(is_over(&plan) && plan["paused"].is_null(), "{plan}");
+    admin.refused(REBALANCE, json!({"go": true}), 10025);
+
+    cluster[4].stop("INT");
+    let _repeats = Repeats::allow();
+    admin.until(REBALANCE, EMPTY, |it| {
+        it["paused"] == r#"server "s4" is down"#
+    });
+    assert_eq!(admin.must(REBALANCE, json!({"run": true}))["running"], true);
+    ledger.store(&cluster, 100);
+    assert_eq!(cluster[3].page("/jsz")["streams"], 0);
+
+    cluster.start_all();
+    eventually("the run ends", || {
+        ledger.store(&cluster, 10);
+        let plan = admin.must(REBALANCE, EMPTY);
+        require(is_over(&plan), plan)
+    });
+    assert_even(&cluster);
+    ledger.verify(&cluster, 3);
+}
+
+#[test]
+fn a_cluster_rebalances_by_itself_and_comes_to_rest() {
+    let (cluster, ledger) = grown("rebalance: true, peer_timeout: 2", ["any"; 5], &json!({}));
+    let _repeats = Repeats::allow();
+    eventually("a run ends", || {
+        let logs: String = cluster.members.iter().map(|it| it.log()).collect();
+        require(logs.contains("Rebalancing has no further move"), "no end")
+    });
+    assert_even(&cluster);
+    assert!(is_over(&cluster.admin().must(REBALANCE, EMPTY)));
+    ledger.verify(&cluster, 3);
+}
+
+#[test]
+fn a_plan_obeys_placement_and_zones() {
+    let zones = ["az:a", "az:b", "az:c", "az:a", "az:d"];
+    let fields = json!({"placement": {"tags": ["!az:d"]}});
+    let (cluster, _) = grown(r#"unique_tag: "az:""#, zones, &fields);
+    let is_replica = |it: &&Value| it["kind"] == "replica" && it["stream"] != "LEDGER";
+    let is_full = |plan: &Value| list(&plan["moves"]).iter().filter(is_replica).count() >= 6;
+    let plan = cluster.admin().until(REBALANCE, EMPTY, is_full);
+    for one in list(&plan["moves"]).iter().filter(is_replica) {
+        assert_eq!(
+            [text(&one["from"]), text(&one["to"])],
+            ["s0", "s3"],
+            "{one}"
+        );
+    }
+}
