@@ -47,7 +47,8 @@ class Wire(asyncio.Protocol, Api):
 
     inboxes = itertools.count(time.time_ns())
 
-    def __init__(self) -> None:
+    def __init__(self, login: Json | None = None) -> None:
+        self.login = login or {}
         self.inbox = f"_INBOX.{next(self.inboxes)}"
         self.numbers = itertools.count(1)
         self.open: dict[bytes, asyncio.Future[Reply]] = {}
@@ -56,14 +57,14 @@ class Wire(asyncio.Protocol, Api):
         self.greeted = asyncio.Event()
 
     @classmethod
-    async def connect(cls, host: str, port: int) -> "Wire":
-        _, wire = await asyncio.get_running_loop().create_connection(cls, host, port)
+    async def connect(cls, host: str, port: int, login: Json | None = None) -> "Wire":
+        _, wire = await asyncio.get_running_loop().create_connection(lambda: cls(login), host, port)
         await wire.greeted.wait()
         return wire
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        options = json.dumps({"verbose": False, "headers": True, "no_responders": True})
+        options = json.dumps({"verbose": False, "headers": True, "no_responders": True, **self.login})
         self.write(f"CONNECT {options}\r\nSUB {self.inbox}.* 0\r\nPING\r\n".encode())
 
     def write(self, data: bytes) -> None:
