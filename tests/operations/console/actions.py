@@ -1,5 +1,6 @@
 """Each action, as a user who may do it and as one who may not."""
 
+import asyncio
 import base64
 import json
 import os
@@ -18,6 +19,7 @@ from stage import (
     add_stream,
     api,
     go,
+    must,
     until,
 )
 
@@ -254,6 +256,34 @@ async def while_a_server_is_late(stage):
     await page.get_by_role("dialog").get_by_role("button", name="Pause").click()
     await expect(page.get_by_role("dialog")).to_have_count(0)
     assert (await api(client, "CONSUMER.INFO.S.C"))["paused"]
+
+
+async def on_a_cluster_that_has_grown(stage):
+    routes = [stage.address() for _ in "abc"]
+    accounts = "system_account: SYS\naccounts { SYS { users: [{user: sys, password: p}] },"
+    config = CONFIG.replace("accounts {", accounts) + f"cluster {{ name: east, routes: {json.dumps([f'nats://{one}' for one in routes])}"
+    brokers = [await stage.broker(name, f'{config}, listen: "{route}" }}') for name, route in zip("abc", routes, strict=True)]
+    client = await stage.client(brokers[0], user="admin", password="p")
+    for number in range(8):
+        await add_stream(client, f"S{number}", f"s{number}", messages=1, num_replicas=3)
+    await stage.broker("d", f'{config}, listen: "{stage.address()}" }}')
+    system = await stage.client(brokers[0], user="sys", password="p")
+    while len((await must(system, "META.REBALANCE"))["servers"]) < 4:
+        await asyncio.sleep(0.2)
+
+    page = await logged_in(stage, brokers[0], "sys", "topology")
+    await page.get_by_role("button", name="Rebalance").click()
+    dialog = page.get_by_role("dialog")
+    await expect(dialog).to_contain_text("The plan has")
+    await stage.inspect(page, "rebalance")
+    await dialog.get_by_role("button", name="Run the plan").click()
+
+    async def has_ended():
+        return any("Rebalancing has no further move" in one.log.read_text() for one in brokers)
+
+    await until("the run ends", has_ended)
+    await page.get_by_role("button", name="Rebalance").click()
+    await expect(dialog).to_contain_text("No further move would help")
 
 
 async def on_stores(stage):

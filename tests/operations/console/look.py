@@ -26,7 +26,7 @@ ROWS = [
     [causes.on_three_servers, causes.of_one_name_for_two_servers, causes.on_one_server, causes.with_accounts_of_an_operator],
     [transfers.of_a_keys_history, transfers.of_objects, transfers.of_uploads_that_fail, transfers.of_an_offline_stream],
     [transfers.of_definitions, transfers.of_more_definitions_than_a_page, actions.while_a_server_is_late, first_steps.with_a_login_that_is_late],
-    [finding.traces_on_one_server, finding.traces_over_links, finding.in_a_stream, finding.formatted_json],
+    [finding.traces_on_one_server, finding.traces_over_links, finding.in_a_stream, finding.formatted_json, actions.on_a_cluster_that_has_grown],
     [pictures.picture_of_the_topology, pictures.picture_of_seven_servers, pictures.picture_of_500_leaf_nodes, pictures.picture_of_more_pairs_than_fit],
     [pictures.picture_of_a_flow, pictures.picture_of_1000_consumers, pictures.of_whole_names_and_placeholders, pictures.picture_of_servers_that_list_no_links],
 ]

@@ -127,6 +127,19 @@ fn every_workload_keeps_its_promises() {
     }
 }
 
+#[test]
+fn a_cluster_that_rebalances_keeps_its_promises() {
+    const SEEDS: u64 = 16;
+    let search = keeps_its_rules(SEEDS, |mut plan| {
+        (plan.servers, plan.rounds, plan.weather) = (5, 2, plan::Weather::Breakdowns);
+        plan.faults.push(Fault::Scaling);
+        plan
+    });
+    let count = search.seen.of("rebalancings");
+    println!("{count} rebalancings in {} runs", search.runs);
+    assert!(count > 0 || crate::seeds(SEEDS) != (0..SEEDS));
+}
+
 /// Runs some seeds, with plans that `focus` has changed. It goes on after a failure, to find the
 /// others too.
 fn keeps_its_rules(seeds: u64, focus: impl Fn(Plan) -> Plan) -> Search {

@@ -67,7 +67,7 @@ impl Plan {
     /// Whether the cluster moves replicas and leaders by itself, beside the faults that do so.
     pub(super) fn rebalances(&self) -> bool {
         let is_scaled = self.faults.contains(&Fault::Scaling) && self.mutant == Mutant::None;
-        is_scaled && self.servers > 3 && self.clients.is_multiple_of(2)
+        is_scaled && self.servers > 3 && self.rounds.is_multiple_of(2)
     }
 
     /// Some of its choices may contradict each other, until [`Plan::settled`].

@@ -3,7 +3,7 @@
 
 use super::disks::{Disks, Stall};
 use super::mutant::Mutant;
-use super::seen::{trace, trace_level};
+use super::seen::trace;
 use crate::chance::{Rngs, chance, pick, range};
 use crate::host::Host;
 use std::sync::Arc;
@@ -152,7 +152,7 @@ impl Server {
         let shards = *pick(&mut rngs.faults, counts);
         trace(now, || format!("{} begins with {shards} shards", self.name));
         self.host = Host::default();
-        self.host.log = (trace_level() > 0).then(Vec::new);
+        self.host.log = Some(Vec::new());
         self.host.begin(&self.settings, shards, now, rngs);
         self.set_clock(self.clock_ahead, now);
 
@@ -304,6 +304,8 @@ impl Server {
         }
         self.disks.submit(&mut self.host);
         for line in self.host.log.iter_mut().flat_map(|log| log.drain(..)) {
+            let seen = &mut self.disks.seen;
+            seen.count_if(line == "Rebalancing begins", "rebalancings");
             trace(now, || format!("{}: {line}", self.name));
         }
         true
