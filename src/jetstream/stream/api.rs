@@ -6,7 +6,7 @@ use super::jobs::Job;
 use super::readers::{DirectGet, Get, Show, stream_info};
 use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, direct_request, refusal};
 use super::retention::{Delete, purge_for};
-use super::saved::{Created, config_of, consumer_of, progress, read};
+use super::saved::{Created, config_of, consumers_after, progress, read};
 use super::sourcing::refusal_of_mirror;
 use super::{Request, Stream};
 use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
@@ -15,7 +15,6 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
 use crate::json;
-use trunkline_base::cold::SortCold;
 
 impl Stream {
     /// Takes a request. Its answer may need further slices of [`Stream::run`].
@@ -134,17 +133,9 @@ impl Stream {
         self.core.consumer_info_at(name, time)
     }
 
-    /// The names of its consumers after one, also of those that another replica runs.
-    pub fn saved_consumers<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
-        let configs = self
-            .core
-            .log
-            .states()
-            .keys()
-            .filter(|name| name.ends_with(b"."));
-        configs
-            .filter_map(|name| consumer_of(name))
-            .filter(move |name| *name > after)
+    /// The names of its first `max` consumers after one, also of those that another replica runs.
+    pub fn saved_consumers(&self, after: &str, max: usize) -> Vec<&str> {
+        consumers_after(self.core.log.states(), after, max)
     }
 
     /// The next consumers of a follower by name, as their states have them.
@@ -155,9 +146,8 @@ impl Stream {
         time: Moment,
     ) -> Vec<ConsumerInfo> {
         let (states, parent) = (self.core.log.states(), self.core.parent());
-        let mut names: Vec<&str> = self.saved_consumers(after).collect();
-        names.sort_cold();
-        let infos = names.into_iter().take(max).filter_map(|name| {
+        let names = self.saved_consumers(after, max);
+        let infos = names.into_iter().filter_map(|name| {
             let own: Created<ConsumerConfig> = read(states.get(&config_of(name)[..])?)?;
             let mut consumer = match states.get(name.as_bytes()) {
                 Some(saved) => Consumer::restored(

@@ -459,6 +459,9 @@ impl Stream {
             backups: _,
             letter_inbox: _,
         } = self;
+        if let Some(count) = core.followed.get().filter(|_| core.role == Role::Following) {
+            assert_eq!(*count, saved::listed_consumers(core.log.states()));
+        }
         core.log.check_invariants();
         if core.keeps_ledger() {
             core.ledger.check_invariants(&core.log);

@@ -225,6 +225,7 @@ impl Stream {
         self.activity.keep(&self.core);
         let waiting = self.core.consumers.end();
         (self.core.role, self.core.is_recovering) = (Role::Following, false);
+        self.core.followed.take();
         self.core.abandon_work();
         self.core.log.detach_tap();
         (self.jobs, self.watch) = (Jobs::default(), None);

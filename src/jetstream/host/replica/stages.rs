@@ -386,7 +386,7 @@ impl StreamReplica {
                 let own = view.slot.recovered_stream();
                 let consumers: Vec<String> = own
                     .iter()
-                    .flat_map(|it| it.saved_consumers(""))
+                    .flat_map(|it| it.saved_consumers("", usize::MAX))
                     .map(str::to_owned)
                     .collect();
                 for consumer in [None]

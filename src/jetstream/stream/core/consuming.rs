@@ -69,7 +69,9 @@ impl Core {
     /// The number of its consumers, also of those that another replica runs.
     pub(in crate::stream) fn consumer_count(&self) -> usize {
         match self.role {
-            Role::Following => listed_consumers(self.log.states()),
+            Role::Following => *self
+                .followed
+                .get_or_init(|| listed_consumers(self.log.states())),
             Role::Leading | Role::Leaving => self.consumers.listed_count(),
         }
     }

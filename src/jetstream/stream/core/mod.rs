@@ -108,6 +108,8 @@ pub(super) struct Core {
     pub(super) is_short_of_memory: bool,
     pub(super) created: Time,
     pub(super) role: Role,
+    /// While it follows: the number of its consumers, if they were counted since the last change.
+    pub(super) followed: std::cell::OnceCell<usize>,
     /// The revision of the cluster's catalog that its configuration has.
     pub(super) revision: u64,
     /// In a cluster: what answers show of its servers.
@@ -163,6 +165,7 @@ impl Core {
             log,
             ledger: Ledger::default(),
             role: Role::Leading,
+            followed: Default::default(),
             revision: 0,
             cluster: None,
             timers: Timers::default(),

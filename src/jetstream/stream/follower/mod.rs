@@ -62,7 +62,9 @@ impl<'a> Follower<'a> {
                 self.core.timers.removed(sequence)
             }
             Change::PutState(STREAM, value) => self.follow_config(value),
-
+            Change::PutState(name, _) | Change::RemoveState(name) if name.ends_with(b".") => {
+                self.core.followed.take();
+            }
             _ => {}
         }
         forgotten

@@ -22,6 +22,8 @@ use crate::json::{self, Time, UnknownFields};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Bound;
+use trunkline_base::cold::SortCold;
 use trunkline_log::{CONFIG_STATE, Log, MARK_STATE, SavedState};
 
 pub(super) use damage::{Damage, safe_progress};
@@ -57,6 +59,26 @@ pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usiz
     let configs = states.iter().filter(|(name, _)| is_config(name));
     let listed = configs.filter(|(_, saved)| direct.find(&saved.value).is_none());
     listed.count()
+}
+
+/// The names of the first `max` consumers of these states after one, in their order.
+pub(super) fn consumers_after<'a>(
+    states: &'a BTreeMap<Box<[u8]>, SavedState>,
+    after: &str,
+    max: usize,
+) -> Vec<&'a str> {
+    let later = states.range::<[u8], _>((Bound::Excluded(after.as_bytes()), Bound::Unbounded));
+    let configs = later.filter(|(state, _)| state.ends_with(b"."));
+    let names = configs.filter_map(|(state, _)| consumer_of(state));
+    let mut names: Vec<&str> = names.filter(|it| *it > after).take(max).collect();
+    // The state `a.` comes behind `a-b.`, but the name `a` before `a-b`.
+    let last = names.last().copied().unwrap_or_default();
+    let beginnings = last.char_indices().map(|(end, _)| &last[..end]);
+    names.extend(beginnings.filter(|it| *it > after && states.contains_key(&config_of(it)[..])));
+    names.sort_cold();
+    names.dedup();
+    names.truncate(max);
+    names
 }
 
 /// The name of a consumer's configuration.
@@ -132,4 +154,22 @@ pub(super) fn progress(saved: &SavedState) -> Option<ConsumerState> {
         state.change(change).ok()?;
     }
     Some(state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_of_consumers_follow_their_names() {
+        let names = ["$", "a", "a!", "a-b", "a-b-c", "a-c", "a0", "b"];
+        let state = |name| (config_of(name).into(), SavedState::default());
+        let states = BTreeMap::from(names.map(state));
+        for (place, after) in [""].into_iter().chain(names).enumerate() {
+            for max in 1..=names.len() {
+                let wanted = Vec::from_iter(names[place..].iter().copied().take(max));
+                assert_eq!(consumers_after(&states, after, max), wanted);
+            }
+        }
+    }
 }
