@@ -230,6 +230,7 @@ impl Chain<'_> {
             }
             Work::RemoveStream => {
                 self.store.remove(&self.stream)?;
+                self.store.prune(&self.stream);
                 if let Syncs::Later(unsynced) = self.syncs {
                     unsynced.forget_stream(&self.stream);
                 }

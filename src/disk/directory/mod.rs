@@ -25,8 +25,8 @@ use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError};
 use trunkline_configuration::config::mqtt::FURTHER_STREAM_PREFIX;
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_log::StreamDirectory;
@@ -57,6 +57,9 @@ pub struct StoreDirectory {
         reason = "only threads that may wait raise the format"
     )]
     raising: std::sync::Mutex<()>,
+    /// Shared by those who create directories, and held alone while an account's are removed.
+    #[allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
+    pruning: std::sync::RwLock<()>,
     key: Option<Arc<StoreKey>>,
     format_file: Arc<Locked>,
 }
@@ -305,6 +308,7 @@ impl StoreDirectory {
             has_further_stores: AtomicBool::new(format.has_further_stores),
             has_early_logs: AtomicBool::new(format.has_early_logs),
             raising: ().into(),
+            pruning: ().into(),
             key: None,
             format_file,
         })
@@ -409,7 +413,25 @@ impl StoreDirectory {
 
     /// Creates the directory of a stream, and those above it.
     pub(super) fn create(&self, stream: &Path) -> io::Result<()> {
+        let _kept = self.pruning.read().unwrap_or_else(PoisonError::into_inner);
         create_directories(stream)
+    }
+
+    /// Removes the directories above a stream that is gone, if it was its account's last one. Those
+    /// of the server's own accounts stay, and so does one that is linked, mounted or not empty.
+    pub(super) fn prune(&self, stream: &Path) {
+        let Some((streams, account)) = stream.parent().zip(stream.ancestors().nth(2)) else {
+            return;
+        };
+        let name = account.file_name().unwrap_or_default();
+        if name.as_encoded_bytes().starts_with(b"$") || account.is_symlink() {
+            return;
+        }
+        let _alone = self.pruning.write().unwrap_or_else(PoisonError::into_inner);
+        if fs::remove_dir(streams).is_ok() && fs::remove_dir(account).is_err() {
+            // Without it, a start would call the account's directory foreign.
+            let _ = create_directories(streams);
+        }
     }
 
     /// Removes what a deletion has left under the name of a stream's directory. A replica that is

@@ -58,6 +58,29 @@ fn names_that_differ_in_case_have_directories_that_differ_in_more() {
 }
 
 #[test]
+fn the_directories_of_an_account_go_with_its_last_stream() {
+    let launch = Launch::trunkline(2).config_line(&accounts(&["shop", "notes"]));
+    let mut server = StoringServer::start(launch);
+    let root = server.store().join("jetstream");
+    let (mut shop, mut notes) = (server.client_of("u0"), server.client_of("u1"));
+    fill(&mut shop, "A", "a", 1);
+    fill(&mut shop, "B", "b", 1);
+    shop.must("STREAM.DELETE.A", "");
+    assert_eq!(entries(&streams_of(&server, "shop")).len(), 1);
+    shop.must("STREAM.DELETE.B", "");
+    assert!(!root.join("shop").exists());
+
+    fill(&mut notes, "A", "a", 1);
+    fs::write(root.join("notes/README"), "").expect("a file");
+    notes.must("STREAM.DELETE.A", "");
+    assert!(streams_of(&server, "notes").is_dir() && root.join("notes/README").exists());
+
+    fill(&mut shop, "A", "a", 2);
+    server.restart("KILL");
+    assert_eq!(server.client_of("u0").state("A")["messages"], 2);
+}
+
+#[test]
 fn accounts_keep_the_directories_that_they_have() {
     let launch = Launch::trunkline(1).config_line(&accounts(&["shop", "SHOP"]));
     let mut server = StoringServer::start(launch);
