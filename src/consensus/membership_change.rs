@@ -164,9 +164,17 @@ impl Group {
             return Some(without(old.id));
         }
         let has_all = self.has_voters_on(wanted);
+        let has_caught_up = |member: &Member| {
+            let matched = self.progress(member.id, now).matched;
+            matched > 0 && matched + LAG_MAX >= self.committed()
+        };
+        // A server that is down may come back with its copy, so its voter stays while the group
+        // would have too few without it.
+        let has_spare = members.voters().count() > wanted.len();
+        let has_successor = (members.0.iter())
+            .any(|it| !it.is_voter && wanted.contains(&it.peer) && has_caught_up(it));
         for (place, member) in members.0.iter().enumerate() {
             let is_wanted = wanted.contains(&member.peer);
-            let matched = self.progress(member.id, now).matched;
             // Its predecessor goes first, unless the group needs all its voters.
             let has_predecessor = members.voters().any(|it| it.peer == member.peer)
                 && members.voters().count() > voters_needed(wanted.len());
@@ -174,15 +182,15 @@ impl Group {
                 && !member.is_voter
                 && !has_predecessor
                 && !self.must_yield(member.peer, wanted, known_peers)
-                && matched > 0
-                && matched + LAG_MAX >= self.committed()
+                && has_caught_up(member)
             {
                 let mut promoted = members.clone();
                 promoted.0[place].is_voter = true;
                 return Some(promoted);
             }
-            let is_unwanted =
-                !is_wanted && (has_all || !member.is_voter || !known_peers.is_up(member.peer));
+            let is_down = !known_peers.is_up(member.peer);
+            let gives_way = has_all || (is_down && (has_spare || has_successor));
+            let is_unwanted = !is_wanted && (gives_way || !member.is_voter);
             if is_unwanted && may_go(member) {
                 return Some(without(member.id));
             }

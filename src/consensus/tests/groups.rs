@@ -377,6 +377,30 @@ fn a_raft_log_keeps_each_vote_and_each_acknowledged_entry() {
 }
 
 #[test]
+fn a_voter_that_is_down_stays_until_it_has_a_successor() {
+    let mut net = Net::new(1, false);
+    let is_whole = |it: &mut Node, now| {
+        PEERS.iter().all(|peer| it.known_peers.is_up(*peer))
+            && it.group.change_membership(&PEERS, &it.known_peers, now) == MembershipChange::Done
+    };
+    let place = (0..100_000).find_map(|_| {
+        net.step();
+        net.nodes.iter_mut().position(|it| is_whole(it, net.now))
+    });
+    let place = place.expect("a member leads");
+    net.cut_off(Some(PEERS[(place + 1) % 3]));
+
+    let Node {
+        group, known_peers, ..
+    } = &mut net.nodes[place];
+    let (kept, last) = ([PEERS[place], PEERS[(place + 2) % 3]], group.last());
+    group.change_membership(&[kept[0], kept[1], Peer(4)], known_peers, net.now);
+    assert_eq!(group.last(), last);
+    group.change_membership(&kept, known_peers, net.now);
+    assert_eq!(group.last().0, last.0 + 1);
+}
+
+#[test]
 fn no_changed_frame_causes_a_panic() {
     let mut committed = 0;
     for seed in seeds(50) {
