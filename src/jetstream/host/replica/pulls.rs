@@ -196,20 +196,17 @@ impl StreamReplica {
         }
     }
 
-    fn send_pulls(&self, view: &mut StreamView<'_>, mut list: &str) {
+    fn send_pulls(&self, view: &mut StreamView<'_>, list: &str) {
         let Some(member) = &self.member else {
             return;
         };
         let (term, cluster) = (member.group.term(), view.context.cluster_mut());
         let (known, number) = (&cluster.known_peers, self.assignment.number);
-        let mut continues = false;
-        while !list.is_empty() || !continues {
-            let beyond = list.bytes().skip(PART_BYTES).position(|byte| byte == b' ');
-            let (part, rest) = list.split_at(beyond.map_or(list.len(), |at| PART_BYTES + at + 1));
+        for (place, part) in parts_of(list).into_iter().enumerate() {
             let message = messages::write(&ToReplica::Pulls {
                 term,
                 replies: part.to_owned(),
-                continues,
+                continues: place > 0,
             });
             for peer in member.group.members().voting_replicas() {
                 if peer != known.me && known.is_up(peer) {
@@ -217,9 +214,25 @@ impl StreamReplica {
                     cluster.messages.push_back((subject, message.clone()));
                 }
             }
-            (list, continues) = (rest, true);
         }
     }
+}
+
+/// A list in parts, of which there is at least one. The shortest comes first, because a follower of
+/// release 0.5 keeps only the last one.
+fn parts_of(mut list: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    while list.len() > PART_BYTES
+        && let Some(last) = memchr::memrchr(b' ', &list.as_bytes()[..PART_BYTES])
+            .or_else(|| list[..list.len() - 1].find(' '))
+    {
+        let (part, rest) = list.split_at(last + 1);
+        parts.push(part);
+        list = rest;
+    }
+    parts.push(list);
+    parts.reverse();
+    parts
 }
 
 /// Whether the body of a pull asks for heartbeats. It is not read as JSON a second time.
@@ -227,4 +240,23 @@ fn has_heartbeats(body: &[u8]) -> bool {
     const FIELD: &[u8] = br#""idle_heartbeat":"#;
     let value = memchr::memmem::find(body, FIELD).map(|at| &body[at + FIELD.len()..]);
     value.is_some_and(|it| matches!(it.trim_ascii_start().first(), Some(b'1'..=b'9')))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_list_have_whole_subjects() {
+        assert_eq!(parts_of(""), [""]);
+        let list: String = (0..50_000).map(|it| format!("_INBOX.{it} ")).collect();
+        let parts = parts_of(&list);
+        assert!(
+            parts
+                .iter()
+                .all(|it| it.len() <= PART_BYTES && it.ends_with(' '))
+        );
+        assert_eq!(parts.len(), 3);
+        assert_eq!(String::from_iter(parts.into_iter().rev()), list);
+    }
 }
