@@ -2,6 +2,9 @@
 
 It fails if a server's memory, descriptors, files or budgets are higher in the last quarter of the
 run than in the second one. Of each quarter, the median counts.
+
+An account that was removed keeps some memory until a restart. So the accounts have 200 names in
+turn, and `--account-names` shows what further names cost.
 """
 
 import argparse
@@ -48,8 +51,8 @@ async def work(own: Deployment, wire: Wire, stream: str) -> None:
     await wire.api(f"STREAM.DELETE.{stream}")
 
 
-async def churn(own: Deployment, wire: Wire, number: int, with_accounts: bool) -> None:
-    """One round. Each name is new."""
+async def churn(own: Deployment, wire: Wire, number: int, account_names: int) -> None:
+    """One round. Each name but that of the account is new."""
     names = [f"N{number}x{it}" for it in range(EACH)]
     await call_all(wire, (consumer("LOG", name, filter_subject=f"LOG.{name}") for name in names))
     await flood(wire, [f"LOG.{name}" for name in names], 20, b"x" * 500)
@@ -63,10 +66,11 @@ async def churn(own: Deployment, wire: Wire, number: int, with_accounts: bool) -
         client.write(f"SUB {name}.> 1\r\nSUB {name} {name} 2\r\n".encode())
         await client.send(f"nobody.{name}")
         client.close()
-    if with_accounts:
+    if account_names:
+        account = f"A{number % account_names}"
         for each in own.servers:
-            each.reload([f"A{number}"])
-        tenant = await server.connect({"user": f"A{number}", "pass": "p"})
+            each.reload([account])
+        tenant = await server.connect({"user": account, "pass": "p"})
         await work(own, tenant, "Q")
         tenant.close()
 
@@ -78,7 +82,7 @@ async def main(options: argparse.Namespace) -> list[str]:
         await wire.api(*own.stream("KEYS", max_msgs_per_subject=1, max_age=10 * 10**9))
         samples: list[list[dict[str, float]]] = []
         while time.monotonic() < began + 60 * options.minutes:
-            await churn(own, wire, len(samples), not options.same_accounts)
+            await churn(own, wire, len(samples), options.account_names)
             samples.append([figures(server) for server in own.servers])
             await asyncio.sleep(0.2)
 
@@ -97,5 +101,5 @@ if __name__ == "__main__":
     arguments = parser(__doc__)
     arguments.add_argument("--minutes", type=float, default=30)
     arguments.add_argument("--servers", type=int, choices=[1, 3], default=3)
-    arguments.add_argument("--same-accounts", action="store_true", help="no reloads")
+    arguments.add_argument("--account-names", type=int, default=200, help="0: no reloads")
     run(main(arguments.parse_args()))

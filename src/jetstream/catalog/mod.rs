@@ -163,6 +163,13 @@ impl Catalog {
         self.limits = limits;
     }
 
+    /// Frees the node that its empty table has kept.
+    pub fn shrink(&mut self) {
+        if self.streams.is_empty() {
+            self.streams.clear();
+        }
+    }
+
     /// Decides about a request. The decision holds at once, so the next request meets it.
     pub fn decide(&mut self, request: &Request<'_>, server: &Server, now: u64) -> Decision {
         let call = &request.call;

@@ -99,6 +99,21 @@ impl HostContext {
         }
     }
 
+    /// Frees the spare room of its queues.
+    pub(super) fn shrink(&mut self) {
+        self.responder.shrink();
+        self.interests.shrink();
+        self.outbox.shrink_to_fit();
+        self.outbound.shrink_to_fit();
+        self.scheduler.orders.shrink_to_fit();
+        self.scheduler.wal_requests.shrink_to_fit();
+        self.deletions.logs.shrink_to_fit();
+        self.deletions.consumers.shrink_to_fit();
+        if let Some(cluster) = &mut self.cluster {
+            cluster.shrink();
+        }
+    }
+
     /// The room for a message to a stream, or without one for those that the stream makes.
     #[inline]
     pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {

@@ -93,6 +93,11 @@ impl<T: Copy + Ord> Interests<T> {
         }
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.wanted.shrink_to_fit();
+        self.changes.shrink_to_fit();
+    }
+
     #[inline]
     pub(super) fn get(&self, id: InterestId) -> Option<T> {
         self.wanted.get(&id).copied()

@@ -309,10 +309,28 @@ impl JetStreamAccount {
         }
     }
 
-    /// The account has no JetStream for now. A host without streams gives their table back.
+    /// The account loses JetStream, and is not run until [`JetStreamAccount::set_limits`]. It lets
+    /// go of the owners, which keep a whole version of the server's configuration in memory.
+    pub fn forget_owners(&mut self) {
+        let mut server = Server::clone(&self.host.context.responder.server);
+        server.owners = Default::default();
+        self.set_limits(self.host.context.limits, &Arc::new(server));
+    }
+
+    /// The account has no JetStream for now. Without streams, it gives back the memory that its
+    /// empty tables and queues have kept.
     pub fn rest(&mut self) {
-        if self.host.streams.is_empty() {
-            self.host.streams = Default::default();
+        if !self.host.streams.is_empty() {
+            return;
+        }
+        self.host.streams = Default::default();
+        self.host.context.shrink();
+        self.outbox.shrink_to_fit();
+        if let Some(front) = &mut self.front {
+            front.catalog.shrink();
+            front.responder.shrink();
+            front.interests.shrink();
+            front.outbox.shrink_to_fit();
         }
     }
 

@@ -70,6 +70,12 @@ impl Responder {
         self.server = of_account(Arc::clone(server), &self.account);
     }
 
+    pub(super) fn shrink(&mut self) {
+        if self.answers.bytes() == 0 {
+            self.answers = Answers::default();
+        }
+    }
+
     /// The usual subject of a request, which may name the server's domain.
     pub(super) fn without_domain<'a>(&self, subject: &'a [u8]) -> Cow<'a, [u8]> {
         let domain = self.server.domain.as_bytes();

@@ -67,10 +67,12 @@ impl Reloading {
         };
         sessions.concerned = concerned.clone();
         let before_accounts = Arc::clone(&before.accounts);
+        // Without an operator, an account that was left out would keep these options in memory.
         let has_same_jetstream = before.options.jetstream == settings.options.jetstream
             && before.options.streaming == settings.options.streaming
             && (Arc::ptr_eq(&before.options, &settings.options)
-                || before.options.auth == settings.options.auth);
+                || (before.options.trust().is_some()
+                    && before.options.auth == settings.options.auth));
         sessions.settings_before = Some(before);
         sessions.settings_number = sessions.settings_number.wrapping_add(1);
         let changed = settings.accounts.changed_since(&before_accounts);

@@ -41,6 +41,14 @@ pub(in crate::host) struct ClusterContext {
 }
 
 impl ClusterContext {
+    /// Frees the spare room of its queues.
+    pub(in crate::host) fn shrink(&mut self) {
+        self.news.shrink_to_fit();
+        self.messages.shrink_to_fit();
+        self.for_leaders.shrink_to_fit();
+        self.frames.shrink_to_fit();
+    }
+
     pub(in crate::host) fn new(account: AccountId) -> ClusterContext {
         ClusterContext {
             account,

@@ -481,7 +481,8 @@ impl Role for JetStreamSession {
         if let Some((limits, server)) = terms {
             self.jetstream.set_limits(limits, &server);
             self.port.go_on(context);
-        } else {
+        } else if !self.port.is_resting() {
+            self.jetstream.forget_owners();
             self.port.rest(context);
         }
         self.intake.fall_behind();

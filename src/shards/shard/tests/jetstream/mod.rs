@@ -5,6 +5,7 @@ mod stream_moves;
 use crate::session::settings::Settings;
 use crate::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 use crate::shard::tests::{Driven, QUIET};
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
@@ -111,6 +112,17 @@ fn an_account_that_loses_jetstream_gets_its_streams_back() {
         run(&mut shards);
         let answer = shards[0].heard(client);
         assert!(answer.contains(expected), "{answer}");
+    }
+}
+
+#[test]
+fn no_account_keeps_an_earlier_configuration() {
+    for has_streams in [true, false] {
+        let mut shards = shards(1);
+        let earlier = Arc::downgrade(&shards[0].shard.sessions.settings.options);
+        shards[0].shard.reload(settings(has_streams));
+        run(&mut shards);
+        assert_eq!(earlier.strong_count(), 0);
     }
 }
 
