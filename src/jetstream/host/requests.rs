@@ -107,7 +107,7 @@ impl StreamHost {
             Change::Create(entry, capacity, request) => {
                 self.context.usage.join(&self.context.limits, &capacity);
                 (
-                    self.streams.create(&mut self.context, id, *entry),
+                    self.streams.create(&mut self.context, id, *entry, true),
                     Action::Create,
                     request,
                 )
@@ -303,17 +303,20 @@ impl HostContext {
 }
 
 impl StreamTable {
+    /// Only a stream that `is_new` needs room in memory. A further replica of one that was admitted
+    /// gets it in any case.
     pub(super) fn create(
         &mut self,
         context: &mut HostContext,
         id: StreamId,
         entry: Entry,
+        is_new: bool,
     ) -> Result<u32, ApiError> {
         let Entry { config, created } = entry;
         if !context.usage.has_disk_for(config.storage) {
             return Err(INSUFFICIENT_RESOURCES);
         }
-        if memory_of(&config) as u64 > context.usage.assets.allowance() {
+        if is_new && memory_of(&config) as u64 > context.usage.assets.allowance() {
             context.note_shortage(Shortage::Assets, config.storage, 1);
             return Err(INSUFFICIENT_RESOURCES);
         }

@@ -187,7 +187,8 @@ impl Replicas {
             .filter(|_| is_founder)
             .map(|it| &it.0[..]);
         streams.free_name(stream.name());
-        let key = match streams.create(context, StreamId(stream.number), stream.entry()) {
+        let (id, is_new) = (StreamId(stream.number), stream.phase == Phase::Creating);
+        let key = match streams.create(context, id, stream.entry(), is_new) {
             Ok(key) => key,
             Err(error) => {
                 if let Some(to) = restore_for {
