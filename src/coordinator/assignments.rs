@@ -287,6 +287,7 @@ impl Reconciler<'_> {
             let Some((number, name)) = self.catalog.definitions.changed.pop_first() else {
                 return;
             };
+            self.usage.note_consumer_change(number);
             if let Some(hosted) = self.local.hosted.get(&number) {
                 let new = definitions::get(&self.catalog.log, number, &name);
                 let command =

@@ -67,12 +67,22 @@ impl Sums {
         }
 
         let account = new.as_ref().or(old.as_ref())?.account.clone();
-        if let Some(AccountSums { recent, .. }) = self.accounts.get_mut(&account) {
+        if let Some(own) = self.accounts.get_mut(&account) {
+            own.recent.retain(|it| *it != number);
+        }
+        self.make_recent(number);
+        Some(account)
+    }
+
+    pub(super) fn make_recent(&mut self, number: u64) {
+        let part = self.parts.get(&number).and_then(Option::as_ref);
+        if let Some(AccountSums { recent, .. }) =
+            part.and_then(|it| self.accounts.get_mut(&it.account))
+        {
             recent.retain(|it| *it != number);
-            recent.extend(new.map(|_| number));
+            recent.push_back(number);
             recent.drain(..recent.len().saturating_sub(RECENT_MAX));
         }
-        Some(account)
     }
 
     /// The catalog does not know the stream any more.

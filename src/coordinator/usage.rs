@@ -92,6 +92,11 @@ impl Usage {
         }
     }
 
+    /// The catalog has a consumer more or less, of which no beat may have told yet.
+    pub(super) fn note_consumer_change(&mut self, number: u64) {
+        self.sums.make_recent(number);
+    }
+
     /// A server has come up, which knows no figures.
     pub(super) fn report_all_again(&mut self) {
         self.must_report_all = true;

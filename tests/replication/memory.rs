@@ -1,7 +1,7 @@
 //! All groups of a server stay within `memory_limit`, and publishers wait instead of failing.
 
 use super::calls::{self, Call, Kind};
-use super::client::{Client, code};
+use super::client::{Client, EMPTY, code};
 use super::repeats::Repeats;
 use crate::support::cluster::Cluster;
 use crate::trunkline;
@@ -172,4 +172,31 @@ fn consumers_that_were_admitted_work_in_full_after_a_failover() {
         client.store("S0.a", &[], "job");
     }
     assert_eq!(client.fetch("S0", "C0", 100).len(), 100);
+}
+
+#[test]
+fn a_server_without_room_for_new_streams_takes_its_replicas_back() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster.client();
+    client.add_stream("M", json!({"storage": "memory"}));
+    client.store("M.a", &[], "kept");
+    let follower = cluster.others(cluster.leader("M"))[0];
+    cluster[follower].stop("KILL");
+    cluster[follower].jetstream = Some("max_asset_memory: 1".to_owned());
+    cluster.start_all();
+    cluster[follower].await_replica("M", 1);
+}
+
+#[test]
+fn an_account_with_many_streams_counts_a_new_consumer_at_once() {
+    let cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster.client();
+    let names = Vec::from_iter((0..20).map(|it| format!("S{it}")));
+    for name in &names {
+        client.add_stream(name, json!({}));
+    }
+    for (before, name) in names.iter().enumerate() {
+        client.add_consumer(name, "C", json!({}));
+        assert_eq!(client.must("INFO", EMPTY)["consumers"], before + 1);
+    }
 }
