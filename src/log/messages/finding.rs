@@ -114,7 +114,8 @@ impl Messages {
                 side.count += 1;
             }
         }
-        self.meter.count(side.count as usize / VISITS_A_STEP);
+        let visits = usize::try_from(side.count).unwrap_or(usize::MAX);
+        self.meter.count(visits / VISITS_A_STEP);
         waiting.map_or(Ok(()), Err)?;
         segment.note_use();
         Ok(Some(side))

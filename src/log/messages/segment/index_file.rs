@@ -64,7 +64,11 @@ impl IndexFile {
                 let number = cold.map(|it| it.get(entry.subject()).expect("it is cold").number);
                 all.extend(number.map(|number| (number, entry.distance)));
                 out.number((entry.distance - before.distance).into());
-                entry.write(before, number.map_or(entry.subject(), SubjectId), &mut out);
+                entry.write(
+                    before,
+                    number.map_or_else(|| entry.subject(), SubjectId),
+                    &mut out,
+                );
                 before = entry;
             }
             out.extend([0; 4]);

@@ -156,7 +156,7 @@ impl Lasts {
             let mut name = Vec::new();
             log.subject_name(subject, &mut name);
             let only = Filter::only(&name);
-            let (older, from) = self.older.take().unwrap_or((0, state.earliest()));
+            let (older, from) = self.older.take().unwrap_or_else(|| (0, state.earliest()));
             match log.next(from, &only) {
                 Found::Message(sequence) if sequence <= self.up_to => {
                     self.older = Some((sequence, sequence + 1));
