@@ -37,6 +37,7 @@ impl Coordinator {
             is_leaving: context.is_leaving(),
             capacity: context.free_capacity(),
             is_stalled: context.disk.is_stalled(now),
+            spare_memory: context.setup.server.capacity.spare_memory(),
             hears: self.detector.heard_boots(),
             cluster: context.known_peers.cluster,
             log: self.membership.stale_position().unwrap_or_default(),

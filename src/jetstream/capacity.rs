@@ -336,6 +336,16 @@ impl FairPool {
     }
 }
 
+impl Capacity {
+    /// What is left of four fifths of the memory: for indexes, and for streams and consumers.
+    pub fn spare_memory(&self) -> [u64; 2] {
+        [&self.index, &self.assets].map(|pool| {
+            let usable = without_reserve(pool.max.load(Relaxed));
+            (usable / 5 * 4).saturating_sub(pool.used())
+        })
+    }
+}
+
 /// What a stream and its consumers may take of a pool.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {

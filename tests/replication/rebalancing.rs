@@ -41,7 +41,7 @@ fn fill(client: &mut Client, fields: &Value) {
 }
 
 fn is_over(plan: &Value) -> bool {
-    plan["running"] == false && plan["moving"] == 0
+    plan["running"] == false && plan["waiting_for"].is_null()
 }
 
 /// Asks the servers themselves, and not the planner.
@@ -62,7 +62,7 @@ fn assert_even(cluster: &Cluster) {
 
 #[test]
 fn a_request_shows_the_plan_and_runs_it_once() {
-    let (mut cluster, mut ledger) = grown("", ["any"; 5], &json!({}));
+    let (mut cluster, mut ledger) = grown("peer_timeout: 2", ["any"; 5], &json!({}));
     let mut admin = cluster[0].admin();
     let plan = admin.until(REBALANCE, EMPTY, |it| list(&it["moves"]).len() > STREAMS);
     assert!(is_over(&plan) && plan["paused"].is_null(), "{plan}");
@@ -70,9 +70,10 @@ fn a_request_shows_the_plan_and_runs_it_once() {
 
     cluster[4].stop("INT");
     let _repeats = Repeats::allow();
-    admin.until(REBALANCE, EMPTY, |it| {
+    let plan = admin.until(REBALANCE, EMPTY, |it| {
         it["paused"] == r#"server "s4" is down"#
     });
+    assert_eq!(plan["done"], false);
     assert_eq!(admin.must(REBALANCE, json!({"run": true}))["running"], true);
     ledger.store(&cluster, 100);
     assert_eq!(cluster[3].page("/jsz")["streams"], 0);
@@ -115,4 +116,31 @@ fn a_plan_obeys_placement_and_zones() {
             "{one}"
         );
     }
+}
+
+#[test]
+fn a_plan_leaves_room_for_what_streams_have_reserved() {
+    let fields = json!({"max_bytes": 1_000_000});
+    let (mut cluster, _) = grown("", ["any"; 5], &fields);
+    cluster[4].jetstream = Some("max_file_store: 4000000".to_owned());
+    cluster[4].stop("INT");
+    cluster.start_all();
+    let is_for_it =
+        |it: &&Value| it["kind"] == "replica" && it["to"] == "s4" && it["stream"] != "LEDGER";
+    let count = |plan: &Value| list(&plan["moves"]).iter().filter(is_for_it).count();
+    cluster.admin().until(REBALANCE, EMPTY, |it| {
+        it["paused"].is_null() && count(it) == 3
+    });
+}
+
+#[test]
+fn a_plan_leaves_room_in_the_memory_of_a_server() {
+    let (mut cluster, _) = grown("", ["any"; 5], &json!({}));
+    cluster[4].jetstream = Some("max_asset_memory: 1".to_owned());
+    cluster[4].stop("INT");
+    cluster.start_all();
+    let gets_some = |plan: &Value, server| list(&plan["moves"]).iter().any(|it| it["to"] == server);
+    cluster.admin().until(REBALANCE, EMPTY, |it| {
+        it["paused"].is_null() && gets_some(it, "s3") && !gets_some(it, "s4")
+    });
 }

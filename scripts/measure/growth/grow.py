@@ -64,7 +64,7 @@ async def await_rest(admin: Wire, what: str) -> None:
     async def rests() -> dict[str, object]:
         await asyncio.sleep(1)
         plan = await admin.api("META.REBALANCE")
-        if plan["running"] or plan["moving"]:
+        if plan["running"] or "waiting_for" in plan:
             raise NotYet(f"{plan['moving']} streams move")
         return plan
 

@@ -14,7 +14,8 @@ pub(super) struct Item {
 }
 
 /// Moves items until each load is within `percent` of the mean, nothing helps, or `moves_max` are
-/// made. `try_move` gets an item and its new server, and says whether it has moved.
+/// made. `try_move` gets an item and its new server, and says whether it has moved. Returns the
+/// number of moves.
 ///
 /// Items are tried in their order and not by size, so a new server gets a fair sample of them.
 pub(super) fn even_out(
@@ -22,7 +23,7 @@ pub(super) fn even_out(
     items: impl Iterator<Item = Item>,
     (percent, moves_max): (u64, usize),
     mut try_move: impl FnMut(Item, usize) -> bool,
-) {
+) -> usize {
     let mut queues = vec![VecDeque::new(); loads.len()];
     items.for_each(|item| queues[item.server].push_back(item));
     let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
@@ -36,7 +37,7 @@ pub(super) fn even_out(
             .filter(|(from, to)| loads[*from] > loads[*to] && !hopeless.contains(&(*from, *to)))
             .max_by_key(|(from, to)| loads[*from] - loads[*to]);
         let Some((from, to)) = widest else {
-            return;
+            break;
         };
 
         // Small items do not leave a server for one large item that cannot.
@@ -54,6 +55,37 @@ pub(super) fn even_out(
             None => drop(hopeless.insert((from, to))),
         }
     }
+    moves
+}
+
+/// Where a few large items keep the `loads` apart, this evens out the `counts` of items. Only
+/// servers below their share of the load get some, so [`even_out`] never brings them back.
+pub(super) fn spread(
+    loads: &mut [u64],
+    counts: &mut [u64],
+    items: &[Item],
+    limits: (u64, usize),
+    mut try_move: impl FnMut(Item, usize) -> bool,
+) {
+    let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
+    let fair = mean - mean * limits.0 / 100;
+    let as_one = |(id, item): (usize, &Item)| Item {
+        id,
+        weight: 1,
+        ..*item
+    };
+    let ones = items.iter().enumerate().map(as_one);
+    even_out(counts, ones, limits, |one, to| {
+        let item = items[one.id];
+        let after = loads[to] + item.weight;
+        let is_moved =
+            after < fair && after + item.weight <= loads[item.server] && try_move(item, to);
+        if is_moved {
+            loads[item.server] -= item.weight;
+            loads[to] = after;
+        }
+        is_moved
+    });
 }
 
 #[cfg(test)]
@@ -90,6 +122,28 @@ mod tests {
             "{loads:?}"
         );
         assert!(moves < 800, "{moves}");
+    }
+
+    #[test]
+    fn small_items_spread_beside_a_large_one() {
+        let weights = [[1_000_000].as_slice(), &[10; 29]].concat();
+        let item = |(id, weight)| Item {
+            id,
+            server: 0,
+            weight,
+        };
+        let items = Vec::from_iter(weights.iter().copied().enumerate().map(item));
+        let (mut loads, mut counts) = ([1_000_290, 0, 0], [30, 0, 0]);
+        spread(&mut loads, &mut counts, &items, (5, usize::MAX), |_, _| {
+            true
+        });
+        assert_eq!((loads, counts), ([1_000_090, 100, 100], [10; 3]));
+
+        let (mut loads, mut counts) = ([1_000_290; 2], [30, 1]);
+        spread(&mut loads, &mut counts, &items, (5, usize::MAX), |_, _| {
+            true
+        });
+        assert_eq!(counts, [30, 1]);
     }
 
     #[test]

@@ -24,6 +24,26 @@ pub(super) struct Placer<'a> {
     pub(super) context: &'a Context,
 }
 
+/// Bytes of a server: of its memory store, its file store, its indexes, and its streams and
+/// consumers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room([u64; 4]);
+
+impl Room {
+    pub(super) fn has(self, claim: Room) -> bool {
+        self.0
+            .iter()
+            .zip(claim.0)
+            .all(|(own, needed)| *own >= needed)
+    }
+
+    pub(super) fn take(&mut self, claim: Room) {
+        for (own, needed) in self.0.iter_mut().zip(claim.0) {
+            *own = own.saturating_sub(needed);
+        }
+    }
+}
+
 impl Placer<'_> {
     /// The servers that may get replicas.
     pub(super) fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
@@ -206,12 +226,49 @@ impl Placer<'_> {
         Ok(new)
     }
 
-    /// A stream with its replica on `from` moved to `to`, if the rules of placement allow that.
+    /// What rebalancing may still bring to a server.
+    pub(super) fn room_of(&self, server: &Candidate<'_>) -> Room {
+        let [index, assets] = match self.detector.last_beat(server.peer) {
+            Some(beat) => beat.spare_memory,
+            None => self.context.setup.server.capacity.spare_memory(),
+        };
+        let [in_memory, in_files] = server.capacity.map(|it| it / 5 * 4);
+        let mut room = Room([in_memory, in_files, index, assets]);
+        let streams = self.catalog.streams.values();
+        for stream in streams.filter(|it| it.is_active_on(server.peer)) {
+            let mut claim = self.claim_of(stream);
+            // The server's own figures have the memory of a replica that has arrived.
+            if stream
+                .origin
+                .as_ref()
+                .is_none_or(|(before, _)| before.contains(&server.peer))
+            {
+                claim.0[2..].fill(0);
+            }
+            room.take(claim);
+        }
+        room
+    }
+
+    /// What a replica of a stream needs of that room. It counts with what it has reserved, if that
+    /// is more than it holds.
+    pub(super) fn claim_of(&self, stream: &Assignment) -> Room {
+        let (figures, _) = self.usage.of(stream.number).unwrap_or_default();
+        let mut claim = [0, 0, figures.memory[0], figures.memory[1]];
+        claim[storage_index(stream.config.storage)] =
+            figures.bytes.max(reservation(&stream.config)).max(1);
+        Room(claim)
+    }
+
+    /// A stream with its replica on `from` moved to `to`, if that has room and the rules of
+    /// placement allow it.
     pub(super) fn moved(&self, stream: &Assignment, from: Peer, to: Peer) -> Option<Assignment> {
         let mut kept = stream.wanted.clone();
         kept.remove(kept.iter().position(|it| *it == from)?);
         let mut servers = self.candidates(&[from]);
-        servers.retain(|it| kept.contains(&it.peer) || it.peer == to && it.is_ready());
+        let claim = self.claim_of(stream);
+        let takes_it = |it: &Candidate<'_>| it.is_ready() && self.room_of(it).has(claim);
+        servers.retain(|it| kept.contains(&it.peer) || it.peer == to && takes_it(it));
         let own = [self.context.known_peers.cluster_of(&stream.wanted)];
         let count = stream.wanted.len();
         let wanted = placement::choose(&stream.config, count, &kept, &servers, &self.rules(&own));

@@ -2,9 +2,9 @@
 //!
 //! It only reads. A plan is soon outdated, so each step is checked again when its turn comes.
 
-use super::evening::{Item, even_out};
+use super::evening::{Item, even_out, spread};
 use super::placement::Candidate;
-use super::placer::Placer;
+use super::placer::{Placer, Room};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use trunkline_consensus::Peer;
@@ -60,6 +60,8 @@ struct Planning<'a> {
     servers: Vec<Candidate<'a>>,
     streams: Vec<Planned<'a>>,
     held: Vec<Held>,
+    /// A replica that leaves frees its room only for the next plan.
+    room: Vec<Room>,
     is_recent: IsRecent<'a>,
     percent: u64,
 }
@@ -85,7 +87,7 @@ impl Plan {
         let mut plan = Plan::default();
         for servers in clusters.into_values() {
             let mut planning = Planning::new(placer, servers, percent, is_recent);
-            let before = planning.held.clone();
+            let before = planning.held_now();
             planning.move_replicas(0, &mut plan.steps);
             planning.move_replicas(1, &mut plan.steps);
             planning.move_leaders(&mut plan.steps);
@@ -136,6 +138,7 @@ impl<'a> Planning<'a> {
         }
         Planning {
             placer,
+            room: servers.iter().map(|it| placer.room_of(it)).collect(),
             servers,
             streams,
             held,
@@ -144,23 +147,44 @@ impl<'a> Planning<'a> {
         }
     }
 
+    /// A replica that is on its way counts at its old server.
+    fn held_now(&self) -> Vec<Held> {
+        let mut held = self.held.clone();
+        for one in &self.streams {
+            let Some((before, _)) = &one.stream.origin else {
+                continue;
+            };
+            for (place, server) in self.servers.iter().enumerate() {
+                let bytes = &mut held[place].bytes[one.kind()];
+                *bytes += one.bytes * u64::from(before.contains(&server.peer));
+                *bytes -= one.bytes * u64::from(one.places.contains(&place));
+            }
+        }
+        held
+    }
+
     fn move_replicas(&mut self, kind: usize, steps: &mut Vec<Step>) {
         let (mut loads, mut items) = (vec![0; self.servers.len()], Vec::new());
+        let mut counts = loads.clone();
         for (id, one) in self.streams.iter().enumerate() {
             for server in one.places.iter().copied().filter(|_| one.kind() == kind) {
                 let weight = one.bytes + REPLICA_BYTES;
                 loads[server] += weight;
+                counts[server] += 1;
                 if self.may_leave(one, What::Replica, server) {
                     items.push(Item { id, server, weight });
                 }
             }
         }
         let limits = (self.percent, STEPS_MAX - steps.len());
-        even_out(&mut loads, items.into_iter(), limits, |item, to| {
+        let mut try_move = |item, to| {
             let step = self.move_replica(item, to);
             steps.extend(step);
             step.is_some()
-        });
+        };
+        if even_out(&mut loads, items.iter().copied(), limits, &mut try_move) == 0 {
+            spread(&mut loads, &mut counts, &items, limits, try_move);
+        }
     }
 
     fn move_replica(&mut self, item: Item, to: usize) -> Option<Step> {
@@ -168,10 +192,9 @@ impl<'a> Planning<'a> {
         let (kind, config) = (one.kind(), &one.stream.config);
         let others = one.places.iter().filter(|it| **it != from);
         let others = others.map(|place| &self.servers[*place]);
-        let has_room =
-            self.held[to].bytes[kind] + one.bytes <= self.servers[to].capacity[kind] / 5 * 4;
+        let claim = self.placer.claim_of(one.stream);
         if one.places.contains(&to)
-            || !has_room
+            || !self.room[to].has(claim)
             || !self.may_come(one, What::Replica, to)
             || !self.servers[to].can_join(config, others, &self.placer.rules(&[]))
         {
@@ -179,6 +202,7 @@ impl<'a> Planning<'a> {
         }
 
         let step = self.step(one, What::Replica, from, to);
+        self.room[to].take(claim);
         self.held[from].bytes[kind] -= one.bytes;
         self.held[to].bytes[kind] += one.bytes;
         let load = &mut self.servers[to].load;

@@ -6,18 +6,19 @@
 //! - A step is an ordinary move or handover, so a replica goes only when its successor votes.
 //! - What was sent to a server stays there for [`RESTS_FOR`], so a run ends.
 //! - Nothing begins while a server is down.
+//! - A move that hangs holds up the others only for a time, and its new server gets no more.
 
 use super::rebalance_plan::{Held, Plan, STEPS_MAX, Step, What, is_movable};
 use super::round::RoundContext;
 use crate::catalog::Draft;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_api::json::is_default;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
-use trunkline_jetstream::cluster::Phase;
+use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug, Default)]
 pub(crate) struct Rebalancing {
@@ -36,8 +37,11 @@ pub(crate) struct Rebalancing {
 struct Run {
     is_requested: bool,
     steps: VecDeque<Step>,
-    /// The streams that are not where they should be, whoever has moved them.
-    moving: BTreeSet<u64>,
+    /// The streams that are not where they should be, whoever has moved them. Each is waited for
+    /// until a time.
+    moving: BTreeMap<u64, Now>,
+    /// When the last replica began to move, and its bytes.
+    last_move: Option<(Now, u64)>,
     /// The leaders have had time to tell of the last steps.
     has_rested: bool,
     replicas: usize,
@@ -53,9 +57,14 @@ pub(super) struct RebalanceRequest {
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RebalanceAnswer {
+    /// Nothing runs, waits or is unknown, and no move would help.
+    done: bool,
     running: bool,
     /// Streams whose replicas are on their way.
     moving: usize,
+    /// The first of these, and of those whose size is not known.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    waiting_for: Vec<ShownStream>,
     #[serde(skip_serializing_if = "String::is_empty")]
     paused: String,
     servers: Vec<ShownServer>,
@@ -82,9 +91,15 @@ struct ShownHeld {
 }
 
 #[derive(Debug, Serialize)]
-struct ShownStep {
+struct ShownStream {
     account: String,
     stream: String,
+}
+
+#[derive(Debug, Serialize)]
+struct ShownStep {
+    #[serde(flatten)]
+    stream: ShownStream,
     kind: What,
     from: String,
     to: String,
@@ -95,6 +110,10 @@ struct ShownStep {
 const BEGIN_PERCENT: u64 = 15;
 const END_PERCENT: u64 = 5;
 const MOVING_MAX: usize = 4;
+const WAITING_SHOWN_MAX: usize = 16;
+/// A move is waited for so many peer timeouts, and as long as its copy takes at this rate.
+const MOVE_TIMEOUTS: u32 = 15;
+const SLOW_BYTES_A_SECOND: u64 = 1 << 20;
 const RESTS_FOR: Duration = Duration::from_secs(3600);
 /// The pauses after some handovers, and before the next plan of a run.
 const HANDOVERS_AT_ONCE: usize = 8;
@@ -110,7 +129,7 @@ impl Rebalancing {
             return self.end("is switched off", round);
         }
         // A new leader has yet to hear of all streams.
-        if *self.next_at.get_or_insert(now.after(look_every)) > now {
+        if *self.next_at.get_or_insert_with(|| now.after(look_every)) > now {
             return;
         }
 
@@ -159,21 +178,34 @@ impl Rebalancing {
             now: held(*now),
             planned: held(*planned),
         };
-        let step = |step: &Step| {
-            let stream = &round.catalog.streams[&step.number];
-            ShownStep {
-                account: stream.account.clone(),
-                stream: stream.name().to_owned(),
-                kind: step.what,
-                from: peers.name(step.from),
-                to: peers.name(step.to),
-                bytes: step.bytes,
-            }
+        let shown = |stream: &Assignment| ShownStream {
+            account: stream.account.clone(),
+            stream: stream.name().to_owned(),
         };
+        let step = |step: &Step| ShownStep {
+            stream: shown(&round.catalog.streams[&step.number]),
+            kind: step.what,
+            from: peers.name(step.from),
+            to: peers.name(step.to),
+            bytes: step.bytes,
+        };
+        let usage = round.placer().usage;
+        let streams = round.catalog.streams.values();
+        let awaited = streams.filter(|it| {
+            it.phase != Phase::Deleted && (!it.is_settled() || usage.of(it.number).is_none())
+        });
+        let waiting_for: Vec<_> = awaited
+            .take(WAITING_SHOWN_MAX)
+            .map(|it| shown(it))
+            .collect();
+        let paused = reason_to_pause(round);
+        let is_at_rest = self.run.is_none() && paused.is_none() && waiting_for.is_empty();
         RebalanceAnswer {
+            done: is_at_rest && plan.steps.is_empty(),
             running: self.run.is_some(),
             moving: unsettled(round).count(),
-            paused: reason_to_pause(round).unwrap_or_default(),
+            waiting_for,
+            paused: paused.unwrap_or_default(),
             servers: plan.servers.iter().map(server).collect(),
             moves: plan.steps.iter().map(step).collect(),
             more: plan.steps.len() == STEPS_MAX,
@@ -214,19 +246,38 @@ impl Rebalancing {
             let stream = streams.get(number).filter(|it| it.phase != Phase::Deleted);
             stream.is_some_and(|it| !it.is_settled())
         };
-        run.moving.retain(is_moving);
+        run.moving.retain(|number, _| is_moving(number));
+        let hanging = run.moving.iter().filter(|(_, until)| **until <= now);
+        let hanging = Vec::from_iter(hanging.map(|(number, _)| &streams[number]));
+        run.steps.retain(|step| {
+            let hangs_there =
+                |it: &Assignment| it.wanted.contains(&step.to) && !it.voters.contains(&step.to);
+            let is_blocked = (hanging.iter()).any(|it| it.number == step.number || hangs_there(it));
+            if is_blocked {
+                self.sent.insert((step.number, step.what, step.to), now);
+            }
+            !is_blocked
+        });
+        let under_way = run.moving.len() - hanging.len();
         if run.steps.is_empty() {
-            return self.plan_next(round);
+            if under_way == 0 {
+                self.plan_next(round);
+            }
+            return;
         }
 
         // A step waits for an earlier one of its stream.
-        while run.moving.len() < MOVING_MAX
+        while under_way < MOVING_MAX
             && self.handovers.len() < HANDOVERS_AT_ONCE
-            && let Some(place) = run
-                .steps
-                .iter()
-                .position(|it| !run.moving.contains(&it.number))
+            && let Some(place) =
+                (run.steps.iter()).position(|it| !run.moving.contains_key(&it.number))
         {
+            // A reload may change the rate meanwhile.
+            let rate = round.context.setup.rebalance_rate.max(1);
+            let is_early = |(at, bytes)| now.since(at) < Duration::from_millis(bytes * 1000 / rate);
+            if run.steps[place].what == What::Replica && run.last_move.is_some_and(is_early) {
+                return;
+            }
             let step = run.steps.remove(place).expect("it was found");
             self.sent.insert((step.number, step.what, step.to), now);
             let Some(stream) = streams.get(&step.number).filter(|it| is_movable(it)) else {
@@ -238,21 +289,17 @@ impl Rebalancing {
                 run.leaders += 1;
             } else if let Some(new) = round.placer().moved(stream, step.from, step.to) {
                 draft.put(new);
-                run.moving.insert(step.number);
+                run.moving.insert(step.number, deadline(step.number, round));
+                run.last_move = Some((now, step.bytes));
                 run.replicas += 1;
-                let rate = round.context.setup.rebalance_rate.max(1);
-                let rest = Duration::from_millis(step.bytes * 1000 / rate);
                 // The loads of the servers count a move only when it is committed.
-                return self.next_at = Some(now.after(rest.min(RESTS_FOR)));
+                return;
             }
         }
     }
 
     fn plan_next(&mut self, round: &mut RoundContext<'_>) {
         let run = self.run.as_mut().expect("it runs");
-        if !run.moving.is_empty() {
-            return;
-        }
         if !std::mem::replace(&mut run.has_rested, true) {
             return self.next_at = Some(round.context.time.now.after(PLAN_REST));
         }
@@ -262,12 +309,42 @@ impl Rebalancing {
             steps.retain(|it| it.what == What::Replica);
         }
         if steps.is_empty() {
-            return self.end("has no further move that helps", round);
+            let how = match unsettled(round)
+                .next()
+                .map(|it| &round.catalog.streams[&it])
+            {
+                Some(it) => format!(
+                    "ends while stream {:?} of account {:?} still moves",
+                    it.name(),
+                    it.account
+                ),
+                None => "has no further move that helps".to_owned(),
+            };
+            return self.end(&how, round);
         }
         let run = self.run.as_mut().expect("it runs");
         (run.steps, run.has_rested) = (steps.into(), false);
-        run.moving = unsettled(round).collect();
+        for number in unsettled(round) {
+            run.moving
+                .entry(number)
+                .or_insert_with(|| deadline(number, round));
+        }
     }
+}
+
+/// When a move that begins now is taken to hang.
+fn deadline(number: u64, round: &RoundContext<'_>) -> Now {
+    let bytes = round
+        .placer()
+        .usage
+        .of(number)
+        .map_or(0, |(it, _)| it.bytes);
+    let copy = Duration::from_secs(bytes / SLOW_BYTES_A_SECOND);
+    let context = &round.context;
+    context
+        .time
+        .now
+        .after(context.setup.peer_timeout * MOVE_TIMEOUTS + copy)
 }
 
 fn unsettled(round: &RoundContext<'_>) -> impl Iterator<Item = u64> {

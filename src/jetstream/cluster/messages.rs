@@ -203,6 +203,9 @@ pub struct StreamUsage {
     pub consumers: usize,
     /// The group and the term of the leader that tells them.
     pub lead: (u64, u64),
+    /// What it takes of the budgets for indexes, and for streams and consumers.
+    #[serde(default)]
+    pub memory: [u64; 2],
 }
 
 /// Bytes of one replica of some streams: by their number of replicas, in memory and in files.

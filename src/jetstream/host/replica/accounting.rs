@@ -152,10 +152,11 @@ impl ClusterContext {
 
 impl StreamReplica {
     pub(super) fn usage(&self, slot: &StreamSlot) -> StreamUsage {
-        let bytes = slot.as_open().map_or(0, |open| open.stream.log().bytes());
+        let open = slot.as_open();
         StreamUsage {
             number: slot.id.0,
-            bytes,
+            bytes: open.map_or(0, |it| it.stream.log().bytes()),
+            memory: open.map_or([0; 2], |it| [it.counted.in_index, it.counted.in_assets]),
             consumers: slot.consumers(),
             lead: (self.assignment.group, self.lead.term),
         }
