@@ -412,7 +412,11 @@ fn streams_and_consumers_have_a_limit_in_bytes() {
     let (mut world, capacity) = World::with_few_assets();
     let is_refused =
         |number: &usize| world.lacks_memory_for_consumer(&format!("n{number}"), json!({}));
-    assert!((40..60).contains(&(0..100).find(is_refused).expect("a limit")));
+    let admitted = (0..1000).find(is_refused).expect("a limit") as u64;
+    assert!(
+        (2500..4000).contains(&(ASSETS_MAX / 8 * 7 / admitted)),
+        "{admitted}"
+    );
     assert!((ASSETS_MAX / 8 * 6..ASSETS_MAX / 8 * 7).contains(&capacity.assets.used()));
     capacity.assets.set_max(capacity.assets.used() / 7 * 8);
     assert!(world.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
@@ -431,8 +435,8 @@ fn streams_and_consumers_have_a_limit_in_bytes() {
     let mut other = World::on(Arc::clone(&capacity), AccountLimits::default());
     assert!(!other.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
     drop(other);
-    for name in ["n0", "n1"] {
-        world.ask(&format!("$JS.API.CONSUMER.DELETE.S.{name}"), "");
+    for number in 0..10 {
+        world.ask(&format!("$JS.API.CONSUMER.DELETE.S.n{number}"), "");
     }
     assert!(!world.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
     for name in ["S", "T"] {
@@ -483,7 +487,8 @@ fn a_configuration_must_fit() {
         "STREAM.CREATE.T",
         &json!({"name": "T", "metadata": metadata})
     ));
-    assert!(world.lacks_memory_for_consumer("large", json!({"metadata": metadata})));
+    let filters = Vec::from_iter((0..2000).map(|it| format!("a.{it}.b.c")));
+    assert!(world.lacks_memory_for_consumer("large", json!({"filter_subjects": filters})));
     assert!(!world.lacks_memory_for_consumer("small", json!({})));
 }
 
