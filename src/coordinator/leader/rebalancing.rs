@@ -13,6 +13,7 @@ use super::round::RoundContext;
 use crate::catalog::Draft;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline_api::json::is_default;
 use trunkline_base::clock::Now;
@@ -189,7 +190,7 @@ impl Rebalancing {
             to: peers.name(step.to),
             bytes: step.bytes,
         };
-        let usage = round.placer().usage;
+        let usage = round.view.usage;
         let streams = round.catalog.streams.values();
         let awaited = streams.filter(|it| {
             it.phase != Phase::Deleted && (!it.is_settled() || usage.of(it.number).is_none())
@@ -309,10 +310,7 @@ impl Rebalancing {
             steps.retain(|it| it.what == What::Replica);
         }
         if steps.is_empty() {
-            let how = match unsettled(round)
-                .next()
-                .map(|it| &round.catalog.streams[&it])
-            {
+            let how = match unsettled(round).next() {
                 Some(it) => format!(
                     "ends while stream {:?} of account {:?} still moves",
                     it.name(),
@@ -324,21 +322,16 @@ impl Rebalancing {
         }
         let run = self.run.as_mut().expect("it runs");
         (run.steps, run.has_rested) = (steps.into(), false);
-        for number in unsettled(round) {
-            run.moving
-                .entry(number)
-                .or_insert_with(|| deadline(number, round));
+        for stream in unsettled(round) {
+            let until = || deadline(stream.number, round);
+            run.moving.entry(stream.number).or_insert_with(until);
         }
     }
 }
 
 /// When a move that begins now is taken to hang.
 fn deadline(number: u64, round: &RoundContext<'_>) -> Now {
-    let bytes = round
-        .placer()
-        .usage
-        .of(number)
-        .map_or(0, |(it, _)| it.bytes);
+    let bytes = round.view.usage.of(number).map_or(0, |(it, _)| it.bytes);
     let copy = Duration::from_secs(bytes / SLOW_BYTES_A_SECOND);
     let context = &round.context;
     context
@@ -347,10 +340,9 @@ fn deadline(number: u64, round: &RoundContext<'_>) -> Now {
         .after(context.setup.peer_timeout * MOVE_TIMEOUTS + copy)
 }
 
-fn unsettled(round: &RoundContext<'_>) -> impl Iterator<Item = u64> {
+fn unsettled<'a>(round: &'a RoundContext<'_>) -> impl Iterator<Item = &'a Arc<Assignment>> {
     let all = round.catalog.streams.values();
-    let moving = all.filter(|it| it.phase != Phase::Deleted && !it.is_settled());
-    moving.map(|it| it.number)
+    all.filter(|it| it.phase != Phase::Deleted && !it.is_settled())
 }
 
 fn reason_to_pause(round: &RoundContext<'_>) -> Option<String> {
