@@ -23,7 +23,7 @@ pub(super) struct Beat {
     pub(super) capacity: [u64; 2],
     /// Its disk has had something to write for a second, and has finished nothing.
     pub(super) is_stalled: bool,
-    /// What rebalancing may still take of its budgets for indexes, and for streams and consumers.
+    /// The bytes of `max_index` and of `max_asset_memory` that rebalancing may still use.
     pub(super) spare_memory: [u64; 2],
     /// The boots of the servers whose beats it gets.
     pub(super) hears: Vec<u64>,

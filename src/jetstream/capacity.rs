@@ -337,7 +337,7 @@ impl FairPool {
 }
 
 impl Capacity {
-    /// What is left of four fifths of the memory: for indexes, and for streams and consumers.
+    /// The bytes that are left of four fifths of `max_index` and of `max_asset_memory`.
     pub fn spare_memory(&self) -> [u64; 2] {
         [&self.index, &self.assets].map(|pool| {
             let usable = without_reserve(pool.max.load(Relaxed));

@@ -226,7 +226,7 @@ impl Placer<'_> {
         Ok(new)
     }
 
-    /// What rebalancing may still bring to a server.
+    /// The bytes that rebalancing may still bring to a server.
     pub(super) fn room_of(&self, server: &Candidate<'_>) -> Room {
         let [index, assets] = match self.detector.last_beat(server.peer) {
             Some(beat) => beat.spare_memory,
@@ -250,8 +250,8 @@ impl Placer<'_> {
         room
     }
 
-    /// What a replica of a stream needs of that room. It counts with what it has reserved, if that
-    /// is more than it holds.
+    /// The bytes that a replica of a stream needs. A stream counts with its reservation, if that
+    /// is more than its messages take.
     pub(super) fn claim_of(&self, stream: &Assignment) -> Room {
         let (figures, _) = self.usage.of(stream.number).unwrap_or_default();
         let mut claim = [0, 0, figures.memory[0], figures.memory[1]];

@@ -38,8 +38,7 @@ pub(crate) struct Rebalancing {
 struct Run {
     is_requested: bool,
     steps: VecDeque<Step>,
-    /// The streams that are not where they should be, whoever has moved them. Each is waited for
-    /// until a time.
+    /// The streams whose replicas are moving, each with the time until which the run waits for it.
     moving: BTreeMap<u64, Now>,
     /// When the last replica began to move, and its bytes.
     last_move: Option<(Now, u64)>,
@@ -112,7 +111,7 @@ const BEGIN_PERCENT: u64 = 15;
 const END_PERCENT: u64 = 5;
 const MOVING_MAX: usize = 4;
 const WAITING_SHOWN_MAX: usize = 16;
-/// A move is waited for so many peer timeouts, and as long as its copy takes at this rate.
+/// A run waits so many peer timeouts for a move, and as long as the copy takes at this rate.
 const MOVE_TIMEOUTS: u32 = 15;
 const SLOW_BYTES_A_SECOND: u64 = 1 << 20;
 const RESTS_FOR: Duration = Duration::from_secs(3600);
@@ -329,7 +328,7 @@ impl Rebalancing {
     }
 }
 
-/// When a move that begins now is taken to hang.
+/// The time after which a run takes a move that begins now to hang.
 fn deadline(number: u64, round: &RoundContext<'_>) -> Now {
     let bytes = round.view.usage.of(number).map_or(0, |(it, _)| it.bytes);
     let copy = Duration::from_secs(bytes / SLOW_BYTES_A_SECOND);

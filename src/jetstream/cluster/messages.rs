@@ -203,7 +203,7 @@ pub struct StreamUsage {
     pub consumers: usize,
     /// The group and the term of the leader that tells them.
     pub lead: (u64, u64),
-    /// What it takes of the budgets for indexes, and for streams and consumers.
+    /// The bytes that the replica takes of `max_index` and of `max_asset_memory`.
     #[serde(default)]
     pub memory: [u64; 2],
 }

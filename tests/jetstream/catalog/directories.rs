@@ -62,7 +62,8 @@ fn the_directories_of_an_account_go_with_its_last_stream() {
     let launch = Launch::trunkline(2).config_line(&accounts(&["shop", "notes"]));
     let mut server = StoringServer::start(launch);
     let root = server.store().join("jetstream");
-    let (mut shop, mut notes) = (server.client_of("u0"), server.client_of("u1"));
+    let mut shop = server.client_of("u0");
+    let mut notes = server.client_of("u1");
     fill(&mut shop, "A", "a", 1);
     fill(&mut shop, "B", "b", 1);
     shop.must("STREAM.DELETE.A", "");
