@@ -7,7 +7,6 @@
 //! ```
 
 use super::app::App;
-use super::app::publishing::NO_STREAM;
 use super::ending::Levels;
 use super::faults::Fault;
 use super::model::picture::Picture;
@@ -30,8 +29,6 @@ pub(super) struct Run {
     /// The workloads that neither wait nor have ended.
     busy: usize,
 }
-
-const OFFLINE: u64 = 10_194;
 
 /// Without frames for so long, all replicas have everything.
 const QUIET_FOR: Duration = Duration::from_millis(1_200);
@@ -341,17 +338,13 @@ impl App {
     /// Waits until each stream has a leader, and all its replicas are current.
     pub(super) async fn settle(&self) -> Checked {
         for name in self.stream_names().await? {
-            // A torn first write looks like damage, so its stream is offline until it is deleted.
-            let may_be_torn =
-                self.plan.is_single() && !self.stage().model.streams.contains_key(&name);
             let is_settled = |info: &Value| {
                 let others = info["cluster"]["replicas"].as_array();
                 let others = others.map_or(&[][..], Vec::as_slice);
                 let is_whole = info["config"]["num_replicas"] == others.len() + 1
                     && others.iter().all(|it| it["current"] == true);
                 let is_led = self.plan.is_single() || info["cluster"]["leader"].is_string();
-                let code = &info["error"]["err_code"];
-                is_led && is_whole || *code == NO_STREAM || may_be_torn && *code == OFFLINE
+                is_led && is_whole || info["error"]["err_code"] == super::app::publishing::NO_STREAM
             };
             self.call_until(&format!("STREAM.INFO.{name}"), &Value::Null, is_settled)
                 .await?;

@@ -4,12 +4,14 @@
 //! | file | what |
 //! |---|---|
 //! | `wal` | the files of the write-ahead logs |
+//! | `naming` | the first segment, which has no name until it is durable |
 //! | `recovery` | what a start finds |
 //! | `damage`, `spoiling` | damage that costs data, and damage that only costs time |
 //! | `content` | what the files of a stopped server say |
 
 mod content;
 mod damage;
+mod naming;
 mod recovery;
 mod spoiling;
 mod wal;
@@ -17,6 +19,7 @@ mod wal;
 use super::mutant::Mutant;
 use super::seen::{Seen, trace_level};
 use crate::host::{Host, WalWork};
+use naming::FirstSegment;
 use spoiling::Versions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,6 +66,7 @@ struct Folder {
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
     batch_syncs: BatchSyncs,
+    first_segment: FirstSegment,
     /// Chains of orders that wait for the end of a [`Stall`].
     stalled: Vec<Vec<FileOp>>,
     /// The present server has added to its segments.
@@ -114,6 +118,7 @@ impl Disks {
             owner: None,
             linked: Vec::new(),
             batch_syncs: BatchSyncs::default(),
+            first_segment: FirstSegment::default(),
             stalled: Vec::new(),
             has_grown: false,
             is_touched: false,
@@ -146,6 +151,7 @@ impl Disks {
         let folder = self.folders.get_mut(&number).expect("it is made");
         folder.owner = Some((shard, work.session, work.log));
         folder.batch_syncs.note(&order);
+        folder.first_segment.note(&order);
         folder.has_grown |= order.is_append;
         if let Work::Write { pieces, .. } = &order.work
             && order.file.is_segment()
@@ -221,6 +227,7 @@ impl Disks {
         folder.disk.failures = self.failures;
         folder.disk.lies = self.lies.max((always_lies && !folder.is_of_raft()).into());
         let (ticket, result) = folder.disk.work()?;
+        folder.first_segment.complete(ticket, &result);
         let (shard, session, log) = folder.owner?;
         let done = FileDone {
             session,
@@ -257,6 +264,7 @@ impl Disks {
                 false if loses_all => folder.disk.lose_all_unsynced(),
                 false => folder.lose_power(),
             }
+            folder.first_segment.end(&mut folder.disk);
             if self.mutant == Mutant::StopWithoutCheckpoint {
                 folder.disk.put(FileNumber::CHECKPOINT, None);
             }

@@ -32,12 +32,6 @@ pub(super) async fn run(app: App) -> Checked {
             }
         }
 
-        for name in (0..scratch.number).map(|it| format!("T{it}")) {
-            let is_gone =
-                |it: &Value| it["success"] == true || it["error"]["err_code"] == NO_STREAM;
-            app.call_until(&format!("STREAM.DELETE.{name}"), &Value::Null, is_gone)
-                .await?;
-        }
         let is_listed = app.stream_names().await?.contains(&scratch.name());
         Rule::Changes.check(is_listed == scratch.exists, || {
             format!("{} exists: {is_listed}", scratch.name())
