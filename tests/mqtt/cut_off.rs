@@ -240,3 +240,21 @@ fn a_device_that_goes_on_during_a_long_outage_replaces_its_retained_will() {
     link.heal();
     assert_eq!(retained_after(&mut [device], &hub), ["state=online"]);
 }
+
+#[test]
+fn a_persistent_device_that_outlives_its_will_must_connect_again() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
+    let mut watcher = join(&Hello::clean("watcher"), &hub).subscribed("will", 1);
+    let mut device = join(&Hello::persistent("d").will("will", &[]), &leaf);
+    let mut without_will = join(&Hello::persistent("other"), &leaf);
+    cut(&leaf, &link);
+    let will = watcher.take_within(Duration::from_secs(70));
+    assert!(will.is_some(), "the hub gives the device up");
+
+    link.heal();
+    without_will.publish(QOS_1, "t", "it goes on");
+    device.await_end();
+    assert!(join(&Hello::persistent("d"), &leaf).has_session);
+    let second = watcher.take_within(Duration::from_secs(1));
+    assert!(second.is_none(), "a connection has one will");
+}

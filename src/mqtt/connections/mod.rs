@@ -88,11 +88,21 @@ impl Connections {
         let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
             || is_late && known.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
             || self.wills.is_settled(claim.token);
+        // The connection was taken for lost, and others have seen its will. Its device must connect
+        // again to tell them that it is back.
+        let has_outlived_its_will = is_same
+            && claim.will.is_some()
+            && known.is_some_and(|key| {
+                let session = &core.sessions[key];
+                !session.is_held() && session.will.is_none()
+            });
         let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
         } else if !is_same && is_displaced {
             // Without a session, no other connection has the id: the stream may have been deleted.
             Some(known.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
+        } else if has_outlived_its_will {
+            Some(Reason::UNAVAILABLE)
         } else if is_persistent && !is_kept && !io.may_grow {
             core.output
                 .warn("has no room for a new MQTT session".to_owned());
