@@ -36,7 +36,9 @@ fn memory_stays_bounded_with_large_messages(shards: u32) {
 }
 
 fn flood(shards: u32, payload: usize) {
+    // The allocator keeps freed memory for a while. That would be over half of the growth.
     let server = Launch::trunkline(shards)
+        .prelude("export MIMALLOC_PURGE_DELAY=0")
         .flags([
             "--max_pending",
             &format!("{PENDING_MAX_KIB}KB"),
