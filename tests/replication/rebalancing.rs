@@ -6,6 +6,8 @@ use crate::support::cluster::{Cluster, eventually, require};
 use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::{Value, json};
+use std::time::Duration;
+use std::{fs, thread};
 
 const REBALANCE: &str = "META.REBALANCE";
 const STREAMS: usize = 20;
@@ -74,7 +76,10 @@ fn a_request_shows_the_plan_and_runs_it_once() {
         it["paused"] == r#"server "s4" is down"#
     });
     assert_eq!(plan["done"], false);
-    assert_eq!(admin.must(REBALANCE, json!({"run": true}))["running"], true);
+    for mut asking in [cluster[1].admin(), cluster[2].admin()] {
+        let plan = asking.must(REBALANCE, json!({"run": true}));
+        assert_eq!(plan["running"], true);
+    }
     ledger.store(&cluster, 100);
     assert_eq!(cluster[3].page("/jsz")["streams"], 0);
 
@@ -85,6 +90,40 @@ fn a_request_shows_the_plan_and_runs_it_once() {
         require(is_over(&plan), plan)
     });
     assert_even(&cluster);
+    ledger.verify(&cluster, 3);
+    let logs: String = cluster.members.iter().map(|it| it.log()).collect();
+    assert_eq!(logs.matches("Rebalancing begins").count(), 1);
+}
+
+#[test]
+fn a_hanging_move_does_not_hold_up_the_other_servers() {
+    let (cluster, ledger) = grown("peer_timeout: 2", ["any"; 5], &json!({}));
+    // A file in the place of the streams' directory lets no replica begin on the last server.
+    let account = cluster[4].store().join("jetstream/$G");
+    fs::create_dir_all(&account).expect("the store is writable");
+    fs::write(account.join("streams"), "").expect("it has no streams yet");
+
+    let _repeats = Repeats::allow();
+    let mut admin = cluster.admin();
+    admin.must(REBALANCE, json!({"run": true}));
+    let has_logged = |text| {
+        let logs: String = cluster.members.iter().map(|it| it.log()).collect();
+        require(logs.contains(text), "no such line")
+    };
+    // A run waits for fifteen peer timeouts.
+    thread::sleep(Duration::from_secs(30));
+    eventually("the run ends", || has_logged("Rebalancing ends while"));
+
+    let plan = admin.must(REBALANCE, EMPTY);
+    assert!(
+        plan["done"] == false && plan["waiting_for"].is_array(),
+        "{plan}"
+    );
+    let taken = cluster[3].page("/jsz")["streams"].as_u64();
+    assert!(taken >= Some(8), "{taken:?}: {plan}");
+
+    fs::remove_file(account.join("streams")).expect("it was written");
+    admin.until(REBALANCE, EMPTY, is_over);
     ledger.verify(&cluster, 3);
 }
 
@@ -140,7 +179,8 @@ fn a_plan_leaves_room_in_the_memory_of_a_server() {
     cluster[4].stop("INT");
     cluster.start_all();
     let gets_some = |plan: &Value, server| list(&plan["moves"]).iter().any(|it| it["to"] == server);
-    cluster.admin().until(REBALANCE, EMPTY, |it| {
+    let plan = cluster.admin().until(REBALANCE, EMPTY, |it| {
         it["paused"].is_null() && gets_some(it, "s3") && !gets_some(it, "s4")
     });
+    assert!(list(&plan["uneven"]).contains(&json!("s4")), "{plan}");
 }

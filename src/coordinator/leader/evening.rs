@@ -4,6 +4,7 @@
 //! the moves come to an end.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 /// Something on a server that may move. Servers are known by their places in a list.
 #[derive(Clone, Copy, Debug)]
@@ -11,6 +12,13 @@ pub(super) struct Item {
     pub(super) id: usize,
     pub(super) server: usize,
     pub(super) weight: u64,
+}
+
+/// The loads that are within `percent` of the mean.
+pub(super) fn fair_loads(loads: &[u64], percent: u64) -> RangeInclusive<u64> {
+    let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
+    let margin = mean * percent / 100;
+    mean - margin..=mean + margin
 }
 
 /// Moves items until each load is within `percent` of the mean, nothing helps, or `moves_max` are
@@ -26,8 +34,7 @@ pub(super) fn even_out(
 ) -> usize {
     let mut queues = vec![VecDeque::new(); loads.len()];
     items.for_each(|item| queues[item.server].push_back(item));
-    let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
-    let fair = mean - mean * percent / 100..=mean + mean * percent / 100;
+    let fair = fair_loads(loads, percent);
 
     let (mut hopeless, mut moves) = (BTreeSet::new(), 0);
     while moves < moves_max {
@@ -67,8 +74,7 @@ pub(super) fn spread(
     limits: (u64, usize),
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) {
-    let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
-    let fair = mean - mean * limits.0 / 100;
+    let fair = *fair_loads(loads, limits.0).start();
     let as_one = |(id, item): (usize, &Item)| Item {
         id,
         weight: 1,

@@ -2,11 +2,11 @@
 //!
 //! It only reads. A plan is soon outdated, so each step is checked again when its turn comes.
 
-use super::evening::{Item, even_out, spread};
+use super::evening::{Item, even_out, fair_loads, spread};
 use super::placement::Candidate;
 use super::placer::{Placer, Room};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
@@ -17,6 +17,8 @@ pub(super) struct Plan {
     pub(super) steps: Vec<Step>,
     /// What each server has now, and after the steps.
     pub(super) servers: Vec<(Peer, [Held; 2])>,
+    /// The servers whose bytes are beyond [`UNEVEN_PERCENT`] even after the steps.
+    pub(super) uneven: BTreeSet<Peer>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +48,8 @@ pub(super) struct Held {
 /// Whether a replica or a lead of a stream has lately been sent to this server.
 pub(super) type IsRecent<'a> = &'a dyn Fn(u64, What, Peer) -> bool;
 
+/// A server that is further from the mean of its cluster is *uneven*.
+pub(super) const UNEVEN_PERCENT: u64 = 15;
 /// A longer way takes several plans.
 pub(super) const STEPS_MAX: usize = 1024;
 /// What a replica weighs beside its bytes. So empty streams spread too, and small changes of small
@@ -88,8 +92,8 @@ impl Plan {
         for servers in clusters.into_values() {
             let mut planning = Planning::new(placer, servers, percent, is_recent);
             let before = planning.held_now();
-            planning.move_replicas(0, &mut plan.steps);
-            planning.move_replicas(1, &mut plan.steps);
+            planning.move_replicas(0, &mut plan);
+            planning.move_replicas(1, &mut plan);
             planning.move_leaders(&mut plan.steps);
             let held = before.into_iter().zip(planning.held).map(<[Held; 2]>::from);
             plan.servers
@@ -163,7 +167,7 @@ impl<'a> Planning<'a> {
         held
     }
 
-    fn move_replicas(&mut self, kind: usize, steps: &mut Vec<Step>) {
+    fn move_replicas(&mut self, kind: usize, plan: &mut Plan) {
         let (mut loads, mut items) = (vec![0; self.servers.len()], Vec::new());
         let mut counts = loads.clone();
         for (id, one) in self.streams.iter().enumerate() {
@@ -176,15 +180,20 @@ impl<'a> Planning<'a> {
                 }
             }
         }
-        let limits = (self.percent, STEPS_MAX - steps.len());
+        let limits = (self.percent, STEPS_MAX - plan.steps.len());
         let mut try_move = |item, to| {
             let step = self.move_replica(item, to);
-            steps.extend(step);
+            plan.steps.extend(step);
             step.is_some()
         };
         if even_out(&mut loads, items.iter().copied(), limits, &mut try_move) == 0 {
             spread(&mut loads, &mut counts, &items, limits, try_move);
         }
+
+        let fair = fair_loads(&loads, UNEVEN_PERCENT);
+        let servers = self.servers.iter().zip(loads);
+        let uneven = servers.filter(|(_, load)| !fair.contains(load));
+        plan.uneven.extend(uneven.map(|(server, _)| server.peer));
     }
 
     fn move_replica(&mut self, item: Item, to: usize) -> Option<Step> {

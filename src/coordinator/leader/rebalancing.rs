@@ -8,7 +8,7 @@
 //! - Nothing begins while a server is down.
 //! - A move that hangs holds up the others only for a time, and its new server gets no more.
 
-use super::rebalance_plan::{Held, Plan, STEPS_MAX, Step, What, is_movable};
+use super::rebalance_plan::{Held, Plan, STEPS_MAX, Step, UNEVEN_PERCENT, What, is_movable};
 use super::round::RoundContext;
 use crate::catalog::Draft;
 use serde::{Deserialize, Serialize};
@@ -68,6 +68,9 @@ pub(super) struct RebalanceAnswer {
     #[serde(skip_serializing_if = "String::is_empty")]
     paused: String,
     servers: Vec<ShownServer>,
+    /// The servers whose bytes stay far from the mean, although all these moves are made.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    uneven: Vec<String>,
     moves: Vec<ShownStep>,
     /// Further moves may follow these.
     #[serde(skip_serializing_if = "is_default")]
@@ -106,8 +109,7 @@ struct ShownStep {
     bytes: u64,
 }
 
-/// A run begins by itself when a server is so far from the mean, and goes on until all are near.
-const BEGIN_PERCENT: u64 = 15;
+/// A run begins by itself when a server is uneven, and goes on until all are so near the mean.
 const END_PERCENT: u64 = 5;
 const MOVING_MAX: usize = 4;
 const WAITING_SHOWN_MAX: usize = 16;
@@ -139,7 +141,7 @@ impl Rebalancing {
             self.go_on(round, draft);
         } else {
             self.sent.retain(|_, at| now.since(*at) < RESTS_FOR);
-            let is_uneven = !self.plan(round, BEGIN_PERCENT).steps.is_empty();
+            let is_uneven = !self.plan(round, UNEVEN_PERCENT).steps.is_empty();
             match std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
                 true => self.begin(false, round),
                 false => self.next_at = Some(now.after(look_every)),
@@ -207,6 +209,7 @@ impl Rebalancing {
             waiting_for,
             paused: paused.unwrap_or_default(),
             servers: plan.servers.iter().map(server).collect(),
+            uneven: plan.uneven.iter().map(|peer| peers.name(*peer)).collect(),
             moves: plan.steps.iter().map(step).collect(),
             more: plan.steps.len() == STEPS_MAX,
         }
