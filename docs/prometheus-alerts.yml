@@ -59,7 +59,7 @@ groups:
         expr: trunkline_trouble{kind=~"stream_left_out|catalog|catalog_rescued"}
         for: 1m
         annotations:
-          summary: "{{ or $labels.about $labels.stream_name }} is left out of its cluster"
+          summary: "{{ or $labels.about $labels.stream_name }} is left out"
       - alert: TrunklineNearALimit
         expr: >
           max without (level, instance, server_name) (trunkline_trouble{kind=~"stream_full|account_full"})

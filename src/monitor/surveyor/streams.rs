@@ -12,13 +12,15 @@ use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use trunkline_jetstream::host::{Purging, StreamTotals, Unhealthy};
 use trunkline_runtime::directive::Directive;
 use trunkline_shards::shard::front_shard_of;
-use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
+use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery, UnservedStreams};
 
 /// The streams of one account, by name.
 #[derive(Debug, Default)]
 pub struct StreamsOfAccount {
     /// Where each one lives.
     pub shards: BTreeMap<String, ShardId>,
+    /// A reload has removed the account, or has taken JetStream from it.
+    pub(crate) is_unserved: bool,
     /// Requests to the JetStream API since the start.
     pub(crate) requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
@@ -117,6 +119,7 @@ impl Scan<'_> {
                         of_account.requests.level = found.requests.level;
                         of_account.requests.total += found.requests.total;
                         of_account.requests.errors += found.requests.errors;
+                        of_account.is_unserved |= found.is_unserved;
                         of_account.is_restoring |= found.is_restoring;
                         of_account.unhealthy.extend(found.unhealthy);
                     }
@@ -131,6 +134,32 @@ impl Scan<'_> {
             streams.sort_cold_by(|one, other| one.config.name.cmp(&other.config.name));
             streams.dedup_by(|one, other| one.config.name == other.config.name);
         }
+        Ok(all)
+    }
+
+    /// The streams whose accounts have had no JetStream since the start, by account.
+    pub(crate) async fn unserved_streams(&self) -> Result<Vec<UnservedStreams>, Refusal> {
+        let mut all = Vec::new();
+        for shard in self.surveyor.shards() {
+            let mut from = Some(Box::default());
+            while let Some(after) = from.take() {
+                let query = SurveyQuery::UnservedStreams { after };
+                let page = self.surveyor.ask(shard, query).await?;
+                if let SurveyPage::UnservedStreams { accounts, next } = page {
+                    all.extend(accounts);
+                    from = next;
+                }
+            }
+        }
+
+        all.sort_cold_by(|one, other| {
+            (&one.account, &one.first).cmp(&(&other.account, &other.first))
+        });
+        all.dedup_by(|later, kept| {
+            let is_same = later.account == kept.account;
+            kept.count += if is_same { later.count } else { 0 };
+            is_same
+        });
         Ok(all)
     }
 

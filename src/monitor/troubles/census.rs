@@ -352,6 +352,18 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             stream_rules::unhealthy(why, server, info).of(account, name, "")
         });
         census.troubles.extend(others);
+        if let Some(first) = found.streams.first().filter(|_| found.is_unserved) {
+            let trouble = stream_rules::unserved(found.streams.len() as u64, server);
+            census
+                .troubles
+                .push(trouble.of(account, &first.config.name, ""));
+        }
+    }
+    for one in scan.unserved_streams().await? {
+        let trouble = stream_rules::unserved(one.count, server);
+        census
+            .troubles
+            .push(trouble.of(&one.account, &one.first, ""));
     }
     census.at = Some(context.clock());
     Ok(census)

@@ -98,6 +98,19 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
+/// The trouble of the first of `count` streams whose account has no JetStream.
+pub(super) fn unserved(count: u64, server: &str) -> Trouble {
+    let others = match count {
+        1 => String::new(),
+        _ => format!(", with {}", some(count - 1, "other stream")),
+    };
+    let text = format!(
+        "is left out on server {server}{others}: its account has no JetStream there, so no client \
+         can reach it"
+    );
+    Trouble::warning("stream_left_out", text)
+}
+
 fn lost(info: &StreamInfo) -> Option<Trouble> {
     let (lost, all) = (info.state.lost.as_ref()?, info.state.losses.all());
     let wall = info.time.nanos().try_into().unwrap_or(0);
@@ -109,6 +122,9 @@ fn lost(info: &StreamInfo) -> Option<Trouble> {
         LossCause::PowerCut => "a power cut came before their flush",
         LossCause::Damage if lost.bytes > 0 => "its files were damaged",
         LossCause::Damage => "its files were damaged or missing",
+        LossCause::LostMajority if info.config.num_replicas == 1 => {
+            "its server was lost, or could not vouch for its log"
+        }
         LossCause::LostMajority => "a majority of its replicas could not vouch for their logs",
         LossCause::Fork => "a replica had another history",
     };

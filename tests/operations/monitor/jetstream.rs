@@ -3,6 +3,7 @@
 use crate::operations::monitor::metrics::samples;
 use crate::operations::monitor::parity::compare;
 use crate::support::actors::TEST_TIMEOUT;
+use crate::support::cluster::{eventually, require};
 use crate::support::http::{get, get_with};
 use crate::support::{Folder, Launch, RawClient, Server, wait_until};
 use flate2::read::GzDecoder;
@@ -353,4 +354,43 @@ fn an_account_that_a_reload_has_removed_is_not_counted() {
         assert_eq!([&page["accounts"], &page["total"]], [1, 1], "{page}");
         assert_eq!(page["account_details"][0]["name"], name);
     }
+}
+
+#[test]
+fn streams_whose_account_has_no_jetstream_are_a_trouble() {
+    let store = Folder::create().expect("a folder");
+    let without = format!("jetstream {{ store_dir: {:?} }}", store.path());
+    let with = format!("{without}\naccounts {{ A {{ users: [{{user: u, password: p}}] }} }}");
+    let start = |config: &str| {
+        let launch = Launch::trunkline(2).flags(["-m", "-1"]);
+        launch.config_line(config).start().expect("it starts")
+    };
+    let await_trouble = |server: &Server, is_expected: bool| {
+        eventually("the troubles are as expected", || {
+            let page = get(server.monitor(), "/metrics").expect("a page").text();
+            let found = page.lines().filter(|it| it.contains("stream_left_out"));
+            let found = Vec::from_iter(found.map(|it| it.contains(r#"stream_name="S""#)));
+            require(found == [true][..usize::from(is_expected)], page)
+        });
+    };
+
+    let server = start(&without);
+    let mut client = server.join(r#"{"verbose":false,"headers":true,"no_responders":true}"#);
+    client.send(b"SUB reply 1\r\n").expect("the server reads");
+    for name in ["U", "S", "T"] {
+        let config = format!(r#"{{"name":"{name}"}}"#);
+        request(
+            &mut client,
+            &format!("$JS.API.STREAM.CREATE.{name}"),
+            &config,
+        );
+    }
+    assert_eq!(server.reload(&with), Ok(true), "{}", server.log());
+    await_trouble(&server, true);
+
+    drop(server);
+    let server = start(&with);
+    await_trouble(&server, true);
+    assert_eq!(server.reload(&without), Ok(true), "{}", server.log());
+    await_trouble(&server, false);
 }

@@ -20,6 +20,7 @@ use crate::shard::sessions::Sessions;
 use crate::shard::slots::Slots;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
@@ -103,6 +104,16 @@ impl JetStreamAccounts {
     ) -> impl Iterator<Item = (AccountId, &'a JetStreamAccount)> {
         let jetstream_accounts = self.by_account.range(account..);
         jetstream_accounts.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
+    }
+
+    /// The accounts whose streams wait for a session, by name after this one, with these streams.
+    pub(super) fn waiting_after(
+        &self,
+        account: &str,
+    ) -> impl Iterator<Item = (&str, &[Inherited])> {
+        let later = (Bound::Excluded(account), Bound::Unbounded);
+        let waiting = self.waiting.range::<str, _>(later);
+        waiting.map(|(name, streams)| (&**name, &**streams))
     }
 
     /// The session of an account, if it is here.

@@ -28,7 +28,7 @@ pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeRecord, WantedEdges
 pub use inboxes::Inboxes;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-pub use streams::{AccountStreams, StreamCursor};
+pub use streams::{AccountStreams, StreamCursor, UnservedStreams};
 pub use subjects::{Below, Branch};
 use trunkline_base::clock::Now;
 use trunkline_base::failures::{Reason, Recent, RowKey};
@@ -95,6 +95,9 @@ pub enum SurveyQuery {
     StreamTotals { from: AccountId },
     /// Streams by account and name.
     Streams { from: StreamCursor },
+    /// Streams of the store whose accounts have had no JetStream since the start, by the name of
+    /// the account, after this one.
+    UnservedStreams { after: Box<str> },
     /// One stream.
     Stream { account: AccountId, name: Box<str> },
     /// The catalog of a cluster.
@@ -196,6 +199,10 @@ pub enum SurveyPage {
     Streams {
         accounts: Vec<AccountStreams>,
         next: Option<StreamCursor>,
+    },
+    UnservedStreams {
+        accounts: Vec<UnservedStreams>,
+        next: Option<Box<str>>,
     },
     /// `None` on a shard that does not have it.
     Stream(Option<Box<StreamInfo>>),
@@ -441,6 +448,7 @@ impl<'a> Survey<'a> {
             }
             SurveyQuery::StreamTotals { from } => self.stream_totals(*from),
             SurveyQuery::Streams { from } => self.streams(from),
+            SurveyQuery::UnservedStreams { after } => self.unserved_streams(after),
             SurveyQuery::Stream { account, name } => self.stream(*account, name),
             SurveyQuery::Catalog => {
                 SurveyPage::Catalog(self.sessions.catalog_report().map(Box::new))

@@ -23,6 +23,8 @@ pub struct StreamCursor {
 #[derive(Debug)]
 pub struct AccountStreams {
     pub account: AccountId,
+    /// A reload has removed the account, or has taken JetStream from it.
+    pub is_unserved: bool,
     /// Requests to the JetStream API since the start.
     pub requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
@@ -30,6 +32,15 @@ pub struct AccountStreams {
     /// The first unhealthy streams, each with the reason. The empty name stands for all.
     pub unhealthy: Vec<(String, Unhealthy)>,
     pub streams: Vec<StreamInfo>,
+}
+
+/// The streams of an account without JetStream, which no client can reach.
+#[derive(Debug)]
+pub struct UnservedStreams {
+    pub account: String,
+    pub count: u64,
+    /// The least of their names.
+    pub first: String,
 }
 
 impl Survey<'_> {
@@ -91,6 +102,7 @@ impl Survey<'_> {
             let unhealthy = jetstream.unhealthy_streams().take(SURVEYED_STREAMS);
             accounts.push(AccountStreams {
                 account,
+                is_unserved: !self.has_jetstream(account),
                 requests: jetstream.requests(),
                 is_restoring: jetstream.is_restoring(),
                 unhealthy: unhealthy
@@ -105,6 +117,34 @@ impl Survey<'_> {
         }
         let next = None;
         SurveyPage::Streams { accounts, next }
+    }
+
+    pub(super) fn unserved_streams(&self, after: &str) -> SurveyPage {
+        let settings = &self.sessions.settings;
+        let waiting = self
+            .sessions
+            .members
+            .jetstream_accounts
+            .waiting_after(after);
+        let page: Vec<_> = waiting.take(SURVEYED_ACCOUNTS).collect();
+        let next = page.get(SURVEYED_ACCOUNTS - 1).map(|it| it.0.into());
+
+        let mut accounts = Vec::new();
+        for (account, streams) in page {
+            // An operator's account is loaded when its first client comes.
+            let may_come = settings.options.trust().is_some()
+                && settings.accounts.named(account.as_bytes()).is_none();
+            let streams = streams.iter().filter(|it| it.has_files());
+            let names = streams.map(|it| &it.directory.stream);
+            if let Some(first) = names.clone().min().filter(|_| !may_come) {
+                accounts.push(UnservedStreams {
+                    account: account.to_owned(),
+                    count: names.count() as u64,
+                    first: first.clone(),
+                });
+            }
+        }
+        SurveyPage::UnservedStreams { accounts, next }
     }
 
     pub(super) fn stream(&self, account: AccountId, name: &str) -> SurveyPage {
