@@ -114,6 +114,10 @@ impl Core {
                 EARLY_SEQUENCES_MAX,
                 "which were written and not flushed at a power cut",
             ),
+            _ if self.config.num_replicas == 1 => (
+                self.sequences_since_last_message(),
+                "because its server was lost, or could not vouch for its log",
+            ),
             _ => (
                 self.sequences_since_last_message(),
                 "because a majority of its replicas could not vouch for their logs",
@@ -121,10 +125,15 @@ impl Core {
         };
         let first = state.last + 1;
         let next = first.max(floor + 1) + count;
+        let before = match state.last_time {
+            0 => String::new(),
+            time => format!(
+                " The message before them is of {}.",
+                Time::since_epoch(time)
+            ),
+        };
         self.warnings.push(format!(
-            "may have lost messages from {first} on, {why}. The message before them is of {}. Its \
-             next sequence is {next}",
-            Time::since_epoch(state.last_time)
+            "may have lost messages from {first} on, {why}.{before} Its next sequence is {next}"
         ));
         self.add_losses(cause, vec![first..=next - 1]);
         self.log.skip_to(next);
