@@ -49,7 +49,7 @@ const NOT_AVAILABLE: u64 = 10_008;
 
 /// The reason in the log while JetStream has not answered the request to create the stream.
 const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
-    leaf node's link without js_domain or default_js_domain";
+    leaf node's link that is down, or lacks js_domain or default_js_domain";
 
 /// The keys of its subscriptions.
 const FRAMES: u64 = 1;

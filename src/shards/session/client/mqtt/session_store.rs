@@ -48,7 +48,8 @@ const NO_STREAM: Fault = Fault(
     Reason::UNAVAILABLE,
     "the stream of MQTT sessions cannot be created",
 );
-const SESSION_LOST: &str = "the stream of MQTT sessions has lost this session";
+const SESSION_LOST: &str =
+    "the stream of MQTT sessions has lost this session, or has taken its device for lost";
 pub(super) const FULL: Fault = Fault(
     Reason::QUOTA_EXCEEDED,
     "the stream of MQTT sessions has no room",
