@@ -6,10 +6,10 @@ use trunkline::log::{FileNumber, FileOp, FileResult, Ticket, Work};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum FirstSegment {
-    /// It has its name, or it is not begun.
+    /// The segment has its name, or is not begun.
     #[default]
     Settled,
-    /// It gets its name with this sync, once that is ordered.
+    /// The segment waits for its first sync, which has this ticket once it is ordered.
     Unnamed(Option<Ticket>),
 }
 
