@@ -7,7 +7,7 @@ use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::trunkline;
 use serde_json::{Value, json};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const COPY: &str = "gets a new copy";
 const REPAIRED: &str = "has repaired its damaged messages";
@@ -171,6 +171,29 @@ fn a_repair_waits_for_the_server_with_the_only_sound_copy() {
     assert_whole(&mut cluster.client(), 20, 10);
 }
 
+fn segment_with(member: &Member, number: u64) -> PathBuf {
+    let text = body(number, 0);
+    let has_it = |file: &PathBuf| {
+        let bytes = fs::read(file).expect("a file");
+        files::is_segment(file) && memchr::memmem::find(&bytes, text.as_bytes()).is_some()
+    };
+    let mut all = files::stream_files(member.store(), "S").into_iter();
+    all.find(has_it).expect("a segment has the message")
+}
+
+#[test]
+fn a_replica_without_its_configuration_gives_its_only_sound_copy() {
+    let _repeats = Repeats::allow();
+    let mut cluster = filled_with(120, 50_000, "", json!({"max_bytes": 16 << 20}));
+    cluster.stop_all("TERM");
+    (0..2).for_each(|place| flip(&cluster[place], 77));
+    fs::remove_file(segment_with(&cluster[2], 1)).expect("a segment");
+    cluster.start_all();
+    assert_whole(&mut cluster.client(), 120, 50_000);
+    let log = cluster[2].log();
+    assert!(log.contains("its configuration is damaged"), "{log}");
+}
+
 #[test]
 fn three_replicas_that_each_lack_another_segment_become_whole() {
     let _repeats = Repeats::allow();
@@ -179,16 +202,7 @@ fn three_replicas_that_each_lack_another_segment_become_whole() {
         let mut cluster = filled_with(120, 50_000, "", json!({"max_bytes": 16 << 20}));
         cluster.stop_all("TERM");
         for (place, member) in cluster.members.iter().enumerate() {
-            let text = body(30 + 35 * place as u64, 0);
-            let has_it = |file: &Path| {
-                let bytes = fs::read(file).expect("a file");
-                files::is_segment(file) && memchr::memmem::find(&bytes, text.as_bytes()).is_some()
-            };
-            let mut all = files::stream_files(member.store(), "S").into_iter();
-            harm(
-                &all.find(|it| has_it(it))
-                    .expect("a segment has the message"),
-            );
+            harm(&segment_with(member, 30 + 35 * place as u64));
         }
         cluster.start_all();
         assert_whole(&mut cluster.client(), 120, 50_000);

@@ -205,6 +205,22 @@ impl Repair {
         });
     }
 
+    /// Answers from a log that has lost files. It cannot tell a removed message from a lost one.
+    pub fn answer_with_remains(&mut self, log: &mut Log, group: &mut Group) {
+        self.questions.retain_mut(|question| {
+            let step = match question.answer(log, false) {
+                _ if question.removed.is_some() => RepairStep::Lacks {
+                    end: question.sequence + 1,
+                },
+                Some(step) => step,
+                None => return true,
+            };
+            let (peer, member) = question.from;
+            group.send_to(peer, member, Body::Repair(question.sequence, step));
+            false
+        });
+    }
+
     /// Answers all questions of a replica that cannot read its files.
     pub fn refuse(&mut self, group: &mut Group) {
         for Question { from, sequence, .. } in self.questions.drain(..) {

@@ -3,6 +3,7 @@
 
 use super::context::HostContext;
 use super::messages::{Status, ToFront};
+use super::open_failure::Salvage;
 use super::open_stream::OpenStream;
 use super::slot::{Cause, Closed, State};
 use super::stream_host::StreamHost;
@@ -14,7 +15,7 @@ use crate::stream::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
-use trunkline_log::{Log, Opened, Opening, Report, SavedState, Step};
+use trunkline_log::{Applied, Log, Opened, Opening, Report, SavedState, Step};
 
 /// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
 const LOADS_MAX: usize = 8;
@@ -103,8 +104,11 @@ impl StreamView<'_> {
             report,
             ..
         } = opened;
+        if Entry::read(&states).is_none() {
+            return self.salvage(log, Applied::among(&states));
+        }
         let Some(stream) = self.context.restore_stream(log, &states) else {
-            return self.fail(Outage::LostConfig, None);
+            return self.fail_for_config(Salvage::Nothing);
         };
         let name = stream.config().name.clone();
         if name != self.slot.name {
@@ -131,6 +135,22 @@ impl StreamView<'_> {
         self.context.usage.storage_changes(counted, 0);
         slot.state = State::Recovering(Box::new(OpenStream::new(stream)));
         self.touch();
+    }
+
+    /// Keeps the log of a replica whose configuration is lost, for the repairs of the others.
+    fn salvage(&mut self, mut log: Log, mark: Option<Applied>) {
+        let Some(mark) = mark.filter(|_| self.context.cluster.is_some()) else {
+            return self.fail_for_config(Salvage::Nothing);
+        };
+        if !log.is_replicated() {
+            log.replicate(mark, Some(mark));
+        }
+        self.fail_for_config(Salvage::Messages(Box::new(log)));
+    }
+
+    fn fail_for_config(&mut self, salvage: Salvage) {
+        self.fail(Outage::LostConfig, None);
+        *self.slot.salvage().expect("it has just failed") = salvage;
     }
 
     /// A stream has read again what it must know before it takes messages.

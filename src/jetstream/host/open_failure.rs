@@ -4,6 +4,7 @@ use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::restored::Outage;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::Log;
 
 /// The attempts to open the files of an offline stream.
 #[derive(Debug)]
@@ -13,6 +14,17 @@ pub(super) struct Failure {
     pub(super) failed_at: Now,
     /// The time of the next one.
     pub(super) retry_at: Now,
+    pub(super) salvage: Salvage,
+}
+
+/// What a replica without its configuration can still give the other replicas.
+#[derive(Debug)]
+pub(super) enum Salvage {
+    /// The start has not kept the log, so the next attempt tells.
+    Unknown,
+    Nothing,
+    /// The log is only read, and goes with the next attempt.
+    Messages(Box<Log>),
 }
 
 /// The wait after the first failure. It doubles with each further one.
@@ -43,6 +55,10 @@ impl Failure {
             attempts: earlier.saturating_add(1),
             failed_at: now,
             retry_at: now.after(wait.min(longest)),
+            salvage: match outage {
+                Outage::LostConfig => Salvage::Unknown,
+                Outage::Unreadable | Outage::NameTaken => Salvage::Nothing,
+            },
         }
     }
 

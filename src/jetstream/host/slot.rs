@@ -13,7 +13,7 @@
 use super::backlog::{Backlog, QueuedMessage};
 use super::deletions::Deleting;
 use super::messages::{Forwarded, Question};
-use super::open_failure::Failure;
+use super::open_failure::{Failure, Salvage};
 use super::open_stream::OpenStream;
 use super::unloaded::Unloaded;
 use crate::catalog::Entry;
@@ -33,7 +33,8 @@ pub(super) struct StreamSlot {
     pub(super) backlog: Backlog<Queued>,
     /// Its timer.
     pub(super) wake: Now,
-    /// File work of the last [`Opening`] that is not done. No other work begins before it is.
+    /// File work of the last [`Opening`], or of its [`Salvage`], that is not done. No other work
+    /// begins before it is.
     pub(super) opening_orders: usize,
     /// File work of the open stream that is not done.
     pub(super) orders_out: usize,
@@ -203,6 +204,17 @@ impl StreamSlot {
         match &self.closed()?.cause {
             Cause::Unloaded(_) | Cause::RolledBack => None,
             Cause::Failed(failure) => Some(failure),
+        }
+    }
+
+    /// What the last attempt to open the files has left, while no other attempt is under way.
+    pub(super) fn salvage(&mut self) -> Option<&mut Salvage> {
+        match &mut self.state {
+            State::Failed(closed) => match &mut closed.cause {
+                Cause::Failed(failure) => Some(&mut failure.salvage),
+                Cause::Unloaded(_) | Cause::RolledBack => None,
+            },
+            _ => None,
         }
     }
 

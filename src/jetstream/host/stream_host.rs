@@ -12,6 +12,7 @@ use crate::file_work::{WalNews, WalRequest};
 use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use crate::host::context::HostContext;
 use crate::host::interests::Role;
+use crate::host::open_failure::Salvage;
 use crate::host::replica::{ClusterContext, Replicas};
 use crate::host::slot::{Queued, State};
 use crate::host::stream_move::Moves;
@@ -431,6 +432,8 @@ impl StreamHost {
             slot.opening_orders -= 1;
             if let State::Loading(_, opening) = &mut slot.state {
                 opening.completed(ticket, result);
+            } else if let Some(Salvage::Messages(log)) = slot.salvage() {
+                log.completed(ticket, result);
             }
             self.context.scheduler.changed.add(key);
         } else if let Some(open) = slot.as_open_mut() {

@@ -7,14 +7,16 @@
 //! | anything else | The replica goes stale, and gets a whole copy: `stages`. |
 
 use super::{Stage, StreamReplica};
+use crate::host::open_failure::Salvage;
 use crate::host::view::StreamView;
+use crate::ids::LogId;
 use crate::stream::Role;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{Donors, Repair};
 use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep};
-use trunkline_log::Rest;
+use trunkline_log::{Rest, Work};
 
 /// What a replica keeps while it repairs itself, or helps another one.
 #[derive(Debug, Default)]
@@ -110,12 +112,26 @@ impl StreamReplica {
         self.repair(view, rest)
     }
 
-    /// A replica whose files cannot be opened has nothing to give.
-    fn answer_without_files(&mut self, view: &StreamView<'_>) -> Now {
-        if let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member)
-            && view.slot.failure().is_some_and(|it| it.is_lasting())
-        {
-            repairs.exchange.refuse(&mut member.group);
+    /// A replica that has only lost its configuration still gives its messages. One whose files
+    /// cannot be opened has nothing to give.
+    fn answer_without_files(&mut self, view: &mut StreamView<'_>) -> Now {
+        let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member) else {
+            return Now::NEVER;
+        };
+        let is_lasting = view.slot.failure().is_some_and(|it| it.is_lasting());
+        let id = LogId::Stream(view.slot.id);
+        match view.slot.salvage() {
+            Some(Salvage::Messages(log)) => {
+                repairs.exchange.answer_with_remains(log, &mut member.group);
+                let mut orders = Vec::new();
+                log.take_orders(&mut orders);
+                orders.retain(|it| matches!(it.work, Work::Read { .. } | Work::ReadIndex { .. }));
+                view.slot.opening_orders += orders.len();
+                let orders = orders.into_iter().map(|order| (id, order));
+                view.context.scheduler.orders.extend(orders);
+            }
+            Some(Salvage::Nothing) if is_lasting => repairs.exchange.refuse(&mut member.group),
+            Some(Salvage::Nothing | Salvage::Unknown) | None => {}
         }
         Now::NEVER
     }
