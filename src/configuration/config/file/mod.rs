@@ -39,6 +39,7 @@ mod oidc;
 mod operators;
 mod permissions;
 mod proxies;
+mod quoted_variables;
 mod store_keys;
 mod streaming;
 mod tls;
@@ -139,6 +140,7 @@ impl FileRequest {
         reader.draft.streaming.read_key_variable(surroundings);
         reader.note_missing_jetstream();
         reader.note_unused_directory();
+        reader.note_quoted_variables(&document.root);
         reader.draft.jetstream_on &= !self.uses_jetstream_of_hub;
         let finished = std::mem::take(&mut reader.draft).finish();
         if reader.faults.is_empty()

@@ -695,3 +695,20 @@ fn around(section: &str) -> (&'static str, &'static str) {
         other => panic!("where does {other} stand?"),
     }
 }
+
+#[test]
+fn a_secret_that_looks_like_a_variable_in_quotes_gets_a_note() {
+    let archive = r#"archive { url: "s3://b", region: r, key: "$SECRET" }"#;
+    for text in [
+        &format!("jetstream {{ {archive} }}"),
+        r#"jetstream { key: "${SECRET}" }"#,
+        r#"authorization { token: '$SECRET' }"#,
+        r#"accounts { A { users: [{user: a, password: "$SECRET"}] } }"#,
+        r#"leafnodes { remotes: [{ url: "nats://a:$SECRET@127.0.0.1:7422" }] }"#,
+    ] {
+        let notes = noted(text);
+        assert!(notes.contains("looks like a variable"), "{text}: {notes}");
+        assert!(!notes.contains("SECRET"), "{notes}");
+    }
+    assert_eq!(noted(r#"authorization { token: "$5 and more" }"#), "");
+}

@@ -1,0 +1,73 @@
+//! Finds secrets that look like a variable in quotes, such as `key: "$ARCHIVE_KEY"`. The language
+//! takes these as they stand, so the secret is a text that anyone can guess.
+//!
+//! *Control path.* Pure. This is only a note, because stores and archives are encrypted with such
+//! texts. No note repeats the text, which may be a real password.
+
+use super::Reader;
+use crate::config::language::{Map, Position, Value};
+
+const SECRET_KEYS: &[&str] = &[
+    "password",
+    "pass",
+    "token",
+    "key",
+    "ek",
+    "encryption_key",
+    "prev_key",
+    "prev_ek",
+    "prev_encryption_key",
+    "seed",
+    "nkey",
+];
+
+impl Reader<'_> {
+    pub(super) fn note_quoted_variables(&mut self, map: &Map) {
+        for (key, entry) in map.in_order() {
+            self.look_at(key, entry.position, &entry.value);
+        }
+    }
+
+    fn look_at(&mut self, key: &str, position: Position, value: &Value) {
+        match value {
+            Value::Map(map) => self.note_quoted_variables(map),
+            Value::List(list) => {
+                for (position, element) in &list.elements {
+                    self.look_at(key, *position, element);
+                }
+            }
+            Value::Text(text)
+                if SECRET_KEYS.contains(&&*key.to_lowercase()) && is_variable(text) =>
+            {
+                let why = "looks like a variable, but in quotes that very text is the secret. \
+                           Without the quotes, it becomes the value of the variable";
+                self.note(position, format!("{key} {why}"));
+            }
+            Value::Text(text)
+                if login_of(text).is_some_and(|it| it.split(':').any(is_variable)) =>
+            {
+                let why = "has a login that looks like a variable, but no variable is replaced \
+                           inside a URL. Put the whole URL into the variable";
+                self.note(position, format!("{key} {why}"));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn login_of(url: &str) -> Option<&str> {
+    Some(url.split_once("://")?.1.rsplit_once('@')?.0)
+}
+
+/// `$NAME` or `${NAME}`.
+fn is_variable(text: &str) -> bool {
+    let Some(rest) = text.trim().strip_prefix('$') else {
+        return false;
+    };
+    let braced = rest.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+    let name = braced.unwrap_or(rest);
+    name.starts_with(|it: char| it.is_ascii_alphabetic() || it == '_')
+        && name
+            .chars()
+            .all(|it| it.is_ascii_alphanumeric() || it == '_')
+}
