@@ -2,6 +2,7 @@
 
 use md5::{Digest, Md5};
 use std::fmt;
+use std::ops::Range;
 use trunkline_log::tap::TapRefusal;
 
 /// The objects below the configured prefix. An error says why, for an operator. A write that has
@@ -12,7 +13,14 @@ pub trait Bucket: fmt::Debug + Send + Sync {
     /// An object that does not exist is [`Error::Missing`].
     fn get(&self, name: &str) -> Result<Vec<u8>, Error>;
 
-    /// The objects below `folder` in the order of their names. It may stop once it has `enough`.
+    /// The bytes of an object in a range that is not empty. At the object's end they are fewer.
+    fn get_range(&self, name: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
+        let all = self.get(name)?;
+        Ok(all[range.start.min(all.len())..range.end.min(all.len())].to_vec())
+    }
+
+    /// The objects whose names begin with `folder`, in the order of their names. It may stop once
+    /// it has `enough`.
     fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error>;
 
     /// The names of the folders directly in `folder`, without slashes.
@@ -37,12 +45,17 @@ pub enum Error {
     /// The object of this name.
     Missing(String),
     Damaged(String),
+    /// The bucket works, and does not give the object of this name, for this reason.
+    Refused(String, String),
     Stream(TapRefusal),
 }
 
 impl Error {
     pub fn is_of_object(&self) -> bool {
-        matches!(self, Error::Missing(_) | Error::Damaged(_))
+        matches!(
+            self,
+            Error::Missing(_) | Error::Damaged(_) | Error::Refused(..)
+        )
     }
 }
 
@@ -64,6 +77,7 @@ impl fmt::Display for Error {
             Error::Unavailable(why) => f.write_str(why),
             Error::Missing(name) => write!(f, "the object {name} is missing"),
             Error::Damaged(name) => write!(f, "the object {name} is damaged"),
+            Error::Refused(name, why) => write!(f, "the object {name} cannot be read: {why}"),
             Error::Stream(TapRefusal::Wait) => f.write_str("it waits for its disk or its replicas"),
             Error::Stream(TapRefusal::Elsewhere) => {
                 f.write_str("it is offline, or has left this server")

@@ -4,15 +4,21 @@
 //! ignores objects with other names.
 
 use crate::bucket::{Bucket, Error};
-use crate::format::frames;
+use crate::format::checkpoints::Checkpoint;
 use crate::format::keys::MasterKey;
-use crate::format::names::{self, DISCARDED, KEYS, ManifestName, STREAMS, SegmentName};
+use crate::format::names::{
+    self, BUNDLES, BundleName, CHECKPOINTS, CheckpointName, DISCARDED, KEYS, ManifestName, STREAMS,
+    SegmentName,
+};
 use crate::format::points::Point;
-use std::collections::BTreeSet;
+use crate::format::{bundles, frames};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::ops::Range;
 use std::sync::{Arc, mpsc};
 use trunkline_base::cold::SortCold;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Deployment {
     bucket: Arc<dyn Bucket>,
     pub id: u64,
@@ -21,7 +27,30 @@ pub struct Deployment {
     pub discarded: BTreeSet<u64>,
     /// Objects that are fetched at the same time.
     pub downloads: usize,
+    pub cache: Option<Arc<dyn Cache>>,
 }
+
+/// Keeps objects that were fetched, as they are in the bucket. It may forget or spoil any of them.
+pub trait Cache: Debug + Send + Sync {
+    fn get(&self, name: &str) -> Option<Vec<u8>>;
+
+    fn put(&self, name: &str, object: &[u8]);
+
+    /// Whether it would keep an object now, and does not have it yet.
+    fn wants(&self, name: &str) -> bool;
+}
+
+/// The objects of one stream, of all writers.
+#[derive(Clone, Debug, Default)]
+pub struct StreamObjects {
+    /// The oldest first, each with the time of its upload.
+    pub(crate) manifests: Vec<(ManifestName, u64)>,
+    pub(crate) segments: BTreeSet<SegmentName>,
+}
+
+/// One list has the bundles whose numbers differ only in so many last digits.
+const BLOCK_DIGITS: usize = 2;
+pub(crate) const BLOCK_BUNDLES: u64 = 1 << (4 * BLOCK_DIGITS);
 
 impl Deployment {
     /// The ids of the deployments in a bucket that have any stream.
@@ -50,6 +79,7 @@ impl Deployment {
             key,
             discarded,
             downloads: 1,
+            cache: None,
         };
         let (known, configured) = (own.names(KEYS, names::number)?, own.key.id());
         if !known.is_empty() && !known.contains(&configured) {
@@ -86,6 +116,86 @@ impl Deployment {
         Ok(folders.iter().filter_map(|it| names::number(it)).collect())
     }
 
+    /// The objects of all streams, by one list.
+    pub(crate) fn all_stream_objects(&self) -> Result<BTreeMap<u64, StreamObjects>, Error> {
+        self.stream_objects("")
+    }
+
+    pub(crate) fn objects_of(&self, stream: u64) -> Result<StreamObjects, Error> {
+        let mut all = self.stream_objects(&format!("{stream:016x}/"))?;
+        Ok(all.remove(&stream).unwrap_or_default())
+    }
+
+    fn stream_objects(&self, folder: &str) -> Result<BTreeMap<u64, StreamObjects>, Error> {
+        let whole = self.whole_name(&format!("{STREAMS}{folder}"));
+        let mut all: BTreeMap<u64, StreamObjects> = BTreeMap::new();
+        for listed in self.bucket.list(&whole, usize::MAX)? {
+            let path = format!("{folder}{}", listed.name);
+            let Some((Some(stream), rest)) = path
+                .split_once('/')
+                .map(|(stream, rest)| (names::number(stream), rest))
+            else {
+                continue;
+            };
+            let manifest = rest.strip_prefix("manifests/");
+            if let Some(name) = manifest.and_then(|it| ManifestName::parse(stream, it)) {
+                let own = all.entry(stream).or_default();
+                own.manifests.push((name, listed.modified));
+            } else if let Some(name) = rest.strip_prefix("segments/").and_then(SegmentName::parse) {
+                all.entry(stream).or_default().segments.insert(name);
+            }
+        }
+        all.values_mut().for_each(|it| it.manifests.sort_cold());
+        Ok(all)
+    }
+
+    /// The bundles of a writer from the number `block * BLOCK_BUNDLES` on, up to the next block.
+    pub(crate) fn bundle_block(&self, writer: u64, block: u64) -> Result<Vec<BundleName>, Error> {
+        let mut start = names::join(&[writer, block * BLOCK_BUNDLES]);
+        start.truncate(start.len() - BLOCK_DIGITS);
+        let parse = |rest: &str| BundleName::parse(&format!("{start}{rest}"));
+        let all = self.dated(&format!("{BUNDLES}{start}"), parse)?;
+        Ok(all.into_iter().map(|it| it.0).collect())
+    }
+
+    /// The stores that have written a checkpoint.
+    pub(crate) fn stores(&self) -> Result<Vec<u64>, Error> {
+        let folders = self.bucket.folders(&self.whole_name(CHECKPOINTS))?;
+        Ok(folders.iter().filter_map(|it| names::number(it)).collect())
+    }
+
+    /// The checkpoints of a store that count, the oldest first: at least the newest `enough`.
+    pub(crate) fn checkpoints(
+        &self,
+        store: u64,
+        enough: usize,
+    ) -> Result<Vec<CheckpointName>, Error> {
+        let enough = match self.discarded.is_empty() {
+            true => enough,
+            false => usize::MAX,
+        };
+        let folder = self.whole_name(&names::checkpoints_of(store));
+        let listed = self.bucket.list(&folder, enough)?;
+        let all = listed
+            .iter()
+            .filter_map(|it| CheckpointName::parse(store, &it.name));
+        let mut all: Vec<_> = all
+            .filter(|it| !self.discarded.contains(&it.writer))
+            .collect();
+        all.sort_cold();
+        Ok(all)
+    }
+
+    pub(crate) fn checkpoint(&self, name: &CheckpointName) -> Result<Checkpoint, Error> {
+        let content = self.get(&name.path())?;
+        let base = match Checkpoint::base_of(name, &content) {
+            Some(base) => Some((base, self.get(&base.path())?)),
+            None => None,
+        };
+        let base = base.as_ref().map(|(name, content)| (*name, &content[..]));
+        Checkpoint::read(*name, &content, base).ok_or_else(|| self.damaged(&name.path()))
+    }
+
     /// The manifests of a stream that count, the oldest first.
     pub fn manifests(&self, stream: u64) -> Result<Vec<ManifestName>, Error> {
         self.newest_manifests(stream, usize::MAX)
@@ -116,14 +226,6 @@ impl Deployment {
 
     pub(crate) fn segments(&self, stream: u64) -> Result<BTreeSet<SegmentName>, Error> {
         self.names(&names::segments_of(stream), SegmentName::parse)
-    }
-
-    /// Whether a stream has segments, and no manifest of any writer.
-    pub(crate) fn has_only_segments(&self, stream: u64) -> Result<bool, Error> {
-        let manifests = self
-            .bucket
-            .list(&self.whole_name(&names::manifests_of(stream)), 1)?;
-        Ok(manifests.is_empty() && !self.segments(stream)?.is_empty())
     }
 
     pub fn manifest(&self, name: &ManifestName) -> Result<Point, Error> {
@@ -164,6 +266,11 @@ impl Deployment {
             .put(&name, &frames::seal(&self.key, &name, content))
     }
 
+    pub(crate) fn put_bundle(&self, path: &str, parts: &bundles::Parts) -> Result<(), Error> {
+        let name = self.whole_name(path);
+        self.bucket.put(&name, &parts.seal(&self.key, &name))
+    }
+
     /// Writes an object whose name says all.
     pub(crate) fn put_name(&self, path: &str) -> Result<(), Error> {
         self.put(path, b"")
@@ -171,32 +278,80 @@ impl Deployment {
 
     pub(crate) fn get(&self, path: &str) -> Result<Vec<u8>, Error> {
         let name = self.whole_name(path);
-        frames::open(&self.key, &name, self.bucket.get(&name)?)
+        let open = |object| match path.starts_with(BUNDLES) {
+            true => bundles::open(&self.key, &name, object),
+            false => frames::open(&self.key, &name, object),
+        };
+        let Some(cache) = &self.cache else {
+            return open(self.bucket.get(&name)?);
+        };
+        if let Some(Ok(content)) = cache.get(&name).map(open) {
+            return Ok(content);
+        }
+        let object = self.bucket.get(&name)?;
+        cache.put(&name, &object);
+        open(object)
+    }
+
+    pub(crate) fn get_range(&self, path: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
+        self.bucket.get_range(&self.whole_name(path), range)
     }
 
     /// Gives `take` the index and the content of each object in order, and fetches some ahead.
-    pub(crate) fn get_each(&self, paths: &[String], take: &mut Take<'_>) -> Result<(), Error> {
-        let threads = self.downloads.min(paths.len());
+    pub(crate) fn get_each(
+        &self,
+        paths: &[String],
+        take: &mut Take<'_, Vec<u8>>,
+    ) -> Result<(), Error> {
+        self.fetch_each(paths, &|path| self.get(path), take)
+    }
+
+    /// The same for any download.
+    pub(crate) fn fetch_each<I: Sync, T: Send>(
+        &self,
+        items: &[I],
+        fetch: &(dyn Fn(&I) -> Result<T, Error> + Sync),
+        take: &mut Take<'_, T>,
+    ) -> Result<(), Error> {
+        let threads = self.downloads.min(items.len());
         if threads <= 1 {
-            return paths
+            return items
                 .iter()
                 .enumerate()
-                .try_for_each(|(index, path)| take(index, self.get(path)));
+                .try_for_each(|(index, item)| take(index, fetch(item)));
         }
         std::thread::scope(|scope| {
             let start = |first: usize| {
                 let (sender, results) = mpsc::sync_channel(0);
-                let mut own = paths[first..].iter().step_by(threads);
-                scope.spawn(move || own.all(|path| sender.send(self.get(path)).is_ok()));
+                let mut own = items[first..].iter().step_by(threads);
+                scope.spawn(move || own.all(|item| sender.send(fetch(item)).is_ok()));
                 results
             };
             let results: Vec<_> = (0..threads).map(start).collect();
-            (0..paths.len()).try_for_each(|index| {
+            (0..items.len()).try_for_each(|index| {
                 take(
                     index,
                     results[index % threads].recv().expect("no download panics"),
                 )
             })
+        })
+    }
+
+    /// Fills the cache with these objects side by side, so that their readers need not wait.
+    pub fn prefetch(&self, paths: &[String]) -> Result<(), Error> {
+        let Some(cache) = &self.cache else {
+            return Ok(());
+        };
+        let fetch = |path: &String| {
+            let name = self.whole_name(path);
+            if cache.wants(&name) {
+                cache.put(&name, &self.bucket.get(&name)?);
+            }
+            Ok(())
+        };
+        // The reader of a bad object names it.
+        self.fetch_each(paths, &fetch, &mut |_, result| {
+            tolerate(result, &mut BTreeSet::new()).map(drop)
         })
     }
 
@@ -212,14 +367,14 @@ impl Deployment {
         Error::Missing(self.whole_name(path))
     }
 
-    fn whole_name(&self, path: &str) -> String {
+    pub(crate) fn whole_name(&self, path: &str) -> String {
         format!("{:016x}/{path}", self.id)
     }
 }
 
-type Take<'a> = dyn FnMut(usize, Result<Vec<u8>, Error>) -> Result<(), Error> + 'a;
+type Take<'a, T> = dyn FnMut(usize, Result<T, Error>) -> Result<(), Error> + 'a;
 
-/// Notes a missing or damaged object among `faults`, so that the work can go on without it.
+/// Notes a missing, damaged or refused object among `faults`, so that the work can go on without it.
 pub(crate) fn tolerate<T>(
     result: Result<T, Error>,
     faults: &mut BTreeSet<String>,

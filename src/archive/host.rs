@@ -3,7 +3,7 @@
 use crate::bucket::Error;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{Chunk, TapRefusal, TapRequest};
+use trunkline_log::tap::{Catalog, Chunk, TapRefusal, TapRequest, TappedStream};
 
 pub trait Host {
     /// Asks the stream of this number, and waits for its shard.
@@ -26,6 +26,17 @@ pub trait Host {
 
     /// The numbers of all streams of the deployment, if this server is the one that collects.
     fn all_streams(&self) -> Option<Vec<u64>>;
+}
+
+/// What a server has at one moment.
+#[derive(Debug)]
+pub struct Census {
+    /// The time of day just before the streams were listed.
+    pub time: u64,
+    /// The streams that it answers for.
+    pub streams: Vec<TappedStream>,
+    /// `None` on a single server, and if the catalog is that of the last census.
+    pub catalog: Option<Catalog>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +65,10 @@ impl Settings {
 
     pub(crate) fn history_nanos(&self) -> u64 {
         u64::try_from(self.history.as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn interval_nanos(&self) -> u64 {
+        u64::try_from(self.interval.as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// The bytes that a shard copies in one turn.

@@ -9,6 +9,7 @@
 //! | [`archiver`] | decides which work a server does next |
 //! | `upload` | makes the restore points of a stream |
 //! | [`collector`] | deletes what no kept point needs |
+//! | [`survey`] | says by the checkpoints up to when each stream is whole |
 //! | [`verify`], [`reader`] | check all objects; find the point of a stream at some time |
 //! | [`claims`] | reveals two copies of one store |
 //! | [`deployment`] | reads and writes the objects of one server or cluster |
@@ -31,11 +32,12 @@ pub mod deployment;
 pub mod format;
 mod host;
 pub mod reader;
+pub mod survey;
 mod upload;
 pub mod verify;
 
 pub use bucket::{Bucket, Error, Listed, content_md5};
-pub use host::{Host, Settings};
+pub use host::{Census, Host, Settings};
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, tolerate};
-use crate::format::names::{BUNDLES, BundleName, ManifestKind, manifests_of};
+use crate::format::names::{BundleName, ManifestKind, ManifestName, manifests_of};
 use crate::format::points::{Delta, Point, encoded_messages};
 use crate::reader::Reader;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,9 +15,10 @@ pub fn verify(
     progress: &mut dyn FnMut(usize),
 ) -> Result<BTreeSet<String>, Error> {
     // The bundles are listed first, so that the manifests of all their deltas are there.
-    let bundles = deployment.names(BUNDLES, BundleName::parse)?;
-    let mut reader = Reader::new(deployment, Box::new(Cursor::new(Vec::new())))?;
-    let (mut faults, mut generations) = (BTreeSet::new(), BTreeMap::new());
+    let mut reader = Reader::selective(deployment, Box::new(Cursor::new(Vec::new())));
+    let bundles = reader.list_bundles()?;
+    let mut faults = BTreeSet::new();
+    let mut generations: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     let mut check = |paths: &[String], is_sound: &mut dyn FnMut(usize, &[u8]) -> bool| {
         deployment.get_each(paths, &mut |index, content| {
             if let Some(content) = tolerate(content, &mut faults)? {
@@ -29,38 +30,29 @@ pub fn verify(
             Ok(())
         })
     };
-    for stream in deployment.streams()? {
-        let (manifests, mut segments) = (deployment.manifests(stream)?, BTreeMap::new());
-        if manifests.is_empty() {
-            reader.check_begun(stream)?;
-        }
-        let paths: Vec<String> = manifests.iter().map(|it| it.path()).collect();
-        check(&paths, &mut |index, content| {
-            reader.take_window(&manifests[index], u64::MAX);
-            let point = Point::of_manifest(0, content);
-            segments.extend(
-                point
-                    .iter()
-                    .flat_map(|it| &it.inventory.segments)
-                    .map(|it| (it.name, *it)),
-            );
-            point.is_some() || manifests[index].kind == ManifestKind::End
-        })?;
-        let (paths, counts): (Vec<_>, Vec<_>) = segments
-            .values()
-            .map(|it| (it.name.path(stream), it.messages))
-            .unzip();
-        check(&paths, &mut |index, content| {
-            encoded_messages(content).count() as u64 == counts[index]
-        })?;
-        generations.insert(
-            stream,
-            manifests
-                .iter()
-                .map(|it| it.generation)
-                .collect::<BTreeSet<_>>(),
-        );
+    let (mut manifests, mut segments) = (Vec::new(), BTreeMap::new());
+    for (stream, objects) in deployment.all_stream_objects()? {
+        let own = objects.manifests.iter().map(|it| it.0);
+        let own: Vec<_> = own
+            .filter(|it| !deployment.discarded.contains(&it.writer))
+            .collect();
+        generations.insert(stream, own.iter().map(|it| it.generation).collect());
+        manifests.extend(own);
     }
+    for name in &manifests {
+        reader.window(name, u64::MAX)?;
+    }
+    let paths: Vec<String> = manifests.iter().map(ManifestName::path).collect();
+    check(&paths, &mut |index, content| {
+        let (name, point) = (&manifests[index], Point::of_manifest(0, content));
+        let listed = point.iter().flat_map(|it| &it.inventory.segments);
+        segments.extend(listed.map(|it| (it.name.path(name.stream), it.messages)));
+        point.is_some() || name.kind == ManifestKind::End
+    })?;
+    let (paths, counts): (Vec<_>, Vec<_>) = segments.into_iter().unzip();
+    check(&paths, &mut |index, content| {
+        encoded_messages(content).count() as u64 == counts[index]
+    })?;
     // A manifest is missing if it lies between two others, or if a delta follows it.
     let mut wanted = BTreeSet::new();
     for (stream, all) in generations

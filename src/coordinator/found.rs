@@ -127,6 +127,13 @@ impl FoundStreams {
         all.filter(|it| !self.left_out.contains_key(&it.number))
     }
 
+    /// The streams that have never been in a cluster, and are not left out.
+    pub(super) fn awaiting_adoption(&self) -> impl Iterator<Item = (&StreamDirectory, &Entry)> {
+        let all = self.unclaimed.iter();
+        let all = all.filter(|(number, it)| it.is_new() && !self.left_out.contains_key(number));
+        all.filter_map(|(_, it)| Some((&*it.found.directory, it.entry.as_ref()?)))
+    }
+
     pub(super) fn has_streams_of_cluster(&self) -> bool {
         self.unclaimed.values().any(|one| one.has_been_in_cluster)
     }

@@ -9,6 +9,9 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects};
 use trunkline_jetstream::cluster::{Phase, messages, subjects};
+use trunkline_jetstream::config::StreamConfig;
+use trunkline_jetstream::config::extensions::{ARCHIVE_KEY, switch};
+use trunkline_log::tap::{Catalog, CatalogStream};
 
 /// A fork is repaired within moments, and an operator must still learn of it.
 pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
@@ -109,6 +112,34 @@ impl Coordinator {
             .values();
         let wanted = all.filter(|it| (it.phase == Phase::Deleted) == are_deleted);
         Some(wanted.map(|it| it.number).collect())
+    }
+
+    /// The streams of the cluster, and those of this store that it has yet to adopt. `None` if the
+    /// catalog has the revision `known`, or is not here.
+    pub fn catalog_for_archive(&self, known: Option<u64>) -> Option<Catalog> {
+        let catalog = self.membership.catalog()?;
+        let revision = Some(catalog.log.applied().index).filter(|it| Some(*it) != known)?;
+        let listed = |number, account: &str, config: &StreamConfig, created| CatalogStream {
+            number,
+            account: account.to_owned(),
+            name: config.name.clone(),
+            created,
+            is_excluded: switch(&config.metadata, ARCHIVE_KEY) == Some(false),
+        };
+        let found = self.assignments.found.awaiting_adoption();
+        let found = found.map(|(it, entry)| listed(it.number, &it.account, &entry.config, 0));
+        let all = catalog.streams.values().filter(|it| match it.phase {
+            Phase::Creating => it.adopted_at.is_some(),
+            phase => phase != Phase::Deleted,
+        });
+        let all = all.map(|it| {
+            let created = it.created.nanos().try_into().unwrap_or(1);
+            listed(it.number, &it.account, &it.config, created)
+        });
+        Some(Catalog {
+            revision,
+            streams: found.chain(all).collect(),
+        })
     }
 
     pub fn report(&self, now: Now) -> CatalogReport {

@@ -122,9 +122,29 @@ pub struct TappedStream {
     pub number: u64,
     pub account: String,
     pub name: String,
+    /// Nanoseconds since the Unix epoch.
+    pub created: u64,
     pub state: TapState,
     /// The content of [`ERASED_STATE`], if it is excluded or deleted, and so gets no cut.
     pub erasures: Vec<Sequence>,
+}
+
+/// The streams that a deployment should have, wherever they run.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// A later catalog of a cluster has a higher one.
+    pub revision: u64,
+    pub streams: Vec<CatalogStream>,
+}
+
+#[derive(Clone, Debug)]
+pub struct CatalogStream {
+    pub number: u64,
+    pub account: String,
+    pub name: String,
+    /// Nanoseconds since the Unix epoch. 0 if a server has yet to bring it into the catalog.
+    pub created: u64,
+    pub is_excluded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,6 +171,7 @@ impl TappedStream {
             number,
             account,
             name,
+            created: 0,
             state: TapState::Deleted,
             erasures,
         }

@@ -128,7 +128,8 @@ def loss(options: argparse.Namespace) -> None:
             await_point(server)
             store_at_rate(server, ["orders.new"] * count, rate)
             os.kill(server.pid, signal.SIGKILL)
-        return {"lost, s": (count - int(run(*bucket.command("archive", "list")).split()[-1])) / rate}
+        *_, row, _verdict = run(*bucket.command("archive", "list")).splitlines()
+        return {"lost, s": (count - int(row.split()[-1])) / rate}
 
     with seaweed(options) as bucket:
         compare("A kill at a random moment, with an interval of 1 s", 2 * options.pairs, {"archive": once})

@@ -1,11 +1,17 @@
 //! One piece of an archiver's work. It may wait for the bucket, so it gets a thread of its own.
 
+use super::audit::Audit;
+use super::recorder::Draft;
 use crate::bucket::{Bucket, Error};
 use crate::claims::{self, Claim};
 use crate::collector::{Collection, collect};
 use crate::deployment::Deployment;
+use crate::format::checkpoints::Checkpoint;
+use crate::format::names::CheckpointName;
 use crate::host::{Host, Settings};
+use crate::survey;
 use crate::upload::{Bundle, Context, Uploader};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use trunkline_log::tap::TappedStream;
@@ -40,7 +46,10 @@ pub struct Job {
 
 #[derive(Debug)]
 pub(super) enum Work {
-    Open(ClaimCheck),
+    /// With the name of the store's last checkpoint, and the last one that can be read.
+    Open(ClaimCheck, CheckpointName, Option<Checkpoint>),
+    Checkpoint(Draft),
+    Audit(Audit),
     CheckClaims(ClaimCheck),
     Collect(Claim, Option<Collection>),
     Manifest(TappedStream, Uploader),
@@ -83,10 +92,21 @@ impl Job {
             next_bundle: self.next_bundle,
         };
         match &mut self.work {
-            Work::Open(check) => {
-                check.own = Some(Claim::renew(deployment, host, writer)?);
+            Work::Open(check, last, readable) => {
+                let store = check
+                    .own
+                    .insert(Claim::renew(deployment, host, writer)?)
+                    .store;
                 check.run(&context)?;
+                *last = deployment.checkpoints(store, 1)?.pop().unwrap_or_default();
+                last.store = store;
+                if last.number > 0 {
+                    *readable =
+                        survey::around(deployment, store, u64::MAX, &mut BTreeSet::new())?.0;
+                }
             }
+            Work::Checkpoint(draft) => deployment.put(&draft.name.path(), &draft.content)?,
+            Work::Audit(audit) => audit.run(deployment, self.setup.cluster.is_some())?,
             Work::CheckClaims(check) => check.run(&context)?,
             Work::Collect(claim, report) => {
                 if let Some(streams) = host.all_streams() {

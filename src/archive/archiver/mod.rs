@@ -2,20 +2,27 @@
 //!
 //! How to use an [`Archiver`]
 //! - Once an interval, [`Archiver::follow_list`] gets the streams that the server answers for.
+//! - When the work for that list is done, [`Archiver::wants_list`] asks for one more list. That
+//!   tells which streams still equal their points, and [`Archiver::close_round`] takes it.
 //! - After each call, [`Archiver::take_job`] gives jobs, which may run at the same time.
 //! - [`Archiver::finish`] takes each of them back.
 //!
 //! Invariant: no queue of data grows while the bucket is away, because the log is the queue.
 
+mod audit;
 mod job;
+mod recorder;
 mod streams;
 
 use crate::bucket::Error;
 use crate::claims::Claim;
 use crate::collector::Collection;
 use crate::deployment::Deployment;
+use crate::host::Census;
 use crate::upload::{Bundle, Uploader};
+use audit::{Audit, Pauses, Unconfirmed};
 use job::{ClaimCheck, Work};
+use recorder::{Due, Recorder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +42,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// A copy of a store has seen the next claim of its original by then.
 const FIRST_COLLECTION_AFTER: Duration = Duration::from_secs(2 * 3600);
 const COLLECTION_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// The claims are listed once in so many intervals.
+/// The claims are listed, and the bucket is audited, once in so many intervals.
 const CHECK_INTERVALS: u32 = 30;
 const RETRY_MILLIS_MAX: u32 = 60_000;
 /// The failures of a stream are shown when it has been behind for so long.
@@ -47,6 +54,12 @@ pub struct Archiver {
     /// With the server's last claim. `None` until the bucket has taken one.
     opened: Option<(Arc<Deployment>, Claim)>,
     streams: Streams,
+    recorder: Recorder,
+    /// The last list has begun work, and no list has followed that work.
+    is_round_open: bool,
+    is_audit_due: bool,
+    audit_pauses: Pauses,
+    unconfirmed: Vec<Unconfirmed>,
     next_bundle: u64,
     /// A bundle whose upload has failed.
     unsent: Option<Bundle>,
@@ -81,6 +94,11 @@ impl Archiver {
             setup: Arc::new(setup),
             opened: None,
             streams: Streams::default(),
+            recorder: Recorder::default(),
+            is_round_open: false,
+            is_audit_due: false,
+            audit_pauses: Pauses::default(),
+            unconfirmed: Vec::new(),
             next_bundle: 1,
             unsent: None,
             jobs_out: 0,
@@ -96,8 +114,52 @@ impl Archiver {
         }
     }
 
-    pub fn follow_list(&mut self, list: Vec<TappedStream>, now: Now) {
-        self.streams.follow_list(list, self.terms(now));
+    pub fn follow_list(&mut self, census: Census, now: Now) {
+        self.take_census(census, true);
+        self.streams.begin_round(self.terms(now));
+        // A checkpoint waits for the work of one list, and no longer.
+        let has_work = self.has_round_work();
+        if std::mem::replace(&mut self.is_round_open, has_work) || !has_work {
+            self.recorder.ask_for(Due::IfNeeded);
+        }
+    }
+
+    pub fn wants_list(&self) -> bool {
+        self.is_round_open && !self.has_round_work()
+    }
+
+    pub fn close_round(&mut self, census: Census) {
+        self.take_census(census, false);
+        self.is_round_open = false;
+        self.recorder.ask_for(Due::IfNeeded);
+    }
+
+    /// The server stops, so a checkpoint must tell the time of its last list.
+    pub fn ask_for_checkpoint(&mut self) {
+        self.recorder.ask_for(Due::Always);
+    }
+
+    fn take_census(&mut self, census: Census, begins_round: bool) {
+        self.streams.take_list(census.streams);
+        let own = || {
+            self.setup
+                .cluster
+                .is_none()
+                .then(|| self.streams.as_catalog())
+        };
+        if let Some(catalog) = census.catalog.or_else(own) {
+            self.recorder.follow_catalog(catalog);
+        }
+        self.recorder.listed_at = census.time;
+        self.streams
+            .confirm(&mut self.recorder, self.next_bundle, begins_round);
+    }
+
+    fn has_round_work(&self) -> bool {
+        self.streams.has_queued()
+            || self.manifests_out > 0
+            || self.has_bundle_out
+            || self.unsent.is_some()
     }
 
     /// The deletions that are not in the bucket. The owner keeps them for the next start.
@@ -116,7 +178,8 @@ impl Archiver {
         let all = deletions
             .iter()
             .map(|(number, erasures)| TappedStream::deleted(*number, erasures.clone()));
-        self.follow_list(all.collect(), now);
+        self.streams.take_list(all.collect());
+        self.streams.begin_round(self.terms(now));
     }
 
     pub fn take_job(&mut self, now: Now) -> Option<Job> {
@@ -136,17 +199,23 @@ impl Archiver {
 
     pub fn finish(&mut self, job: Job, now: Now) {
         self.jobs_out -= 1;
-        let is_probe = matches!(job.work, Work::CheckClaims(_));
+        let is_probe = matches!(
+            job.work,
+            Work::CheckClaims(_) | Work::Audit(_) | Work::Checkpoint(_)
+        );
         match (&job.work, &job.result) {
             (Work::Collect(..), _) | (_, Err(Error::Stream(_))) => {}
             (_, Err(error)) => self.note_failure(error, now),
-            // A bucket that is full may still answer a list.
+            // A bucket that is full may still answer a list, and take a small object.
             (_, Ok(_)) if is_probe && self.behind_since().is_some() => {}
             (_, Ok(_)) => self.note_success(),
         }
         match (job.work, job.result) {
-            (Work::Open(_), Err(_)) => {}
-            (Work::Open(check), Ok(_)) => {
+            (Work::Open(..) | Work::Audit(_), Err(_)) => {}
+            (Work::Checkpoint(draft), result) => self.recorder.finish(draft, result.is_ok()),
+            (Work::Audit(audit), Ok(_)) => self.finish_audit(audit, now),
+            (Work::Open(check, last, readable), Ok(_)) => {
+                self.recorder.begin(last, readable);
                 let (id, writer) = (
                     job.deployment.as_ref().expect("it is open").id,
                     self.setup.writer,
@@ -159,7 +228,10 @@ impl Archiver {
             (Work::CheckClaims(_), Err(_)) => {
                 self.check_at = now.after(self.setup.settings.interval)
             }
-            (Work::CheckClaims(check), Ok(_)) => self.finish_check(job.deployment, &check, now),
+            (Work::CheckClaims(check), Ok(_)) => {
+                self.finish_check(job.deployment, &check, now);
+                self.is_audit_due = true;
+            }
             (Work::Collect(_, report), result) => {
                 self.finish_collection(result.map(|_| report), now)
             }
@@ -215,11 +287,25 @@ impl Archiver {
 
     /// The streams that stay behind for a reason of their own: account, name and reason.
     pub fn failed_streams(&self, now: Now) -> impl Iterator<Item = [String; 3]> {
-        self.streams.entries().filter_map(move |it| {
+        let own = self.streams.entries().filter_map(move |it| {
             let why = it.failure.as_ref()?;
             let is_lasting = now.since(it.behind_since?) >= FAILURE_SHOWN_AFTER;
             is_lasting.then(|| [&it.listed.account, &it.listed.name, why].map(String::clone))
-        })
+        });
+        let others = self.unconfirmed.iter();
+        let others = others.filter(|it| !self.streams.answers_for(it.number));
+        own.chain(others.map(|it| {
+            let state = match it.seconds {
+                Some(seconds) => format!("no server has confirmed it for {seconds} s"),
+                None => "no server has uploaded it".to_owned(),
+            };
+            let why = "Check that its leader has the block `archive`, and reaches the bucket";
+            [
+                it.account.clone(),
+                it.name.clone(),
+                format!("{state}. {why}"),
+            ]
+        }))
     }
 
     fn next_work(&mut self, now: Now) -> Option<Work> {
@@ -240,6 +326,21 @@ impl Archiver {
         if self.collect_at <= now {
             self.collect_at = Now::NEVER;
             return Some(Work::Collect(claim, None));
+        }
+        let author = (self.setup.writer, self.next_bundle);
+        if let Some(draft) = self.recorder.take_draft(author, &self.setup.settings, now) {
+            return Some(Work::Checkpoint(draft));
+        }
+        if !self.recorder.has_begun() {
+            return None;
+        }
+        if std::mem::take(&mut self.is_audit_due) {
+            return Some(Work::Audit(Audit {
+                uploads: self.streams.uploads(&mut self.recorder),
+                base: self.recorder.base(),
+                pauses: self.audit_pauses,
+                ..Audit::default()
+            }));
         }
         let terms = self.terms(now);
         if !self.has_bundle_out
@@ -273,7 +374,7 @@ impl Archiver {
             }
         }
         self.streams.forget_uploads();
-        Work::Open(ClaimCheck::default())
+        Work::Open(ClaimCheck::default(), Default::default(), None)
     }
 
     fn finish_check(&mut self, deployment: Option<Arc<Deployment>>, check: &ClaimCheck, now: Now) {
@@ -305,6 +406,26 @@ impl Archiver {
         }
     }
 
+    fn finish_audit(&mut self, audit: Audit, now: Now) {
+        self.audit_pauses = audit.pauses;
+        if audit.base.is_none() {
+            self.recorder.forget_base();
+        }
+        if let Some(unconfirmed) = audit.unconfirmed {
+            self.unconfirmed = unconfirmed;
+        }
+        if let Some(fault) = audit.lost.values().next() {
+            let count = audit.lost.len();
+            let text = format!("{fault}. Streams that get a new point for such a loss: {count}");
+            self.log(Level::Error, format!("is not whole: {text}"));
+            self.troubles.damaged.get_or_insert(text);
+        }
+        for number in audit.lost.into_keys() {
+            self.streams.doubt(number, self.terms(now));
+            self.is_round_open = true;
+        }
+    }
+
     fn finish_collection(&mut self, result: Result<Option<Collection>, Error>, now: Now) {
         (self.troubles.uncollected, self.troubles.damaged) =
             (result.as_ref().err().map(Error::to_string), None);
@@ -333,12 +454,13 @@ impl Archiver {
         );
         for (number, account, name) in report.absent {
             self.log(Level::Warn, format!(
-                "keeps stream {name:?} of account {account:?}, which is gone without a deletion. Its objects are in streams/{number:016x}"
+                "keeps stream {name:?} of account {account:?}, which is gone without a deletion. If that is meant, run `trunkline archive resolve --forget {number:016x}`"
             ));
         }
     }
 
     fn note_failure(&mut self, error: &Error, now: Now) {
+        self.recorder.note_failure();
         if self
             .troubles
             .unreachable
@@ -382,9 +504,13 @@ impl Archiver {
             jobs_out,
             manifests_out,
             has_bundle_out,
+            recorder,
             // The claim can go at any time. A bundle then waits for the next one.
             opened: _,
             // These only say when something is tried.
+            is_round_open: _,
+            is_audit_due: _,
+            audit_pauses: _,
             check_at: _,
             collect_at: _,
             claim_at: _,
@@ -395,10 +521,14 @@ impl Archiver {
             setup: _,
             next_bundle: _,
             troubles: _,
+            unconfirmed: _,
             records: _,
         } = self;
         streams.check_invariants();
-        assert!(manifests_out + usize::from(*has_bundle_out) <= *jobs_out);
+        assert!(
+            manifests_out + usize::from(*has_bundle_out) + usize::from(recorder.is_out)
+                <= *jobs_out
+        );
 
         assert!(
             unsent.is_none() || !has_bundle_out,

@@ -2,11 +2,13 @@
 //!
 //! Invariant: a stream has its uploader unless a job has it, and is in one queue at most.
 
+use super::recorder::Recorder;
+use crate::format::checkpoints::Upload;
 use crate::host::Settings;
 use crate::upload::{Bundle, Need, Uploader};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::clock::Now;
-use trunkline_log::tap::{TapState, TappedStream};
+use trunkline_log::tap::{Catalog, CatalogStream, TapState, TappedStream};
 
 #[derive(Debug, Default)]
 pub(super) struct Streams {
@@ -25,6 +27,11 @@ pub(super) struct Entry {
     pub(super) behind_since: Option<Now>,
     /// Why its last job has failed, if that was not the bucket's fault.
     pub(super) failure: Option<String>,
+    /// The bucket lacks an object of its last point, so it must be compared with it again.
+    is_doubted: bool,
+    /// Its upload was whole up to this time before the last interval. A leader that is deposed does
+    /// not know so at once, so only this time holds once the stream has left.
+    surely_until: u64,
 }
 
 /// How a job has ended for one stream.
@@ -70,7 +77,8 @@ impl Streams {
         self.all.values()
     }
 
-    pub(super) fn follow_list(&mut self, list: Vec<TappedStream>, terms: Terms) {
+    /// Takes a list, and begins no work for it.
+    pub(super) fn take_list(&mut self, list: Vec<TappedStream>) {
         self.all.values_mut().for_each(|it| it.absences += 1);
         for mut listed in list {
             let entry = self.all.entry(listed.number).or_insert_with(|| Entry {
@@ -80,6 +88,8 @@ impl Streams {
                 absences: 0,
                 behind_since: None,
                 failure: None,
+                is_doubted: false,
+                surely_until: 0,
             });
             // The catalog tells of a deletion too, and knows no erasures.
             if listed.state == TapState::Deleted && listed.erasures.is_empty() {
@@ -87,6 +97,61 @@ impl Streams {
             }
             (entry.listed, entry.absences) = (listed, 0);
         }
+    }
+
+    /// The streams of a single server.
+    pub(super) fn as_catalog(&self) -> Catalog {
+        let all = self.entries();
+        let all = all.filter(|it| it.listed.state != TapState::Deleted && it.absences <= 1);
+        let streams = all.map(|it| CatalogStream {
+            number: it.listed.number,
+            account: it.listed.account.clone(),
+            name: it.listed.name.clone(),
+            created: it.listed.created,
+            is_excluded: it.listed.state == TapState::Excluded,
+        });
+        Catalog {
+            revision: 0,
+            streams: streams.collect(),
+        }
+    }
+
+    /// Notes which streams have equalled their last point when they were listed.
+    pub(super) fn confirm(
+        &mut self,
+        recorder: &mut Recorder,
+        next_bundle: u64,
+        begins_round: bool,
+    ) {
+        let listed_at = recorder.listed_at;
+        for (number, entry) in &mut self.all {
+            let Some(recorded) = recorder.upload(*number) else {
+                continue;
+            };
+            let home = entry.uploader.as_ref().filter(|_| !entry.is_doubted);
+            if let Some(stored) = home.and_then(Uploader::stored)
+                && recorded
+                    .as_ref()
+                    .is_none_or(|it| it.place() != stored.place())
+            {
+                *recorded = Some(stored.clone());
+            }
+            let Some(own) = recorded else {
+                continue;
+            };
+            if entry.absences > 0 {
+                own.whole_until = own.whole_until.min(entry.surely_until.max(own.time));
+            } else if begins_round {
+                entry.surely_until = own.whole_until;
+            }
+            if entry.absences == 0 && home.is_some_and(|it| it.is_level(entry.listed.state)) {
+                (own.whole_until, own.bundles_end) = (listed_at, next_bundle);
+            }
+        }
+    }
+
+    /// Queues the streams of the last list that need a point.
+    pub(super) fn begin_round(&mut self, terms: Terms) {
         self.all.retain(|_, entry| !entry.is_over());
         self.for_delta.retain(|it| self.all.contains_key(it));
         self.for_manifest.retain(|it| self.all.contains_key(it));
@@ -95,6 +160,37 @@ impl Streams {
             .iter()
             .filter(|(_, it)| it.absences == 0 || it.listed.state == TapState::Deleted);
         for number in present.map(|(number, _)| *number).collect::<Vec<_>>() {
+            self.enqueue(number, terms);
+        }
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.for_delta.is_empty() || !self.for_manifest.is_empty()
+    }
+
+    pub(super) fn answers_for(&self, number: u64) -> bool {
+        self.all.get(&number).is_some_and(|it| it.absences == 0)
+    }
+
+    /// The last points that the server has uploaded of the streams that it answers for.
+    pub(super) fn uploads(&self, recorder: &mut Recorder) -> Vec<Upload> {
+        let is_archived = |it: &&Entry| {
+            let has_ended = matches!(it.listed.state, TapState::Deleted | TapState::Excluded);
+            it.absences == 0 && !has_ended && !it.is_doubted
+        };
+        let upload = |it: &Entry| match &it.uploader {
+            Some(uploader) => uploader.stored().cloned(),
+            None => recorder.upload(it.listed.number)?.clone(),
+        };
+        self.entries()
+            .filter(is_archived)
+            .filter_map(upload)
+            .collect()
+    }
+
+    pub(super) fn doubt(&mut self, number: u64, terms: Terms) {
+        if let Some(entry) = self.all.get_mut(&number) {
+            entry.is_doubted = true;
             self.enqueue(number, terms);
         }
     }
@@ -153,6 +249,7 @@ impl Streams {
         }
         (entry.uploader, entry.failure) = (Some(uploader), None);
         match outcome {
+            Outcome::Stored if entry.is_doubted => self.enqueue(number, terms),
             Outcome::Stored => entry.behind_since = None,
             Outcome::Unfinished => self.enqueue(number, terms),
             Outcome::Failed(why) => entry.failure = Some(why),
@@ -170,6 +267,11 @@ impl Streams {
 
     fn enqueue(&mut self, number: u64, terms: Terms) {
         let entry = self.all.get_mut(&number).expect("the caller has found it");
+        if let Some(uploader) = &mut entry.uploader
+            && std::mem::take(&mut entry.is_doubted)
+        {
+            *uploader = Uploader::Unknown;
+        }
         match entry.need(terms) {
             _ if entry.is_queued || entry.uploader.is_none() => return,
             Some(Need::Delta(_)) => self.for_delta.push_back(number),

@@ -4,6 +4,7 @@
 //! streams/NUMBER/manifests/!GENERATION-!TIME-WRITER-FIRST_BUNDLE    ! inverts: the newest is first
 //! streams/NUMBER/segments/GENERATION-RANDOM
 //! bundles/WRITER-NUMBER-TIME
+//! checkpoints/STORE/!NUMBER-TIME-WRITER-BASE-ATTEMPT
 //! claims/STORE-COUNT-TIME-WRITER
 //! keys/ID
 //! discarded/WRITER
@@ -15,6 +16,7 @@ use std::ops::Range;
 
 pub(crate) const STREAMS: &str = "streams/";
 pub(crate) const BUNDLES: &str = "bundles/";
+pub(crate) const CHECKPOINTS: &str = "checkpoints/";
 pub(crate) const CLAIMS: &str = "claims/";
 pub(crate) const KEYS: &str = "keys/";
 pub(crate) const DISCARDED: &str = "discarded/";
@@ -59,18 +61,78 @@ pub struct BundleName {
     pub time: u64,
 }
 
+/// Later checkpoints of a store are greater, whatever its clock has said.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckpointName {
+    pub store: u64,
+    /// One more than that of the store's last checkpoint.
+    pub number: u64,
+    /// When its server has listed its streams.
+    pub time: u64,
+    pub writer: u64,
+    /// The number of the full checkpoint on which it builds, or else its own.
+    pub base: u64,
+    /// Counts the uploads of its writer, so that a second attempt has another name.
+    pub attempt: u64,
+}
+
+impl CheckpointName {
+    pub fn path(&self) -> String {
+        checkpoints_of(self.store) + &join(&self.numbers())
+    }
+
+    pub(crate) fn numbers(&self) -> [u64; 5] {
+        [
+            !self.number,
+            self.time,
+            self.writer,
+            self.base,
+            self.attempt,
+        ]
+    }
+
+    pub(crate) fn parse(store: u64, name: &str) -> Option<CheckpointName> {
+        CheckpointName::of_numbers(store, split(name)?)
+    }
+
+    pub(crate) fn of_numbers(store: u64, numbers: [u64; 5]) -> Option<CheckpointName> {
+        let [number, time, writer, base, attempt] = numbers;
+        let name = CheckpointName {
+            store,
+            number: !number,
+            time,
+            writer,
+            base,
+            attempt,
+        };
+        (name.number < 1 << 63).then_some(name)
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.base == self.number
+    }
+}
+
 impl ManifestName {
     pub fn path(&self) -> String {
+        manifests_of(self.stream) + &join(&self.numbers())
+    }
+
+    pub(crate) fn numbers(&self) -> [u64; 4] {
         let bundle = match self.kind {
             ManifestKind::Closed => 0,
             ManifestKind::Open(first) => first,
             ManifestKind::End => u64::MAX,
         };
-        manifests_of(self.stream) + &join(&[!self.generation, !self.time, self.writer, bundle])
+        [!self.generation, !self.time, self.writer, bundle]
     }
 
     pub(crate) fn parse(stream: u64, name: &str) -> Option<ManifestName> {
-        let [generation, time, writer, bundle] = split(name)?;
+        ManifestName::of_numbers(stream, split(name)?)
+    }
+
+    pub(crate) fn of_numbers(stream: u64, numbers: [u64; 4]) -> Option<ManifestName> {
+        let [generation, time, writer, bundle] = numbers;
         let kind = match bundle {
             0 => ManifestKind::Closed,
             u64::MAX => ManifestKind::End,
@@ -117,6 +179,15 @@ impl BundleName {
             time,
         })
     }
+}
+
+pub(crate) fn checkpoints_of(store: u64) -> String {
+    format!("{CHECKPOINTS}{store:016x}/")
+}
+
+/// The name of a bundle whose time is not known.
+pub(crate) fn bundle_pattern(writer: u64, number: u64) -> String {
+    format!("{BUNDLES}{}-*", join(&[writer, number]))
 }
 
 pub(crate) fn manifests_of(stream: u64) -> String {

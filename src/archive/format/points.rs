@@ -1,14 +1,14 @@
-//! The contents of manifests and bundles. Each manifest and each delta is a restore point.
+//! The contents of manifests and deltas. Each manifest and each delta is a restore point.
 //!
 //! ```text
 //! segment:  messages, as the changes of a log
 //! manifest: account, stream, since | count, segments | alive, erased | changes
-//! bundle:   for each delta: stream, generation and time of its manifest, index, time | changes
+//! delta:    stream, generation and time of its manifest, index, time | changes
 //! ```
 //!
 //! Numbers and strings are those of `base::codec`. Sets are portable Roaring bitmaps of 64 bits.
 
-use super::names::SegmentName;
+use super::names::{ManifestName, SegmentName};
 use roaring::RoaringTreemap;
 use std::collections::BTreeMap;
 use trunkline_base::codec::{Put, Take};
@@ -50,6 +50,17 @@ pub struct Point {
     pub states: BTreeMap<Box<[u8]>, SavedState>,
     pub next: Sequence,
     pub last_time: u64,
+    /// `None` unless a reader has found it.
+    pub place: Option<Place>,
+    /// Deltas before it are lost: the time of the last point before them.
+    pub broken_after: Option<u64>,
+}
+
+/// Where a point stands in the succession of its stream's points.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place {
+    pub manifest: ManifestName,
+    pub deltas: u64,
 }
 
 /// The changes of one stream since its previous point.
@@ -149,7 +160,16 @@ impl Point {
 
     /// Makes it the next point. `None` if these are no changes that can follow, which leaves it
     /// half changed.
-    pub fn apply(&mut self, time: u64, mut changes: &[u8]) -> Option<()> {
+    pub fn apply(&mut self, time: u64, changes: &[u8]) -> Option<()> {
+        self.apply_with(time, changes, true)
+    }
+
+    pub(crate) fn apply_with(
+        &mut self,
+        time: u64,
+        mut changes: &[u8],
+        with_removals: bool,
+    ) -> Option<()> {
         while !changes.is_empty() {
             match Change::read(&mut changes)? {
                 Change::Append(next, _) | Change::SkipTo(next, _) if next < self.next => {
@@ -161,9 +181,10 @@ impl Point {
                     self.next = sequence + 1;
                 }
                 Change::SkipTo(next, last_time) => (self.next, self.last_time) = (next, last_time),
-                Change::Remove(first, last) => {
+                Change::Remove(first, last) if with_removals => {
                     self.inventory.alive.remove_range(first..=last);
                 }
+                Change::Remove(..) => {}
                 Change::Erase(sequence) => drop(self.inventory.erased.insert(sequence)),
                 Change::PutState(name, value) => {
                     let state = SavedState {
@@ -181,6 +202,30 @@ impl Point {
         self.time = time;
         Some(())
     }
+
+    /// The content of a manifest that equals it, and has no bytes of removed messages in its tail.
+    pub(crate) fn to_manifest(&self) -> Vec<u8> {
+        let mut content = self.inventory.to_bytes();
+        let tail = encoded_messages(&self.tail);
+        for (_, bytes) in tail.filter(|it| self.inventory.alive.contains(it.0)) {
+            content.extend_from_slice(bytes);
+        }
+        for (name, state) in &self.states {
+            Change::PutState(name, &state.value).write(&mut content);
+            for change in &state.changes {
+                Change::ChangeState(name, change).write(&mut content);
+            }
+        }
+        Change::SkipTo(self.next, self.last_time).write(&mut content);
+        content
+    }
+
+    /// The segments that have any of its messages.
+    pub fn needed_segments(&self) -> impl Iterator<Item = SegmentName> {
+        let all = self.inventory.segments.iter();
+        all.filter(|it| self.inventory.alive_in(it) > 0)
+            .map(|it| it.name)
+    }
 }
 
 impl<'a> Delta<'a> {
@@ -190,7 +235,7 @@ impl<'a> Delta<'a> {
         bundle.string(self.changes);
     }
 
-    /// `None` if the content is no bundle.
+    /// `None` unless the content is a row of deltas.
     pub fn all_in(mut bundle: &'a [u8]) -> Option<Vec<Delta<'a>>> {
         let mut all = Vec::new();
         while !bundle.is_empty() {

@@ -7,6 +7,8 @@ use trunkline_base::rng::Rng;
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 pub(super) const HOUR: u64 = 3600 * SECOND;
+const WRITE_PRICE: f64 = 0.005 / 1000.0;
+const READ_PRICE: f64 = 0.0004 / 1000.0;
 
 #[derive(Debug)]
 pub(super) struct SimBucket(Mutex<State>);
@@ -21,6 +23,8 @@ pub(super) struct State {
     /// A mutant: some segments are acknowledged and not stored.
     pub loses_segments: bool,
     pub writes_of_streams: usize,
+    /// Of all requests, in dollars.
+    pub price: f64,
     late: Vec<(u64, String, Option<Vec<u8>>)>,
     rng: Rng,
 }
@@ -34,6 +38,7 @@ impl SimBucket {
             away_until: 0,
             loses_segments: false,
             writes_of_streams: 0,
+            price: 0.0,
             late: Vec::new(),
             rng: Rng::from_seed(seed),
         }))
@@ -105,15 +110,18 @@ impl State {
 
 impl Bucket for SimBucket {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+        self.state().price += WRITE_PRICE;
         self.write(name, Some(bytes.to_vec()))
     }
 
     fn get(&self, name: &str) -> Result<Vec<u8>, Error> {
+        self.state().price += READ_PRICE;
         let found = self.request()?.objects.get(name).map(|it| it.0.clone());
         found.ok_or_else(|| Error::Missing(name.to_owned()))
     }
 
     fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error> {
+        self.state().price += WRITE_PRICE;
         let state = self.request()?;
         let below = state
             .objects

@@ -10,8 +10,10 @@ mod world;
 
 use crate::format::frames::{open, seal};
 use crate::format::keys::MasterKey;
+use crate::survey::{Standing, whole_until};
 use crate::verify::verify;
 use bucket::{HOUR, SECOND};
+use store::Stream;
 use trunkline_log::testing::seeds;
 use world::{World, reader_of};
 
@@ -109,26 +111,107 @@ fn a_started_copy_is_a_trouble_until_it_is_resolved() {
 }
 
 #[test]
-fn lost_segments_are_a_trouble_and_come_back_with_a_restart() {
+fn lost_objects_of_each_kind_are_a_gap_until_the_server_has_made_up_for_them() {
+    for kind in ["segments/", "manifests/", "bundles/"] {
+        let mut world = busy_world();
+        assert!(whole_until(&world.findings(u64::MAX)).is_some());
+        (world.bucket.state().objects).retain(|name, _| !name.contains(kind));
+        assert_eq!(whole_until(&world.findings(u64::MAX)), None, "{kind}");
+        world.live(32, 10 * SECOND);
+        let damage = world.server.archiver.troubles.damaged.as_deref();
+        assert!(damage.is_some_and(|it| it.contains("is missing")), "{kind}");
+        world.catch_up();
+        assert!(whole_until(&world.findings(u64::MAX)).is_some(), "{kind}");
+    }
+}
+
+#[test]
+fn a_stream_that_is_gone_is_a_gap_and_keeps_no_bundle() {
+    let mut world = busy_world();
+    let gone = world.server.store.streams.get_mut().remove(&1).unwrap();
+    world.live(100, HOUR);
+    assert_eq!(names(&world, "bundles/"), [""; 0]);
+    let first = world.findings(u64::MAX).remove(0);
+    assert!(matches!(first.standing, Standing::Gone(_)), "{first:?}");
+    let messages = first.reached.unwrap().messages;
+    assert_eq!(messages, gone.run.model.messages.len() as u64);
+}
+
+/// A memory stream has no messages in the archive, and is gone after the restart of its server.
+#[test]
+fn a_stream_without_messages_that_is_gone_leaves_the_bucket() {
     let mut world = busy_world();
     world
-        .bucket
-        .state()
-        .objects
-        .retain(|name, _| !name.contains("segments/"));
-    world.live(3, HOUR);
-    assert!(
+        .server
+        .store
+        .streams
+        .get_mut()
+        .insert(9, Stream::new(9));
+    world.live(2, 10 * SECOND);
+    let log = &mut world
+        .server
+        .store
+        .streams
+        .get_mut()
+        .get_mut(&9)
+        .unwrap()
+        .run
+        .log;
+    log.put_state(b"c.", b"a consumer");
+    world.live(2, 10 * SECOND);
+    assert_eq!(names(&world, "streams/0000000000000009/").len(), 2);
+    world.server.store.streams.get_mut().remove(&9);
+    world.live(80, HOUR);
+    assert_eq!(names(&world, "bundles/"), [""; 0]);
+    assert_eq!(world.deployment().streams().unwrap(), [1, 2, 3]);
+}
+
+#[test]
+fn a_checkpoint_of_many_streams_has_only_what_has_changed() {
+    let mut world = World::new(1, None);
+    world.server.store.is_busy = false;
+    let many = (4..200).map(|number| (number, Stream::new(number)));
+    world.server.store.streams.get_mut().extend(many);
+    world.catch_up();
+    let bytes = |world: &World| -> usize {
+        let state = world.bucket.state();
+        let own = state
+            .objects
+            .iter()
+            .filter(|it| it.0.contains("checkpoints/"));
+        own.map(|it| it.1.0.len()).sum()
+    };
+    let before = bytes(&world);
+    for _ in 0..10 {
+        let now = world.bucket.pass(0);
         world
             .server
-            .archiver
-            .troubles
-            .damaged
-            .as_ref()
+            .store
+            .streams
+            .get_mut()
+            .get_mut(&4)
             .unwrap()
-            .ends_with("is missing")
+            .publish_at(now);
+        world.live(1, 10 * SECOND);
+    }
+    assert!(
+        (1..5000).contains(&(bytes(&world) - before)),
+        "{}",
+        bytes(&world) - before
     );
-    world.crash();
-    world.catch_up();
+    let findings = world.findings(u64::MAX);
+    assert!(findings.len() == 199 && whole_until(&findings).is_some());
+}
+
+/// Amazon takes $0.005 for a thousand writes or lists, and less than a tenth of that for reads.
+#[test]
+fn an_idle_server_costs_less_than_half_a_dollar_a_month() {
+    let mut world = busy_world();
+    world.live(14, HOUR);
+    let before = world.bucket.state().price;
+    world.live(6 * 360, 10 * SECOND);
+    let dollars = (world.bucket.state().price - before) * 4.0 * 31.0;
+    assert!((0.1..0.45).contains(&dollars), "{dollars}");
 }
 
 #[test]

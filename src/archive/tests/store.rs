@@ -3,7 +3,7 @@
 
 use super::Mutant;
 use super::bucket::{SECOND, SimBucket};
-use crate::{Error, Host};
+use crate::{Census, Error, Host};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
-use trunkline_log::tap::{Chunk, ERASED_STATE, TapRefusal, TapRequest, TapState, TappedStream};
+use trunkline_log::tap::{
+    Catalog, CatalogStream, Chunk, ERASED_STATE, TapRefusal, TapRequest, TapState, TappedStream,
+};
 use trunkline_log::testing::Run;
 use trunkline_log::testing::model::{Message, Model};
 use trunkline_log::{Applied, Change, Position, Removal};
@@ -148,7 +150,27 @@ impl Store {
         }
     }
 
-    pub(super) fn list(&mut self) -> Vec<TappedStream> {
+    pub(super) fn census(&mut self) -> Census {
+        let time = self.time_of_day();
+        let listed = |number: &u64| CatalogStream {
+            number: *number,
+            account: "A".to_owned(),
+            name: number.to_string(),
+            created: 1,
+            is_excluded: false,
+        };
+        let streams = self.streams.get_mut().keys().map(listed).collect();
+        Census {
+            time,
+            streams: self.list(),
+            catalog: Some(Catalog {
+                revision: time,
+                streams,
+            }),
+        }
+    }
+
+    fn list(&mut self) -> Vec<TappedStream> {
         let deleted = self
             .deleted
             .drain(..)
@@ -162,6 +184,7 @@ impl Store {
             number,
             account: "A".to_owned(),
             name: number.to_string(),
+            created: 1,
             erasures: Vec::new(),
             state,
         };

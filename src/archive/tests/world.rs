@@ -8,10 +8,12 @@ use super::Mutant;
 use super::bucket::{HOUR, SECOND, SimBucket};
 use super::store::{Store, Stream};
 use crate::archiver::{Archiver, Job, Setup};
+use crate::collector::forget;
 use crate::deployment::Deployment;
 use crate::format::names::ManifestKind;
 use crate::format::points::{Point, encoded_messages};
 use crate::reader::Reader;
+use crate::survey::{Finding, Standing, Survey, whole_until};
 use crate::{Host, Settings, claims, verify};
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -80,8 +82,11 @@ impl Server {
     /// One interval, in which so many jobs end at most, in any order.
     fn work(&mut self, jobs: u32, rng: &mut Rng) {
         self.archiver
-            .follow_list(self.store.list(), self.store.now());
+            .follow_list(self.store.census(), self.store.now());
         for _ in 0..jobs {
+            if self.archiver.wants_list() {
+                self.archiver.close_round(self.store.census());
+            }
             self.jobs.extend(std::iter::from_fn(|| {
                 self.archiver.take_job(self.store.now())
             }));
@@ -175,7 +180,7 @@ impl World {
                     server.serve_clients(&mut self.rng);
                 }
                 let jobs = if server.store.is_busy {
-                    2 + self.rng.below(12)
+                    3 + self.rng.below(12)
                 } else {
                     1000
                 };
@@ -336,6 +341,13 @@ impl World {
         }
     }
 
+    pub(super) fn findings(&self, at: u64) -> Vec<Finding> {
+        let deployment = self.deployment();
+        let mut reader = reader_of(&deployment);
+        let survey = Survey::read(&deployment, at, &mut reader.faults).unwrap();
+        survey.all_streams(&mut reader, true).unwrap()
+    }
+
     fn end(&mut self) {
         self.deposed = None;
         self.resolve();
@@ -344,6 +356,12 @@ impl World {
         self.live(14, HOUR);
         self.resolve();
         self.catch_up();
+        // A crash has taken some deletions with it.
+        for one in self.findings(u64::MAX) {
+            if matches!(one.standing, Standing::Gone(_)) {
+                forget(&self.deployment(), one.number, self.bucket.pass(0)).unwrap();
+            }
+        }
         let writes = self.bucket.state().writes_of_streams;
         self.live(52, HOUR);
         self.catch_up();
@@ -364,6 +382,8 @@ impl World {
         );
         if self.copies.is_empty() {
             self.check_garbage(&deployment);
+            let findings = self.findings(u64::MAX);
+            assert!(whole_until(&findings).is_some(), "{findings:?}");
         }
     }
 

@@ -5,6 +5,7 @@
 
 use super::{Context, Follower, PATIENCE, follow_request};
 use crate::bucket::Error;
+use crate::format::bundles::Parts;
 use crate::format::names::BundleName;
 use crate::format::points::Delta;
 use trunkline_log::tap::{Cut, TapRefusal, TapRequest};
@@ -14,7 +15,7 @@ use trunkline_log::{Change, Sequence};
 pub(crate) struct Bundle {
     drafts: Vec<Draft>,
     /// Once the deltas are gathered: the time of the earliest one, and the content.
-    gathered: Option<(Option<u64>, Vec<u8>)>,
+    gathered: Option<(Option<u64>, Parts)>,
 }
 
 #[derive(Debug)]
@@ -85,9 +86,16 @@ impl Bundle {
             number: context.next_bundle,
             time,
         };
-        context.deployment.put(&name.path(), content)?;
+        context.deployment.put_bundle(&name.path(), content)?;
         for draft in &mut self.drafts {
             if let Stage::Ready(cut) = &draft.stage {
+                let own = draft.follower.stored.as_mut();
+                let own = own.expect("a delta has a manifest");
+                own.bundles.insert(name.number);
+                own.bundles.optimize();
+                (own.bundles_end, own.time, own.whole_until) =
+                    (name.number + 1, cut.time, cut.time);
+                (own.messages, own.last) = (cut.messages, cut.next - 1);
                 draft.follower.note_stored(cut, 0, context);
             }
         }
@@ -96,7 +104,7 @@ impl Bundle {
 }
 
 /// Asks the streams in turn, so that they wait for their disks and replicas at the same time.
-fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Vec<u8>) {
+fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
     let (host, mut room) = (context.host, 2 * context.settings.object_bytes);
     let (mut open, mut moved_at): (Vec<&mut Draft>, _) = (drafts.iter_mut().collect(), host.now());
     while !open.is_empty() && host.now().since(moved_at) < PATIENCE {
@@ -118,7 +126,7 @@ fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Vec<u8>)
     for draft in open {
         draft.follower.has_loose_changes = true;
     }
-    let mut content = Vec::new();
+    let mut content = Parts::default();
     let earliest = drafts
         .iter_mut()
         .filter_map(|draft| draft.write(&mut content))
@@ -138,6 +146,7 @@ impl Draft {
             return Ok(());
         }
         let request = follow_request(self.from, self.state_bytes, &context.settings);
+        let known_erasures = self.follower.erasures.len();
         let (chunk, before) = (
             self.follower.try_ask(request, context.host)?,
             self.changes.len(),
@@ -151,6 +160,7 @@ impl Draft {
         if let Some(cut) = chunk.cut {
             cut.erasures
                 .iter()
+                .skip(known_erasures)
                 .for_each(|it| Change::Erase(*it).write(&mut self.changes));
             Change::SkipTo(cut.next, cut.last_time).write(&mut self.changes);
             self.stage = Stage::Confirming(cut);
@@ -160,7 +170,7 @@ impl Draft {
     }
 
     /// Returns the time of its delta, if it has one.
-    fn write(&mut self, bundle: &mut Vec<u8>) -> Option<u64> {
+    fn write(&mut self, bundle: &mut Parts) -> Option<u64> {
         let changes = std::mem::take(&mut self.changes);
         let Stage::Ready(cut) = &self.stage else {
             return None;
@@ -168,13 +178,12 @@ impl Draft {
         let own = self.follower.base.zip(self.follower.chain.as_mut());
         let (base, chain) = own.expect("a delta has a manifest");
         let manifest = [base.stream, base.generation, base.time];
-        Delta {
+        bundle.add(&Delta {
             manifest,
             index: chain.deltas,
             time: cut.time,
             changes: &changes,
-        }
-        .write(bundle);
+        });
         (chain.deltas, chain.bytes, chain.next) =
             (chain.deltas + 1, chain.bytes + changes.len(), cut.next);
         Some(cut.time)

@@ -5,9 +5,12 @@
 
 use super::{Chain, Context, Follower, follow_request};
 use crate::bucket::Error;
+use crate::format::checkpoints::Upload;
 use crate::format::names::{ManifestKind, ManifestName, SegmentName};
 use crate::format::points::{Segment, encoded_messages};
+use roaring::RoaringTreemap;
 use std::ops::RangeInclusive;
+use trunkline_base::clock::Now;
 use trunkline_log::tap::{Chunk, Cut, TapRefusal, TapRequest};
 use trunkline_log::{Change, Sequence};
 
@@ -56,7 +59,7 @@ impl Follower {
             .is_some_and(|chain| has_changes || chain.deltas > 0);
         self.has_loose_changes = true;
         if self.planned_erasures.is_none() {
-            self.plan(is_active);
+            self.plan(is_active, context.host.now());
         }
         let (mut uploads, mut draft, mut states) = (0, Draft::default(), Vec::new());
         while let Some(range) = self.next_outdated(context) {
@@ -103,10 +106,14 @@ impl Follower {
     }
 
     /// Chooses the segments to write anew.
-    fn plan(&mut self, is_active: bool) {
+    fn plan(&mut self, is_active: bool, now: Now) {
         self.drop_empty_segments();
         let (inventory, segments) = (&self.inventory, &self.inventory.segments);
-        for sequence in &self.erasures {
+        let erasures = match self.are_erasures_due(now) {
+            true => &self.erasures[..],
+            false => &[],
+        };
+        for sequence in erasures {
             let segment = segments.get(segments.partition_point(|it| it.last < *sequence));
             self.outdated
                 .extend(segment.filter(|it| it.first <= *sequence).map(|it| it.name));
@@ -116,7 +123,7 @@ impl Follower {
         let sparse = candidates.filter(|it| inventory.alive_in(it) * 2 < it.messages);
         self.outdated
             .extend(sparse.take(COMPACTED_MAX).map(|it| it.name));
-        self.planned_erasures = Some(self.erasures.len());
+        self.planned_erasures = Some(erasures.len());
     }
 
     fn drop_empty_segments(&mut self) {
@@ -241,6 +248,16 @@ impl Follower {
             deltas: 0,
             bytes: 0,
             next: cut.next,
+        });
+        self.stored = Some(Upload {
+            manifest: name,
+            bundles: RoaringTreemap::new(),
+            bundles_end: context.next_bundle,
+            segments: Some(self.inventory.segments.iter().map(|it| it.name).collect()),
+            time: name.time,
+            messages: cut.messages,
+            last: cut.next - 1,
+            whole_until: cut.time,
         });
         self.outdated.clear();
         let erasures = self

@@ -16,6 +16,7 @@ mod resume;
 
 use crate::bucket::Error;
 use crate::deployment::Deployment;
+use crate::format::checkpoints::Upload;
 use crate::format::names::{ManifestKind, ManifestName, SegmentName};
 use crate::format::points::Inventory;
 use crate::host::{Host, Settings};
@@ -30,6 +31,8 @@ pub(crate) use bundle::Bundle;
 
 /// A manifest takes deltas for so long. That limits how long bundles are needed.
 const OPEN_FOR: Duration = Duration::from_secs(6 * 3600);
+/// Erasures wait for one rewrite of their segments: for [`OPEN_FOR`], or until they are so many.
+const ERASURES_MAX: usize = 4096;
 /// A stream that gives no answer for so long must try again in a later interval.
 const PATIENCE: Duration = Duration::from_secs(3);
 
@@ -49,7 +52,7 @@ pub(crate) enum Uploader {
     #[default]
     Unknown,
     /// The stream is not loaded, and equals its newest manifest.
-    Dormant,
+    Dormant(Box<Upload>),
     /// The bucket has its end marker, or nothing of it. With the last erasure in that marker.
     Ended(Option<Sequence>),
     Following(Box<Follower>),
@@ -78,6 +81,10 @@ pub(crate) struct Follower {
     failed_time: u64,
     /// Those of the last cut, as far as the stream still has them.
     erasures: Vec<Sequence>,
+    /// When their bytes must leave the segments. No restore brings them back meanwhile.
+    erasures_due: Option<Now>,
+    /// The last point that it has stored.
+    stored: Option<Upload>,
     /// Once the next manifest is planned: how many of these erasures it deals with.
     planned_erasures: Option<usize>,
     /// Segments to write anew from the stream.
@@ -99,6 +106,26 @@ impl Uploader {
         matches!(self, Uploader::Ended(last) if stream.erasures.last().is_none_or(|it| Some(*it) == *last))
     }
 
+    /// The stream's last point in the bucket, as far as this uploader knows it.
+    pub(crate) fn stored(&self) -> Option<&Upload> {
+        match self {
+            Uploader::Dormant(upload) => Some(upload),
+            Uploader::Following(own) => own.stored.as_ref(),
+            Uploader::Unknown | Uploader::Ended(_) => None,
+        }
+    }
+
+    /// Whether a stream in this state equals [`Uploader::stored`].
+    pub(crate) fn is_level(&self, state: TapState) -> bool {
+        match (self, state) {
+            (Uploader::Dormant(_), TapState::Unloaded) => true,
+            (Uploader::Following(own), TapState::Unchanged) => {
+                !own.has_loose_changes && own.stored.is_some()
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn need(
         &self,
         stream: &TappedStream,
@@ -108,14 +135,14 @@ impl Uploader {
     ) -> Option<Need> {
         let (own, new_bytes) = match (self, stream.state) {
             (_, TapState::Deleted | TapState::Excluded) if self.has_ended(stream) => return None,
-            (Uploader::Dormant, TapState::Unloaded) => return None,
+            (Uploader::Dormant(_), TapState::Unloaded) => return None,
             (Uploader::Following(own), TapState::Unchanged) => (own, None),
             (Uploader::Following(own), TapState::Changed(bytes)) => {
                 (own, usize::try_from(bytes).ok())
             }
             _ => return Some(Need::Manifest),
         };
-        let is_settled = !own.has_loose_changes && own.erasures.is_empty();
+        let is_settled = !own.has_loose_changes && !own.are_erasures_due(now);
         let Some((base, chain)) = own.base.zip(own.chain.as_ref()).filter(|_| is_settled) else {
             return Some(Need::Manifest);
         };
@@ -140,7 +167,8 @@ impl Uploader {
             (_, TapState::Offline) => return Err(TapRefusal::Elsewhere.into()),
             (_, TapState::Deleted | TapState::Excluded) => {
                 *self = Uploader::Unknown;
-                write_end(stream, context)?;
+                let author = (context.host.time_of_day(), context.writer);
+                write_end(stream, context.deployment, author)?;
                 if let (TapState::Excluded, erasures @ 1..) = (stream.state, stream.erasures.len())
                 {
                     context.host.ask(stream.number, TapRequest::Attach)?;
@@ -171,15 +199,14 @@ impl Uploader {
     }
 }
 
-fn write_end(listed: &TappedStream, context: &Context<'_>) -> Result<(), Error> {
+/// Writes the end marker of a deleted or excluded stream.
+pub(crate) fn write_end(
+    listed: &TappedStream,
+    deployment: &Deployment,
+    (time, writer): (u64, u64),
+) -> Result<(), Error> {
     let (stream, mut content) = (listed.number, Vec::new());
     content.numbers(&listed.erasures);
-    let Context {
-        deployment,
-        host,
-        writer,
-        ..
-    } = *context;
     let generation = match deployment.newest_manifest(stream)? {
         // A deletion is told only once, and the marker of another writer may be discarded.
         Some(newest)
@@ -193,7 +220,7 @@ fn write_end(listed: &TappedStream, context: &Context<'_>) -> Result<(), Error> 
         None if deployment.segments(stream)?.is_empty() => return Ok(()),
         None => 1,
     };
-    let (time, kind) = (host.time_of_day(), ManifestKind::End);
+    let kind = ManifestKind::End;
     deployment.put(
         &ManifestName {
             stream,
@@ -229,6 +256,10 @@ impl Follower {
             }
             inventory.erased.extend(&cut.erasures);
             self.erasures.clone_from(&cut.erasures);
+            // Those that an earlier uploader has left may have waited for long.
+            let wait = self.stored.as_ref().map_or(Duration::ZERO, |_| OPEN_FOR);
+            let due = self.erasures_due.unwrap_or_else(|| host.now().after(wait));
+            self.erasures_due = (!self.erasures.is_empty()).then_some(due);
         }
         Ok(chunk)
     }
@@ -264,8 +295,16 @@ impl Follower {
             .is_ok()
         {
             self.erasures.drain(..erasures);
+            if erasures > 0 {
+                let due = context.host.now().after(OPEN_FOR);
+                self.erasures_due = (!self.erasures.is_empty()).then_some(due);
+            }
         }
         self.has_loose_changes = false;
+    }
+
+    fn are_erasures_due(&self, now: Now) -> bool {
+        self.erasures.len() >= ERASURES_MAX || self.erasures_due.is_some_and(|due| due <= now)
     }
 
     fn generation(&self) -> u64 {

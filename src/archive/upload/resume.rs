@@ -9,8 +9,10 @@
 use super::{Context, Follower, Uploader};
 use crate::bucket::Error;
 use crate::deployment::tolerate;
+use crate::format::checkpoints::Upload;
 use crate::format::names::{ManifestKind, ManifestName};
 use crate::format::points::{Point, Segment, encoded_messages};
+use roaring::RoaringTreemap;
 use std::collections::BTreeSet;
 use trunkline_log::Sequence;
 use trunkline_log::tap::{Archived, Chunk, TapRequest, TapState, TappedStream};
@@ -26,7 +28,7 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
     let outdated: BTreeSet<_> = listed.filter(|it| !stored.contains(it)).collect();
     if stream.state == TapState::Unloaded
         && outdated.is_empty()
-        && base.is_some_and(|it| it.kind == ManifestKind::Closed)
+        && let Some(manifest) = base.filter(|it| it.kind == ManifestKind::Closed)
         && equals(&point, &context.host.ask(stream.number, TapRequest::Peek)?)
     {
         let (since, history) = (point.inventory.since, context.settings.history_nanos());
@@ -43,7 +45,16 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
                 erasures: 0,
             },
         )?;
-        return Ok(Uploader::Dormant);
+        return Ok(Uploader::Dormant(Box::new(Upload {
+            manifest,
+            bundles: RoaringTreemap::new(),
+            bundles_end: context.next_bundle,
+            segments: Some(point.needed_segments().collect()),
+            time: point.time,
+            messages: point.inventory.alive.len(),
+            last: point.next - 1,
+            whole_until: point.time,
+        })));
     }
     let mut own = Follower {
         stream: stream.number,

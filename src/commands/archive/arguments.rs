@@ -9,8 +9,14 @@ pub(super) struct Arguments {
     pub(super) config: String,
     /// Nanoseconds since the Unix epoch. `u64::MAX` means the end.
     pub(super) at: u64,
+    /// The time of the bucket's own versions that are read.
+    pub(super) bucket_at: Option<u64>,
+    /// Each stream keeps the acks of its last point.
+    pub(super) has_latest_acks: bool,
     pub(super) deployment: Option<u64>,
     pub(super) discarded: Vec<u64>,
+    /// The numbers of streams whose deletion is to be recorded.
+    pub(super) forgotten: Vec<u64>,
 }
 
 pub(super) enum Command {
@@ -27,7 +33,12 @@ impl Arguments {
         let (mut config, mut at, mut deployment) = (None, None, None);
         let (mut words, mut plain, mut discarded) =
             (words.iter().map(String::as_str), Vec::new(), Vec::new());
+        let (mut bucket_at, mut has_latest_acks, mut forgotten) = (None, false, Vec::new());
         while let Some(word) = words.next() {
+            if word == "--latest-acks" {
+                has_latest_acks = true;
+                continue;
+            }
             if !word.starts_with('-') {
                 plain.push(word);
                 continue;
@@ -42,15 +53,23 @@ impl Arguments {
             };
             match flag.trim_start_matches('-') {
                 "c" | "config" => config = Some(value?.to_owned()),
-                "at" => at = Some(time(value?)?),
+                "at" => at = Some(time(flag, value?)?),
+                "bucket-at" => bucket_at = Some(time(flag, value?)?),
+                "forget" => forgotten.push(id(value?)?),
                 "deployment" => deployment = Some(id(value?)?),
                 "discard" => discarded.push(id(value?)?),
                 _ => return Err(refusal()),
             }
         }
         let command = match plain[..] {
-            ["list" | "verify" | "resolve"] if at.is_some() => {
-                return Err("--at is for restore and export".to_owned());
+            ["resolve"] if at.or(bucket_at).is_some() => {
+                return Err("resolve takes neither --at nor --bucket-at".to_owned());
+            }
+            [command, ..] if has_latest_acks && command != "restore" => {
+                return Err("--latest-acks is for restore".to_owned());
+            }
+            [command, ..] if !forgotten.is_empty() && command != "resolve" => {
+                return Err("--forget is for resolve".to_owned());
             }
             ["list"] => Command::List,
             ["verify"] => Command::Verify,
@@ -67,16 +86,19 @@ impl Arguments {
             command,
             config,
             at: at.unwrap_or(u64::MAX),
+            bucket_at,
+            has_latest_acks,
             deployment,
             discarded,
+            forgotten,
         })
     }
 }
 
-fn time(text: &str) -> Result<u64, String> {
+fn time(flag: &str, text: &str) -> Result<u64, String> {
     let nanos = text
         .parse::<jiff::Timestamp>()
         .ok()
         .and_then(|it| it.as_nanosecond().try_into().ok());
-    nanos.ok_or_else(|| format!("--at needs a time with its zone, such as 2027-01-05T09:30:00Z or 2027-01-05T10:30:00+01:00, not {text:?}"))
+    nanos.ok_or_else(|| format!("{flag} needs a time with its zone, such as 2027-01-05T09:30:00Z or 2027-01-05T10:30:00+01:00, not {text:?}"))
 }

@@ -1,13 +1,13 @@
 //! The help texts of `trunkline archive` and its commands. `arguments` reads their words.
 
-use crate::description::{Description, config, operand, option};
+use crate::description::{Description, config, operand, option, switch};
 use clap::{Arg, ArgAction};
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "archive",
     summary: "List, verify and restore the archive of streams in an S3 bucket",
-    details: "It needs no server and no store. It exits with 0 if all is good, with 1 if something is\n\
-              missing or damaged, and with 2 if it could not do its work.",
+    details: "It needs no server and no store. It exits with 0 if every stream is whole up to the time\n\
+              that it prints, with 1 if it names a gap or a fault, and with 2 if it could not do its work.",
     forms: &["COMMAND -c FILE [options]"],
     examples: &[
         ("See what can be restored", "archive list -c nats.conf"),
@@ -21,25 +21,28 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "list",
             summary: "Show the streams, and how far back each can be restored",
-            details: "It also shows the ids of deployments, and the writers of a fork.",
+            details: "It compares the names in the bucket with the servers' checkpoints. It also shows the\n\
+                      ids of deployments, and the writers of a fork.",
             forms: &["-c FILE [options]"],
             examples: &[("See what can be restored", "archive list -c nats.conf")],
-            arguments: common,
+            arguments: reading,
             commands: &[],
         },
         Description {
             name: "verify",
             summary: "Read and check all objects",
-            details: "It exits with 1 if an object is missing or damaged, or if the archive has a fork.",
+            details: "It exits with 1 if a stream has a gap, if an object is missing or damaged, or if the\n\
+                      archive has a fork. With --at, each stream must reach that time.",
             forms: &["-c FILE [options]"],
             examples: &[("Check the whole archive", "archive verify -c nats.conf")],
-            arguments: common,
+            arguments: reading,
             commands: &[],
         },
         Description {
             name: "restore",
             summary: "Write all streams as a new store",
-            details: "Afterwards, start a server with DIR as its store_dir.",
+            details: "Afterwards, start a server with DIR as its store_dir. After a break, run it again: it\n\
+                      keeps what it has downloaded.",
             forms: &["-c FILE [options] DIR"],
             examples: &[(
                 "Restore the streams as they were at a time",
@@ -47,7 +50,11 @@ pub(crate) const DESCRIPTION: Description = Description {
             )],
             arguments: || {
                 let directory = operand("directory", "DIR", "The store_dir of the new store");
-                [common(), vec![at(), directory.required(true)]].concat()
+                let acks = switch(
+                    "latest-acks",
+                    "Keep each stream's last acks, though jobs may then be missing",
+                );
+                [reading(), vec![acks, directory.required(true)]].concat()
             },
             commands: &[],
         },
@@ -63,8 +70,8 @@ pub(crate) const DESCRIPTION: Description = Description {
             arguments: || {
                 let stream = operand("stream", "STREAM", "The stream, as NAME or ACCOUNT/NAME");
                 let directory = operand("directory", "DIR", "The directory for the snapshot");
-                let own = vec![at(), stream.required(true), directory.required(true)];
-                [common(), own].concat()
+                let own = vec![stream.required(true), directory.required(true)];
+                [reading(), own].concat()
             },
             commands: &[],
         },
@@ -77,7 +84,11 @@ pub(crate) const DESCRIPTION: Description = Description {
                 "Give up the points of a writer that `archive list` has shown",
                 "archive resolve -c nats.conf --discard 5f0c2a9be1d34477",
             )],
-            arguments: common,
+            arguments: || {
+                let text = "Record the deletion of a stream that is gone without one";
+                let forget = option("forget", "STREAM_ID", text).action(ArgAction::Append);
+                [common(), vec![forget]].concat()
+            },
             commands: &[],
         },
     ],
@@ -92,10 +103,12 @@ fn common() -> Vec<Arg> {
     ]
 }
 
-fn at() -> Arg {
-    option(
-        "at",
-        "TIME",
-        "Take the last point up to this time [default: the newest]",
-    )
+fn reading() -> Vec<Arg> {
+    let at = "Take the last points up to this time [default: the newest]";
+    let bucket_at = "Read a bucket with versioning as it was at this time";
+    let own = vec![
+        option("at", "TIME", at),
+        option("bucket-at", "TIME", bucket_at),
+    ];
+    [common(), own].concat()
 }

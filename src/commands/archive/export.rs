@@ -1,15 +1,15 @@
 //! `trunkline archive export`: writes one stream as the folder that `nats backup stream` makes.
 
 use super::progress::Progress;
-use super::{plan, reader_of, report};
+use super::{Views, plan, spool, verdict};
 use crate::output::show_line;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 use trunkline_archive::Error;
-use trunkline_archive::deployment::Deployment;
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
+use trunkline_archive::survey::Survey;
 use trunkline_disk::offline::copying::failure;
 use trunkline_disk::offline::staging::create_directories;
 use trunkline_jetstream::backup::Entry;
@@ -23,23 +23,27 @@ const REQUEST_FILE: &str = "backup.json";
 const CONTENT_FILE: &str = "stream.arc.s2";
 
 /// `wanted` is the name of a stream, perhaps behind its account and a slash.
-pub(super) fn export(
-    deployment: &Deployment,
-    at: u64,
-    wanted: &str,
-    to: &Path,
-) -> Result<bool, String> {
+pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<bool, String> {
     if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(format!("{} exists, and is not empty", to.display()));
     }
-    let mut reader = reader_of(deployment)?;
-    let plan = plan::plan(&mut reader, at, &|account, name| {
-        wanted == name || wanted.rsplit_once('/') == Some((account, name))
+    let mut reader = Reader::selective(&views.best, spool()?);
+    let survey = Survey::read(&views.best, at, &mut reader.faults)?;
+    let mut findings = survey.named_streams(&mut reader, &|account, name| {
+        is_named(wanted, account, name)
     })?;
-    let planned = match plan.values().collect::<Vec<_>>()[..] {
+    let mut restored: Vec<_> = findings
+        .iter_mut()
+        .filter(|it| it.standing.is_restored())
+        .collect();
+    let one = match &mut restored[..] {
         [only] => only,
         [] => {
-            report(deployment, &reader.faults)?;
+            let is_missing = findings.iter().any(|it| it.standing.is_gap());
+            verdict::show_left_out(&findings);
+            if is_missing || !reader.faults.is_empty() {
+                verdict::report(&views.current, &survey, &findings, &reader.faults)?;
+            }
             return Err(format!(
                 "the archive has no point of a stream {wanted:?}. `archive list` shows the names and periods of the streams. A deleted one needs --at with a time in its period"
             ));
@@ -50,7 +54,7 @@ pub(super) fn export(
             ));
         }
     };
-    let point = planned.point(&mut reader)?;
+    let point = plan::point_of(&mut reader, one, at)?;
     let stream = plan::definition(&point)?;
     if !stream.sessions.is_empty() {
         return Err(format!(
@@ -59,15 +63,25 @@ pub(super) fn export(
     }
     if stream.config.storage == config::Storage::Memory {
         write_definitions(&point, &stream, to)?;
-        return report(deployment, &reader.faults);
+    } else {
+        let lost = write_snapshot(&mut reader, one.number, &point, &stream, to)?;
+        let messages = point.inventory.alive.len() - lost;
+        plan::show_reached(one, &point, stream.consumers.len(), (messages, lost));
+        show_line(format_args!(
+            "A server without this stream loads it with: nats backup restore stream {}",
+            to.display()
+        ));
     }
-    let lost = write_snapshot(&mut reader, planned.number, &point, &stream, to)?;
-    plan::show_reached(&point, stream.consumers.len(), lost);
-    show_line(format_args!(
-        "A server without this stream loads it with: nats backup restore stream {}",
-        to.display()
-    ));
-    Ok(report(deployment, &reader.faults)? && lost == 0)
+    verdict::report(
+        &views.current,
+        &survey,
+        std::slice::from_ref(one),
+        &reader.faults,
+    )
+}
+
+pub(super) fn is_named(wanted: &str, account: &str, name: &str) -> bool {
+    wanted == name || wanted.rsplit_once('/') == Some((account, name))
 }
 
 /// Returns how many messages are lost. It reads them twice, because their totals come first.
@@ -140,7 +154,7 @@ pub(super) fn write_definitions(
     create_directories(to).map_err(failure(to))?;
     show_line(format_args!(
         "{} was in memory. These commands create it again, empty:",
-        plan::title(point)
+        plan::title_of(point)
     ));
     let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let write = |kind: &str, file: &str, content: Vec<u8>| {

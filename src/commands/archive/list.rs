@@ -1,45 +1,37 @@
 //! `trunkline archive list`: the streams of a deployment, and the period that each can be restored
 //! to.
 
-use super::progress::Progress;
-use super::{reader_of, report, shown_time};
+use super::{Views, shown_time, spool, verdict};
 use crate::output::show_line;
 use std::collections::BTreeMap;
 use trunkline_archive::claims::Claim;
-use trunkline_archive::deployment::Deployment;
-use trunkline_archive::format::names::ManifestKind;
+use trunkline_archive::reader::Reader;
+use trunkline_archive::survey::{Standing, Survey};
 use trunkline_base::cold::SortCold;
 
-pub(super) fn show(deployment: &Deployment) -> Result<bool, String> {
-    let (mut reader, numbers, mut rows) =
-        (reader_of(deployment)?, deployment.streams()?, Vec::new());
-    let mut progress = Progress::new("streams", Some(numbers.len() as u64));
-    for number in numbers {
-        progress.add(0);
-        let manifests = deployment.manifests(number)?;
-        let ends = manifests
-            .iter()
-            .rev()
-            .take_while(|it| it.kind == ManifestKind::End)
-            .count();
-        let (points, ends) = manifests.split_at(manifests.len() - ends);
-        if let Some(point) = reader.point(points, u64::MAX)? {
-            let own = &point.inventory;
-            rows.push([
-                format!(
-                    "{}/{}",
-                    own.account.escape_debug(),
-                    own.stream.escape_debug()
-                ),
-                shown_time(points[0].time),
-                shown_time(point.time),
-                own.alive.len().to_string(),
-                (point.next - 1).to_string(),
-                ends.first()
-                    .map(|it| shown_time(it.time))
-                    .unwrap_or_default(),
-            ]);
-        }
+pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
+    let deployment = &views.best;
+    let mut reader = Reader::selective(deployment, spool()?);
+    let survey = Survey::read(deployment, at, &mut reader.faults)?;
+    let findings = survey.all_streams(&mut reader, false)?;
+    let mut rows = Vec::new();
+    for one in &findings {
+        let Some((reached, first)) = one.reached.as_ref().zip(one.manifests.first()) else {
+            continue;
+        };
+        let end = match one.standing {
+            Standing::Deleted(time) => Some(time),
+            Standing::Excluded => one.manifests.last().map(|it| it.time),
+            _ => None,
+        };
+        rows.push([
+            format!("{}/{}", one.account.escape_debug(), one.name.escape_debug()),
+            shown_time(first.time),
+            shown_time(reached.time),
+            reached.messages.to_string(),
+            reached.last.to_string(),
+            end.map(shown_time).unwrap_or_default(),
+        ]);
     }
     rows.sort_cold();
     rows.insert(
@@ -67,7 +59,7 @@ pub(super) fn show(deployment: &Deployment) -> Result<bool, String> {
                 .trim_end(),
         );
     }
-    report(deployment, &reader.faults)
+    verdict::report(&views.current, &survey, &findings, &reader.faults)
 }
 
 /// `claims` are those of the stores that were copied.

@@ -5,18 +5,24 @@
 //! |---|---|
 //! | `description` | the help |
 //! | `arguments` | reads the command line |
-//! | `plan` | chooses the streams and their points |
-//! | `restore`, `export` | write them as a store, or one of them as a snapshot |
+//! | `views` | finds the deployments, also behind delete markers |
+//! | `restore`, `export` | write all streams as a store, or one of them as a snapshot |
+//! | `plan` | makes the streams of a restore fit each other |
+//! | `downloads` | lets a restore go on after a break |
 //! | `list` | shows what can be restored |
+//! | `verdict` | says up to when all is whole, or what is missing |
 //! | `progress` | shows that a long command goes on |
 
 mod arguments;
 mod description;
+mod downloads;
 mod export;
 mod list;
 mod plan;
 mod progress;
 mod restore;
+mod verdict;
+mod views;
 
 use crate::migrate::configure;
 use crate::output::{show_error, show_line};
@@ -26,24 +32,19 @@ use progress::Progress;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::Arc;
 use trunkline_archive::deployment::Deployment;
 use trunkline_archive::format::keys::random;
-use trunkline_archive::reader::Reader;
-use trunkline_archive::{Bucket, claims, verify};
+use trunkline_archive::reader::{Reader, Spool};
+use trunkline_archive::survey::Survey;
+use trunkline_archive::{claims, collector, verify};
 use trunkline_configuration::config::Identity;
-use trunkline_configuration::model::Secret;
 use trunkline_disk::offline::copying::failure;
-use trunkline_server::archive::s3::S3Bucket;
+use views::{Source, Views};
 
 pub(crate) use description::DESCRIPTION;
 
-/// A request is tried for about half a minute, because a restore that gives up must begin again.
-const ATTEMPTS: u32 = 9;
-const DOWNLOADS: usize = 4;
-
-/// Returns the exit code: 0 if all is good, 1 if something is missing or damaged, 2 if the command
-/// could not do its work.
+/// Returns the exit code: 0 if every stream is whole up to the time that is printed, 1 if that is
+/// not so or not known, 2 if the command could not do its work.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let result = Arguments::read(&identity.program, words).and_then(|it| run_with(identity, &it));
     exit_code(result, &mut |why| {
@@ -58,32 +59,19 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
     let options = jetstream.archive.as_ref();
     let options = options
         .ok_or_else(|| format!("{} has no block `archive` in `jetstream`", arguments.config))?;
-    let mut bucket = S3Bucket::new(options)?;
-    let mut ids = Deployment::all(&bucket)?;
-    bucket.attempts = ATTEMPTS;
-    let bucket: Arc<dyn Bucket> = Arc::new(bucket);
-    let open = |id: u64| -> Result<Deployment, String> {
-        let mut own = Deployment::open(
-            Arc::clone(&bucket),
-            id,
-            options.key.as_ref().map(Secret::expose),
-        )?;
-        own.downloads = DOWNLOADS;
-        own.discarded.extend(&arguments.discarded);
-        Ok(own)
-    };
-    ids.retain(|id| arguments.deployment.is_none_or(|wanted| wanted == *id));
+    let source = Source::open(options, arguments)?;
     let url = options.url();
-    let deployment = match (&ids[..], &arguments.command) {
+    let views = match (&source.ids[..], &arguments.command) {
         ([], _) if arguments.deployment.is_some() => {
             return Err(format!("{url} has no such deployment"));
         }
         ([], _) => return Err(format!("{url} has no archived stream")),
-        ([id], _) => open(*id)?,
-        (_, Command::List) => {
+        ([id], _) => source.views(*id)?,
+        (ids, Command::List) => {
             let show = |id: &u64| {
-                open(*id)
-                    .and_then(|it| list::show(&it))
+                source
+                    .views(*id)
+                    .and_then(|it| list::show(&it, arguments.at))
                     .unwrap_or_else(|why| {
                         show_line(format_args!("Deployment {id:016x}: {why}"));
                         false
@@ -91,7 +79,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
             };
             return Ok(ids.iter().filter(|id| !show(id)).count() == 0);
         }
-        _ => {
+        (ids, _) => {
             return Err(format!(
                 "{url} has {} deployments. `archive list` shows them, and --deployment ID chooses one",
                 ids.len()
@@ -99,23 +87,33 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
         }
     };
     match &arguments.command {
-        Command::List => list::show(&deployment),
-        Command::Verify => verify_all(&deployment),
-        Command::Restore(to) => restore::restore(&deployment, arguments.at, to, &jetstream.keys),
-        Command::Export(stream, to) => export::export(&deployment, arguments.at, stream, to),
-        Command::Resolve => resolve(&deployment, &arguments.discarded),
+        Command::List => list::show(&views, arguments.at),
+        Command::Verify => verify_all(&views.current, arguments.at),
+        Command::Restore(to) => restore::restore(views, arguments, to, &jetstream.keys),
+        Command::Export(stream, to) => export::export(&views, arguments.at, stream, to),
+        Command::Resolve if arguments.forgotten.is_empty() => {
+            resolve(&views.current, &arguments.discarded)
+        }
+        Command::Resolve => forget(&views.current, &arguments.forgotten),
     }
 }
 
-fn verify_all(deployment: &Deployment) -> Result<bool, String> {
+fn verify_all(deployment: &Deployment, at: u64) -> Result<bool, String> {
+    let mut faults = BTreeSet::new();
+    let survey = Survey::read(deployment, at, &mut faults)?;
+    let mut reader = Reader::new(deployment, spool()?)?;
+    let findings = survey.all_streams(&mut reader, true)?;
     let mut progress = Progress::new("objects", None);
-    let faults = verify::verify(deployment, &mut |bytes| progress.add(bytes))?;
+    faults.append(&mut reader.faults);
+    faults.extend(verify::verify(deployment, &mut |bytes| {
+        progress.add(bytes)
+    })?);
     show_line(format_args!(
         "{} objects were read. Missing or damaged: {}",
         progress.count,
         faults.len()
     ));
-    report(deployment, &faults)
+    verdict::report(deployment, &survey, &findings, &faults)
 }
 
 fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
@@ -135,26 +133,33 @@ fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Prints the faults, and tells of a fork that no discarded writer explains. Returns whether there
-/// is neither.
-fn report(deployment: &Deployment, faults: &BTreeSet<String>) -> Result<bool, String> {
-    faults
-        .iter()
-        .for_each(|fault| show_line(format_args!("FAULT: {fault}")));
-    let all = claims::list(deployment)?;
-    let forked = claims::forked_stores(&all);
-    let is_open = !forked.is_empty()
-        && all
-            .iter()
-            .all(|it| !deployment.discarded.contains(&it.writer));
-    if is_open {
-        list::show_fork(all.iter().filter(|it| forked.contains(&it.store)));
+fn forget(deployment: &Deployment, streams: &[u64]) -> Result<bool, String> {
+    let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
+    let archived = deployment.streams()?;
+    for stream in streams {
+        if let Some(record) = survey.expected.get(stream) {
+            let (name, account) = (&record.name, &record.account);
+            return Err(format!(
+                "the deployment still has stream {name:?} of account {account:?}"
+            ));
+        } else if !archived.contains(stream) {
+            return Err(format!(
+                "the archive has no stream with the id {stream:016x}"
+            ));
+        }
     }
-    Ok(faults.is_empty() && !is_open)
+    let now = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0);
+    for stream in streams {
+        collector::forget(deployment, *stream, now)?;
+        show_line(format_args!(
+            "The stream {stream:016x} counts as deleted now. Its points stay for the history"
+        ));
+    }
+    Ok(true)
 }
 
-/// Its spool is a temporary file without a name.
-fn reader_of(deployment: &Deployment) -> Result<Reader<'_>, String> {
+/// A temporary file without a name.
+fn spool() -> Result<Box<dyn Spool>, String> {
     let path = std::env::temp_dir().join(format!(
         "trunkline-spool-{:x}",
         u64::from_le_bytes(random())
@@ -167,7 +172,7 @@ fn reader_of(deployment: &Deployment) -> Result<Reader<'_>, String> {
         .open(&path);
     let file = file.and_then(|file| fs::remove_file(&path).map(|()| file));
     let file = file.map_err(|error| failure(&path)(error) + ". TMPDIR names another directory")?;
-    Ok(Reader::new(deployment, Box::new(file))?)
+    Ok(Box::new(file))
 }
 
 /// Rounds up, so that `--at` with this text reaches the point.

@@ -1,181 +1,161 @@
-//! Chooses the streams of a restore, and the point of each.
+//! Makes the streams of a restore fit each other, although their last points are of different
+//! moments.
 //!
 //! Invariants
-//! - An account has each name once: a later stream hides an earlier one whose end was not archived.
-//! - A mirror or a source is not ahead of its origin, if an earlier point can help that. It would
-//!   skip the messages that get the lost sequences again.
+//! - Each stream keeps all messages of its last point.
+//! - Consumers have the acks of a moment that all streams have reached, and the messages that later
+//!   acks have removed are there again. So work is at worst repeated.
+//! - No origin gives a sequence again that a mirror has, or that a source would pass over.
 
-use super::progress::Progress;
 use super::shown_time;
+use super::verdict::title;
 use crate::output::show_line;
 use std::collections::BTreeMap;
-use trunkline_archive::format::names::{ManifestKind, ManifestName};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_jetstream::config::Storage;
-use trunkline_jetstream::portable::PortableStream;
-use trunkline_jetstream::stream::read_portable;
+use trunkline_archive::survey::{Finding, Standing};
+use trunkline_jetstream::config::{Storage, StreamSource};
+use trunkline_jetstream::json::Time;
+use trunkline_jetstream::portable::{PortableStream, SourcePositions};
+use trunkline_jetstream::stream::{is_identity_of, read_portable};
 use trunkline_log::{Applied, Change, Log, Sequence};
 
 /// By account and name.
-pub(super) type Plan = BTreeMap<(String, String), Planned>;
+type Definitions = BTreeMap<(String, String), PortableStream>;
 
-#[derive(Clone)]
-pub(super) struct Planned {
-    pub(super) number: u64,
-    manifests: Vec<ManifestName>,
-    /// The time to ask for, and that of the point which this gives.
-    at: u64,
-    time: u64,
-    last: Sequence,
-    is_in_memory: bool,
-    pub(super) messages: u64,
-    /// Its origins in the same account, each with the last sequence that it has taken from there.
-    origins: Vec<(String, Sequence)>,
+#[derive(Default)]
+pub(super) struct Plan {
+    /// The moment whose acks count.
+    pub(super) acks_at: u64,
+    /// By account and name: the last sequences of origins whose mirrors are ahead of them.
+    pub(super) raised: BTreeMap<(String, String), Sequence>,
+    /// By account and name: the sources that are ahead of their origins.
+    pub(super) lowered: BTreeMap<(String, String), SourcePositions>,
 }
 
-/// The streams at the time `at` for which `is_wanted` holds, given their account and name.
-pub(super) fn plan(
-    reader: &mut Reader<'_>,
-    at: u64,
-    is_wanted: &dyn Fn(&str, &str) -> bool,
-) -> Result<Plan, String> {
-    let (numbers, mut plan) = (reader.deployment.streams()?, Plan::new());
-    let mut progress = Progress::new("streams", Some(numbers.len() as u64));
-    for number in numbers {
-        progress.add(0);
-        let manifests = reader.deployment.manifests(number)?;
-        let Some(point) = reader.point(&manifests, at)? else {
-            explain_absence(reader, number, &manifests, at, is_wanted)?;
-            continue;
-        };
-        let key = (
-            point.inventory.account.clone(),
-            point.inventory.stream.clone(),
-        );
-        if is_wanted(&key.0, &key.1) && plan.get(&key).is_none_or(|other| other.time < point.time) {
-            plan.insert(key, Planned::new(number, manifests, at, &point)?);
+/// Prints what it changes.
+pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Result<Plan, String> {
+    let mut all = Definitions::new();
+    for one in findings.iter().filter(|it| it.standing.is_restored()) {
+        let mut stream = definition(&point_of(reader, one, at)?)?;
+        (stream.consumers, stream.sessions) = Default::default();
+        all.insert((one.account.clone(), one.name.clone()), stream);
+    }
+    let reached = findings.iter().filter_map(reached_by).fold(at, u64::min);
+    // Work from before the archive began is not repeated for a stream that has never got there.
+    let first_points = findings.iter().filter_map(|it| it.manifests.first());
+    let began = first_points.map(|it| it.time).min().unwrap_or(0);
+    let mut plan = Plan {
+        acks_at: reached.max(began.min(at)),
+        ..Plan::default()
+    };
+    for (key, stream) in all.iter().filter(|it| it.1.config.mirror.is_some()) {
+        let root = root_of(&all, key);
+        if root != key && all[root].last < stream.last && all[root].config.storage == Storage::File
+        {
+            let last = plan.raised.entry(root.clone()).or_default();
+            *last = stream.last.max(*last);
         }
     }
-    // A stream that goes back may be the origin of another one.
-    while step_back(reader, &mut plan)? {}
+    for ((account, name), last) in &plan.raised {
+        show_line(format_args!(
+            "Stream {name:?} of account {account:?} goes on behind sequence {last}: only a mirror \
+             of it has its messages from {} on",
+            all[&(account.clone(), name.clone())].last + 1
+        ));
+    }
+    for (key, stream) in &all {
+        for source in stream.config.origins() {
+            plan.fit_source(&all, key, source);
+        }
+    }
     Ok(plan)
 }
 
-/// Notes a fault if the stream was there at that time, and the archive has no point for it.
-fn explain_absence(
-    reader: &mut Reader<'_>,
-    number: u64,
-    manifests: &[ManifestName],
-    at: u64,
-    is_wanted: &dyn Fn(&str, &str) -> bool,
-) -> Result<(), String> {
-    let Some(first) = manifests.first() else {
-        return Ok(reader.check_begun(number)?);
-    };
-    if first.time > at
-        && first.kind != ManifestKind::End
-        && let Some(point) = reader.point(&manifests[..1], first.time)?
-        && is_wanted(&point.inventory.account, &point.inventory.stream)
-        && definition(&point)?.created.nanos().unsigned_abs() <= at
-    {
-        reader.faults.insert(format!(
-            "{} is left out, because its first point is of {}",
-            title(&point),
-            shown_time(first.time)
+/// The time up to which a stream has the results of the other streams' work.
+fn reached_by(one: &Finding) -> Option<u64> {
+    match one.standing {
+        Standing::Broken(0) => one.reached.as_ref().map(|it| it.time),
+        Standing::Whole(time)
+        | Standing::New(time)
+        | Standing::Missing(time)
+        | Standing::Behind(time)
+        | Standing::Broken(time) => Some(time),
+        // Without checkpoints, an idle stream cannot be told from one that is behind.
+        _ => None,
+    }
+}
+
+/// The stream that gives the sequences of a stream, which may be a mirror of a mirror.
+fn root_of<'a>(all: &'a Definitions, mut key: &'a (String, String)) -> &'a (String, String) {
+    // Mirrors may form a circle.
+    for _ in 0..all.len() {
+        let mirror = all[key]
+            .config
+            .mirror
+            .as_ref()
+            .filter(|it| it.external.is_none());
+        match mirror.and_then(|it| all.get_key_value(&(key.0.clone(), it.name.clone()))) {
+            Some((origin, _)) => key = origin,
+            None => break,
+        }
+    }
+    key
+}
+
+impl Plan {
+    fn fit_source(&mut self, all: &Definitions, key: &(String, String), source: &StreamSource) {
+        let stream = &all[key];
+        let position = stream.sources.0.get(source.key().as_bytes());
+        let (taken, identity) = position.cloned().unwrap_or((stream.last, Vec::new()));
+        let is_mirror = stream.config.mirror.is_some();
+        let origin = match source.external {
+            None => all.get_key_value(&(key.0.clone(), source.name.clone())),
+            // It may be in another account of this deployment.
+            Some(_) => all.iter().find(|(other, it)| {
+                let is_it = is_mirror || is_identity_of(&identity, it.created);
+                *other != key && other.1 == source.name && is_it
+            }),
+        };
+        // An origin in memory comes back without any sequence, as after each restart.
+        let Some((origin, _)) = origin.filter(|it| it.1.config.storage == Storage::File) else {
+            return;
+        };
+        let root = root_of(all, origin);
+        let last = self.raised.get(root).copied().unwrap_or(all[root].last);
+        let (account, name, origin) = (&key.0, &key.1, &source.name);
+        if taken > last && is_mirror {
+            show_line(format_args!(
+                "Stream {name:?} of account {account:?} may be ahead of its origin {origin:?} in \
+                 another account, and then skips the new messages up to sequence {taken}"
+            ));
+        } else if taken > last && position.is_some() {
+            show_line(format_args!(
+                "Stream {name:?} of account {account:?} keeps its copies of {origin:?} up to \
+                 sequence {taken}, and goes on behind sequence {last}, where that stream ends"
+            ));
+            let own = self.lowered.entry(key.clone()).or_default();
+            own.0.insert(source.key().into_bytes(), (last, identity));
+        }
+    }
+
+    pub(super) fn show_acks(&self, consumers: usize) {
+        show_line(format_args!(
+            "Consumers have their acks as of {}, which all streams have reached. Consumers that \
+             get messages again: {consumers}",
+            shown_time(self.acks_at)
         ));
     }
-    Ok(())
+
+    pub(super) fn moment(&self) -> Time {
+        Time::since_epoch(self.acks_at)
+    }
 }
 
-/// Returns whether any stream has gone back.
-fn step_back(reader: &mut Reader<'_>, plan: &mut Plan) -> Result<bool, String> {
-    let copies = plan.iter().filter(|(_, it)| !it.origins.is_empty());
-    let mut has_changed = false;
-    for key in copies.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-        let mut own = plan[&key].clone();
-        // A point from before that of its origin is ahead for another reason.
-        while own
-            .overtaken(&key.0, plan)
-            .is_some_and(|origin| origin.time < own.time)
-            && let Some(point) = reader.point(&own.manifests, own.time - 1)?
-        {
-            own = Planned::new(own.number, own.manifests, own.time - 1, &point)?;
-        }
-        if own.overtaken(&key.0, plan).is_some() {
-            show_line(format_args!(
-                "Stream {:?} of account {:?} is ahead of its origin, and may skip new messages",
-                key.1, key.0
-            ));
-            plan.entry(key).and_modify(|it| it.origins.clear());
-        } else if own.at != plan[&key].at {
-            plan.insert(key, own);
-            has_changed = true;
-        }
-    }
-    Ok(has_changed)
-}
-
-impl Planned {
-    fn new(
-        number: u64,
-        manifests: Vec<ManifestName>,
-        at: u64,
-        point: &Point,
-    ) -> Result<Planned, String> {
-        let stream = definition(point)?;
-        let origins = stream
-            .config
-            .origins()
-            .filter(|it| it.external.is_none())
-            .map(|origin| {
-                let of_source = || {
-                    stream
-                        .sources
-                        .0
-                        .get(origin.key().as_bytes())
-                        .map_or(0, |it| it.0)
-                };
-                (
-                    origin.name.clone(),
-                    if stream.config.mirror.is_some() {
-                        stream.last
-                    } else {
-                        of_source()
-                    },
-                )
-            });
-        let (time, messages) = (point.time, point.inventory.alive.len());
-        Ok(Planned {
-            number,
-            manifests,
-            at,
-            time,
-            last: stream.last,
-            is_in_memory: stream.config.storage == Storage::Memory,
-            messages,
-            origins: origins.collect(),
-        })
-    }
-
-    /// An origin that it is ahead of.
-    fn overtaken<'a>(&self, account: &str, plan: &'a Plan) -> Option<&'a Planned> {
-        self.origins.iter().find_map(|(name, taken)| {
-            // An origin in memory comes back without any sequence, as after each restart.
-            plan.get(&(account.to_owned(), name.clone()))
-                .filter(|it| it.last < *taken && !it.is_in_memory)
-        })
-    }
-
-    pub(super) fn point(&self, reader: &mut Reader<'_>) -> Result<Point, String> {
-        let point = reader.point_to_restore(&self.manifests, self.at)?;
-        point.ok_or_else(|| {
-            format!(
-                "the manifest of streams/{:016x} has gone meanwhile",
-                self.number
-            )
-        })
-    }
+/// The last point of a stream up to the time `at`, without the messages that were erased later.
+pub(super) fn point_of(reader: &mut Reader<'_>, one: &Finding, at: u64) -> Result<Point, String> {
+    let point = reader.point_to_restore(&one.manifests, at)?;
+    point.ok_or_else(|| format!("the manifest of {} has gone meanwhile", title(one)))
 }
 
 /// Gives a log the states and the end of a point.
@@ -198,27 +178,34 @@ pub(super) fn definition(point: &Point) -> Result<PortableStream, String> {
     read_portable(&log, trunkline_disk::SERVICES).ok_or_else(|| {
         format!(
             "{} has a configuration that this version cannot read",
-            title(point)
+            title_of(point)
         )
     })
 }
 
-pub(super) fn title(point: &Point) -> String {
+pub(super) fn title_of(point: &Point) -> String {
     format!(
         "Stream {:?} of account {:?}",
         point.inventory.stream, point.inventory.account
     )
 }
 
-/// Prints which point a stream has reached. `lost` of its messages could not be read.
-pub(super) fn show_reached(point: &Point, consumers: usize, lost: u64) {
+/// Prints which point a stream has reached, and notes in its standing if messages are `lost`.
+pub(super) fn show_reached(
+    one: &mut Finding,
+    point: &Point,
+    consumers: usize,
+    (messages, lost): (u64, u64),
+) {
     let loss = (lost > 0).then(|| format!(". {lost} MESSAGES ARE LOST"));
     show_line(format_args!(
-        "{}: as of {}, messages: {}, last sequence: {}, consumers: {consumers}{}",
-        title(point),
+        "{}: as of {}, messages: {messages}, last sequence: {}, consumers: {consumers}{}",
+        title(one),
         shown_time(point.time),
-        point.inventory.alive.len() - lost,
         point.next - 1,
         loss.unwrap_or_default()
     ));
+    if lost > 0 {
+        one.standing = Standing::Broken(0);
+    }
 }

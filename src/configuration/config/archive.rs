@@ -14,12 +14,24 @@ pub struct Archive {
     pub region: String,
     /// A URL without a slash at its end. `None` means Amazon S3.
     pub endpoint: Option<String>,
+    /// `None` means the usual style of the store.
+    pub addressing: Option<Addressing>,
+    /// The values of the headers that ask for it.
+    pub server_side_encryption: Option<String>,
+    pub kms_key_id: Option<String>,
     /// `None` means the authorities of the system.
     pub ca_file: Option<PathBuf>,
     pub credentials: CredentialSource,
     pub key: Option<Secret>,
     pub interval: Duration,
     pub history: Duration,
+}
+
+/// Whether a URL has the name of the bucket in its path, or in its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addressing {
+    Path,
+    Virtual,
 }
 
 /// The one place from which credentials come.
@@ -45,6 +57,9 @@ impl Default for Archive {
             prefix: String::new(),
             region: "us-east-1".to_owned(),
             endpoint: None,
+            addressing: None,
+            server_side_encryption: None,
+            kms_key_id: None,
             ca_file: None,
             credentials: CredentialSource::Environment,
             key: None,

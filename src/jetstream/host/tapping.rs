@@ -95,8 +95,13 @@ impl HostContext {
         let ended = slot
             .as_open()
             .filter(|_| matches!(state, TapState::Excluded | TapState::Deleted));
+        let created = match slot.as_open() {
+            Some(open) => Some(open.stream.created()),
+            None => slot.closed().map(|it| it.entry.created),
+        };
         TappedStream {
             number: slot.id.0,
+            created: created.map_or(0, |it| it.nanos().try_into().unwrap_or(0)),
             account: self.responder.account.to_string(),
             name: slot.name.clone(),
             state,

@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use trunkline_archive::archiver::Deletions;
 use trunkline_archive::format::keys::random;
-use trunkline_archive::{Error, Host};
+use trunkline_archive::{Census, Error, Host};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_disk::archive_files::{CLAIM, DELETED, read_line, write_line};
@@ -32,6 +32,8 @@ pub(super) struct ShardHost {
     places: Arc<BTreeMap<u64, (ShardId, AccountId)>>,
     /// The streams that have been found on another shard since.
     moved: RefCell<BTreeMap<u64, ShardId>>,
+    /// The revision of the catalog in the last census, unless streams have waited for adoption.
+    pub(super) known_catalog: Option<u64>,
 }
 
 impl ShardHost {
@@ -48,6 +50,7 @@ impl ShardHost {
             is_in_cluster,
             places: Arc::default(),
             moved: RefCell::default(),
+            known_catalog: None,
         }
     }
 
@@ -55,7 +58,25 @@ impl ShardHost {
         self.call(ShardId(0), |shard| shard.coordinator()?.cluster_number())?
     }
 
-    pub(super) fn list(&mut self) -> Vec<TappedStream> {
+    pub(super) fn census(&mut self) -> Census {
+        let (time, known) = (self.time_of_day(), self.known_catalog);
+        let streams = self.list();
+        let catalog = self.call(ShardId(0), move |shard| {
+            shard.coordinator()?.catalog_for_archive(known)
+        });
+        let catalog = catalog.flatten();
+        if let Some(new) = &catalog {
+            let is_settled = new.streams.iter().all(|it| it.created > 0);
+            self.known_catalog = is_settled.then_some(new.revision);
+        }
+        Census {
+            time,
+            streams,
+            catalog,
+        }
+    }
+
+    fn list(&mut self) -> Vec<TappedStream> {
         let (mut all, mut places) = (Vec::new(), BTreeMap::new());
         for shard in self.shards() {
             let mut from = TapCursor::default();

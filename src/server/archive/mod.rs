@@ -6,9 +6,11 @@
 //! | file | what it does |
 //! |---|---|
 //! | [`s3`] | makes the requests to the bucket |
+//! | `answers` | reads its lists, and tells its passing errors from the lasting ones |
 //! | `signing` | fetches credentials, and signs these requests |
 //! | `host` | asks the shards |
 
+mod answers;
 mod host;
 pub mod s3;
 mod signing;
@@ -159,6 +161,7 @@ impl Driver {
             writer: self.host.random(),
             settings: self.settings,
         });
+        self.host.known_catalog = None;
         let mut deletions = self.host.saved_deletions();
         archiver.follow_deletions(&deletions, self.host.now());
         let (mut list_at, mut status_at) = (Now::ZERO, Now::ZERO);
@@ -169,12 +172,17 @@ impl Driver {
             if list_at <= now || takes_last_list {
                 is_outdated =
                     stop.is_none() && self.host.cluster().is_some_and(|it| Some(it) != cluster);
-                archiver.follow_list(self.host.list(), now);
+                archiver.follow_list(self.host.census(), now);
+                if takes_last_list {
+                    archiver.ask_for_checkpoint();
+                }
                 status_at = now;
                 (list_at, has_last_list) = (
                     now.after(self.settings.interval),
                     has_last_list || takes_last_list,
                 );
+            } else if archiver.wants_list() {
+                archiver.close_round(self.host.census());
             }
             while !is_outdated && let Some(job) = archiver.take_job(now) {
                 self.spawn(job);
@@ -193,6 +201,9 @@ impl Driver {
             }
             if (is_outdated || has_last_list) && !archiver.has_jobs_out() {
                 return stop.map(|sender| (sender, archiver.behind_since().is_none()));
+            }
+            if stop.is_some() && !archiver.has_jobs_out() {
+                continue;
             }
             let wake = Some(archiver.retry_at())
                 .filter(|at| *at > now)

@@ -1,19 +1,19 @@
 //! The four requests to a bucket of S3: PUT, GET, LIST and DELETE. All of it may block.
 //!
-//! Invariants
-//! - Each request names the configured prefix.
-//! - An error has only the status and the code of an answer, because its body may quote a token.
+//! Invariant: each request names the configured prefix.
 
+use super::answers::{Line, Meaning, Object, Page, Refusal};
 use super::signing::{SILENCE_MAX, Signing, agent_for};
 use data_encoding::BASE64;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::io::Read;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::watch;
 use trunkline_archive::{Bucket, Error, Listed, content_md5};
 use trunkline_base::cold::SortCold;
-use trunkline_configuration::config::archive::Archive;
+use trunkline_configuration::config::archive::{Addressing, Archive};
 use trunkline_monitor::archive_status::ArchiveStatus;
 use trunkline_os::clock::Clock;
 use ureq::Agent;
@@ -24,6 +24,7 @@ const OBJECT_BYTES_MAX: u64 = 2 << 30;
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
 const SOCKET_BYTES: usize = 6 << 20;
 const BYTES_A_SECOND_MIN: u64 = 16 << 10;
+const LATE_AFTER: Duration = Duration::from_secs(10);
 const FIRST_RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The objects on a page of a list, at least and at most.
 const PAGE: (usize, usize) = (16, 1000);
@@ -33,6 +34,9 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
+/// A GET is tried so often before its object counts as one that cannot be read.
+const OBJECT_ATTEMPTS_MIN: u32 = 6;
+
 #[derive(Debug)]
 pub struct S3Bucket {
     agent: Agent,
@@ -40,39 +44,38 @@ pub struct S3Bucket {
     /// The URL of the bucket, without a slash at its end.
     url: String,
     prefix: String,
-    /// How often a request is tried that gets no answer, or an error of the server.
+    /// The headers of each PUT that ask for server-side encryption.
+    encryption: Vec<(&'static str, String)>,
+    /// How often a request is tried that gets no answer, or a passing error.
     pub attempts: u32,
+    pub view: View,
     pub(super) status: watch::Sender<ArchiveStatus>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Page {
-    is_truncated: bool,
-    next_continuation_token: Option<String>,
-    #[serde(default)]
-    contents: Vec<Object>,
-    #[serde(default)]
-    common_prefixes: Vec<Folder>,
+/// Which version of each object a bucket with versioning shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum View {
+    Current,
+    /// The first one, also behind a delete marker. The archive writes no name with two contents.
+    Undeleted,
+    /// The one that was current at this time, by the clock of the bucket.
+    At(u64),
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Object {
-    key: String,
-    last_modified: String,
+/// One request. `target` is the name of an object, perhaps with a query, or the query of a list.
+#[derive(Clone, Default)]
+struct Call<'a> {
+    kind: &'static str,
+    target: &'a str,
+    body: &'a [u8],
+    range: Option<Range<usize>>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Folder {
-    prefix: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Refusal {
-    code: String,
+/// Why a request has failed for the last time.
+enum Failure {
+    /// There is no answer, for this reason.
+    Silent(String),
+    Refused(Refusal),
 }
 
 impl S3Bucket {
@@ -82,84 +85,167 @@ impl S3Bucket {
     /// If the certificates of the authorities cannot be read.
     pub fn new(options: &Archive) -> Result<S3Bucket, String> {
         let url = url_of(options);
+        let encryption = [
+            (
+                "x-amz-server-side-encryption",
+                &options.server_side_encryption,
+            ),
+            (
+                "x-amz-server-side-encryption-aws-kms-key-id",
+                &options.kms_key_id,
+            ),
+        ];
+        let encryption = encryption.into_iter();
         Ok(S3Bucket {
             agent: agent_for(&url, options.ca_file.clone())
                 .map_err(|why| format!("The archive cannot use TLS: {why}"))?,
             signing: Signing::new(options),
             url,
             prefix: options.prefix.clone(),
+            encryption: encryption
+                .filter_map(|it| Some((it.0, it.1.clone()?)))
+                .collect(),
             attempts: 3,
+            view: View::Current,
             status: watch::Sender::default(),
         })
     }
 
-    /// `target` is the name of an object, or the query of a list.
-    #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
-    fn request(&self, kind: &'static str, target: &str, body: &[u8]) -> Result<Vec<u8>, Error> {
-        let mut attempt = 1;
-        let (status, answer) = loop {
-            let (request, clock) = (
-                self.signed(kind, target, body)
-                    .map_err(Error::Unavailable)?,
-                Clock::start(),
-            );
-            let result = self.send(kind, request, body);
-            let (status, bytes) = result.as_ref().map_or((0, 0), |(status, answer)| {
-                (*status, body.len() + answer.len())
+    /// Whether the bucket keeps versions of the archive's objects, and lets this login list them.
+    pub fn shows_versions(&self) -> bool {
+        let mut has_versions = false;
+        let listed = self.pages("", "versions=&max-keys=100", |page, _| {
+            has_versions = page.lines.iter().any(|it| match it {
+                Line::Version(it) => !["", "null"].contains(&&*it.version_id),
+                other => matches!(other, Line::DeleteMarker(_)),
             });
-            self.status.send_modify(|all| {
-                let sums = all.requests.entry((kind, status)).or_default();
-                sums.count += 1;
-                sums.bytes += bytes as u64;
-                sums.time += Duration::from_nanos(clock.now().nanos());
-            });
-            // A timeout has taken as long as many attempts.
-            attempt += if matches!(result, Err(ureq::Error::Timeout(_))) {
-                3
-            } else {
-                1
-            };
-            if attempt > self.attempts || !matches!(status, 0 | 429 | 500..=504) {
-                break result.map_err(|error| {
-                    Error::Unavailable(format!("{} gives no answer to a {kind}: {error}", self.url))
-                })?;
+            false
+        });
+        listed.is_ok() && has_versions
+    }
+
+    fn request(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Error> {
+        self.try_often(call, self.attempts)
+            .map_err(|failure| self.error(call, failure))
+    }
+
+    fn error(&self, call: &Call<'_>, failure: Failure) -> Error {
+        Error::Unavailable(match failure {
+            Failure::Silent(why) => why,
+            Failure::Refused(refusal) => {
+                format!(
+                    "{} answers a {} with {}",
+                    self.url,
+                    call.kind,
+                    refusal.text()
+                )
             }
-            std::thread::sleep(FIRST_RETRY_AFTER * (1 << (attempt - 2)));
-        };
-        if (200..300).contains(&status) {
-            return Ok(answer);
-        }
-        let refusal: Refusal =
-            quick_xml::de::from_str(&String::from_utf8_lossy(&answer)).unwrap_or_default();
-        let code: String = refusal
-            .code
-            .chars()
-            .filter(char::is_ascii_alphanumeric)
-            .take(64)
-            .collect();
-        Err(match &*code {
-            "NoSuchKey" if kind != "PUT" => Error::Missing(target.to_owned()),
-            _ => Error::Unavailable(
-                format!("{} answers a {kind} with {status} {code}", self.url)
-                    .trim_end()
-                    .to_owned()
-                    + advice(status, &code),
-            ),
         })
     }
 
-    fn signed(&self, kind: &str, target: &str, body: &[u8]) -> Result<Request<()>, String> {
-        let request = match kind {
+    #[expect(clippy::disallowed_methods, reason = "no shard calls it")]
+    fn try_often(&self, call: &Call<'_>, attempts: u32) -> Result<(u16, Vec<u8>), Failure> {
+        let mut attempt = 1;
+        loop {
+            let clock = Clock::start();
+            let failure = match self.try_once(call) {
+                Err(Failure::Refused(it)) if it.meaning() != Meaning::Passing => {
+                    return Err(Failure::Refused(it));
+                }
+                Err(failure) => failure,
+                success => return success,
+            };
+            // A timeout has taken as long as many attempts.
+            let is_late = Duration::from_nanos(clock.now().nanos()) >= LATE_AFTER;
+            attempt += if is_late { 3 } else { 1 };
+            if attempt > attempts {
+                return Err(failure);
+            }
+            std::thread::sleep(FIRST_RETRY_AFTER * (1 << (attempt - 2)));
+        }
+    }
+
+    fn try_once(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Failure> {
+        let request = self.signed(call).map_err(Failure::Silent)?;
+        let (kind, clock) = (call.kind, Clock::start());
+        let result = self.send(kind, request, call.body);
+        let (status, bytes) = result.as_ref().map_or((0, 0), |(status, answer)| {
+            (*status, call.body.len() + answer.len())
+        });
+        self.status.send_modify(|all| {
+            let sums = all.requests.entry((kind, status)).or_default();
+            sums.count += 1;
+            sums.bytes += bytes as u64;
+            sums.time += Duration::from_nanos(clock.now().nanos());
+        });
+        match result {
+            Ok((200..300, answer)) => Ok((status, answer)),
+            // The range begins behind the end of the object.
+            Ok((416, _)) => Ok((206, Vec::new())),
+            Ok((_, answer)) => Err(Failure::Refused(Refusal::read(status, &answer))),
+            Err(error) => Err(Failure::Silent(format!(
+                "{} gives no answer to a {kind}: {error}",
+                self.url
+            ))),
+        }
+    }
+
+    /// An error is that of the object if the bucket still answers a list.
+    fn fetch(&self, name: &str, range: Option<Range<usize>>) -> Result<(u16, Vec<u8>), Error> {
+        let target = match self.view {
+            View::Current => name.to_owned(),
+            _ => match self.versions(name, 1)?.remove("") {
+                Some(it) => format!("{name}?versionId={}", escaped(&it.version_id)),
+                None => return Err(Error::Missing(name.to_owned())),
+            },
+        };
+        let call = Call {
+            kind: "GET",
+            target: &target,
+            range,
+            ..Call::default()
+        };
+        let failure = match self.try_often(&call, self.attempts.max(OBJECT_ATTEMPTS_MIN)) {
+            Err(Failure::Refused(it)) if it.meaning() == Meaning::Missing => {
+                return Err(Error::Missing(name.to_owned()));
+            }
+            Err(failure) => failure,
+            Ok(answer) => return Ok(answer),
+        };
+        if self
+            .pages(name, "list-type=2&max-keys=1", |_, _| false)
+            .is_err()
+        {
+            return Err(self.error(&call, failure));
+        }
+        // The bucket may have come back just before that list.
+        self.try_once(&call).map_err(|failure| {
+            let why = match failure {
+                Failure::Silent(why) => why,
+                Failure::Refused(refusal) => format!("the bucket answers {}", refusal.text()),
+            };
+            Error::Refused(name.to_owned(), why)
+        })
+    }
+
+    fn signed(&self, call: &Call<'_>) -> Result<Request<()>, String> {
+        let Call { kind, target, .. } = *call;
+        let mut request = match kind {
             "LIST" => Request::get(format!("{}/?{target}", self.url)),
             _ => Request::builder()
                 .method(kind)
                 .uri(format!("{}/{}{target}", self.url, self.prefix)),
         };
-        // The signature covers this digest, so a second one of the body would add nothing.
-        let request = match kind {
-            "PUT" => request.header("content-md5", BASE64.encode(&content_md5(body))),
-            _ => request,
-        };
+        if kind == "PUT" {
+            // The signature covers this digest, so a second one of the body would add nothing.
+            request = request.header("content-md5", BASE64.encode(&content_md5(call.body)));
+            for (name, value) in &self.encryption {
+                request = request.header(*name, value);
+            }
+        }
+        if let Some(range) = &call.range {
+            request = request.header("range", format!("bytes={}-{}", range.start, range.end - 1));
+        }
         let request = request
             .header("x-amz-content-sha256", "UNSIGNED-PAYLOAD")
             .body(());
@@ -198,7 +284,7 @@ impl S3Bucket {
         let (status, body) = (response.status().as_u16(), response.body_mut());
         let expected = body.content_length().unwrap_or(0).min(2 * ANSWER_BYTES_MAX);
         let mut answer = Vec::with_capacity(usize::try_from(expected).unwrap_or(0));
-        let limit = if (kind, status) == ("GET", 200) {
+        let limit = if matches!((kind, status), ("GET", 200 | 206)) {
             OBJECT_BYTES_MAX
         } else {
             ANSWER_BYTES_MAX
@@ -218,10 +304,7 @@ impl S3Bucket {
         mut take: impl FnMut(&Page, &str) -> bool,
     ) -> Result<(), Error> {
         let prefix = format!("{}{folder}", self.prefix);
-        let first = format!(
-            "list-type=2&prefix={}&{options}",
-            utf8_percent_encode(&prefix, ESCAPED)
-        );
+        let first = format!("prefix={}&{options}", escaped(&prefix));
         let (mut query, no_list) = (first.clone(), || {
             Error::Unavailable(format!(
                 "{} answers with something that is no list of S3",
@@ -229,63 +312,127 @@ impl S3Bucket {
             ))
         });
         loop {
-            let answer = self.request("LIST", &query, b"")?;
-            let page: Page = quick_xml::de::from_str(&String::from_utf8_lossy(&answer))
-                .map_err(|_| no_list())?;
-            if !take(&page, &prefix) || !page.is_truncated {
+            let (_, answer) = self.request(&Call {
+                kind: "LIST",
+                target: &query,
+                ..Call::default()
+            })?;
+            let page = Page::read(&answer).ok_or_else(no_list)?;
+            if !take(&page, &prefix) || !page.is_truncated() {
                 return Ok(());
             }
-            let next = page.next_continuation_token.map(|it| {
-                format!(
-                    "{first}&continuation-token={}",
-                    utf8_percent_encode(&it, ESCAPED)
-                )
+            let next = page.markers().fold(first.clone(), |query, (name, value)| {
+                format!("{query}&{name}={}", escaped(value))
             });
-            query = next.filter(|next| *next != query).ok_or_else(no_list)?;
+            if next == query || next == first {
+                return Err(no_list());
+            }
+            query = next;
         }
+    }
+
+    /// The versions that the view shows of at least `enough` objects, by the rest of their names.
+    fn versions(&self, folder: &str, enough: usize) -> Result<BTreeMap<String, Object>, Error> {
+        // The versions of a key come one after the other, the newest first.
+        let mut all: BTreeMap<String, (Object, bool)> = BTreeMap::new();
+        let options = format!("versions=&max-keys={}", enough.clamp(PAGE.0, PAGE.1));
+        let mut unfinished = None;
+        self.pages(folder, &options, |page, prefix| {
+            for line in &page.lines {
+                let (object, is_marker) = match line {
+                    Line::Version(object) => (object, false),
+                    Line::DeleteMarker(object) => (object, true),
+                    _ => continue,
+                };
+                let Some(name) = object.key.strip_prefix(prefix) else {
+                    continue;
+                };
+                let known = all.get(name).map(|it| it.0.modified());
+                let (time, is_newest) = (object.modified(), object.is_latest);
+                let is_shown = match self.view {
+                    View::Current => is_newest,
+                    View::Undeleted => !is_marker && known.is_none_or(|it| time <= it),
+                    View::At(at) => time <= at && known.is_none_or(|it| time > it || is_newest),
+                };
+                if is_shown {
+                    all.insert(name.to_owned(), (object.clone(), is_marker));
+                }
+            }
+            // The next page may have more versions of this page's last key.
+            let last = page
+                .markers()
+                .find(|it| it.0 == "key-marker" && page.is_truncated());
+            unfinished = last
+                .and_then(|it| it.1.strip_prefix(prefix))
+                .map(str::to_owned);
+            let mut shown = all
+                .iter()
+                .filter(|it| !it.1.1 && Some(it.0) != unfinished.as_ref());
+            enough == usize::MAX || shown.nth(enough - 1).is_none()
+        })?;
+        let shown = all
+            .into_iter()
+            .filter(|it| !it.1.1 && Some(&it.0) != unfinished.as_ref());
+        Ok(shown.map(|(name, (object, _))| (name, object)).collect())
     }
 }
 
 impl Bucket for S3Bucket {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
-        self.request("PUT", name, bytes).map(drop)
+        let call = Call {
+            kind: "PUT",
+            target: name,
+            body: bytes,
+            range: None,
+        };
+        self.request(&call).map(drop)
     }
 
     fn get(&self, name: &str) -> Result<Vec<u8>, Error> {
-        self.request("GET", name, b"")
+        Ok(self.fetch(name, None)?.1)
+    }
+
+    fn get_range(&self, name: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
+        Ok(match self.fetch(name, Some(range.clone()))? {
+            (206, part) => part,
+            // A store may ignore the range.
+            (_, all) => all[range.start.min(all.len())..range.end.min(all.len())].to_vec(),
+        })
     }
 
     fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error> {
+        let listed = |name: &str, object: &Object| Listed {
+            name: name.to_owned(),
+            modified: object.modified(),
+        };
+        if self.view != View::Current {
+            let all = self.versions(folder, enough)?;
+            return Ok(all.iter().map(|(name, it)| listed(name, it)).collect());
+        }
         let mut all: Vec<Listed> = Vec::new();
-        self.pages(
-            folder,
-            &format!("max-keys={}", enough.clamp(PAGE.0, PAGE.1)),
-            |page, prefix| {
-                all.extend(page.contents.iter().filter_map(|it| {
-                    let time = it.last_modified.parse::<jiff::Timestamp>().ok();
-                    // An object without a date never counts as old.
-                    let modified = time
-                        .and_then(|it| it.as_nanosecond().try_into().ok())
-                        .unwrap_or(u64::MAX);
-                    Some(Listed {
-                        name: it.key.strip_prefix(prefix)?.to_owned(),
-                        modified,
-                    })
-                }));
-                // Some stores list in another order than that of the names.
-                all.len() < enough || !all.is_sorted_by_key(|it| &it.name)
-            },
-        )?;
+        let options = format!("list-type=2&max-keys={}", enough.clamp(PAGE.0, PAGE.1));
+        self.pages(folder, &options, |page, prefix| {
+            all.extend(page.lines.iter().filter_map(|it| match it {
+                Line::Contents(it) => Some(listed(it.key.strip_prefix(prefix)?, it)),
+                _ => None,
+            }));
+            // Some stores list in another order than that of the names.
+            all.len() < enough || !all.is_sorted_by_key(|it| &it.name)
+        })?;
         Ok(all)
     }
 
     fn folders(&self, folder: &str) -> Result<Vec<String>, Error> {
+        let options = match self.view {
+            View::Current => "list-type=2&delimiter=%2F",
+            View::Undeleted | View::At(_) => "versions=&delimiter=%2F",
+        };
         let mut all = Vec::new();
-        self.pages(folder, "delimiter=%2F", |page, prefix| {
-            let names = page
-                .common_prefixes
-                .iter()
-                .filter_map(|it| it.prefix.strip_prefix(prefix));
+        self.pages(folder, options, |page, prefix| {
+            let names = page.lines.iter().filter_map(|it| match it {
+                Line::CommonPrefixes(it) => it.prefix.strip_prefix(prefix),
+                _ => None,
+            });
             all.extend(names.map(|it| it.trim_end_matches('/').to_owned()));
             true
         })?;
@@ -295,38 +442,37 @@ impl Bucket for S3Bucket {
     }
 
     fn delete(&self, name: &str) -> Result<(), Error> {
-        match self.request("DELETE", name, b"") {
-            Ok(_) | Err(Error::Missing(_)) => Ok(()),
-            Err(error) => Err(error),
+        let call = Call {
+            kind: "DELETE",
+            target: name,
+            ..Call::default()
+        };
+        match self.try_often(&call, self.attempts) {
+            Err(Failure::Refused(it)) if it.meaning() == Meaning::Missing => Ok(()),
+            result => result
+                .map(drop)
+                .map_err(|failure| self.error(&call, failure)),
         }
     }
+}
+
+fn escaped(text: &str) -> String {
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 fn url_of(options: &Archive) -> String {
     let Archive { bucket, region, .. } = options;
-    let host = format!(
-        "s3.{region}.amazonaws.com{}",
-        if region.starts_with("cn-") { ".cn" } else { "" }
-    );
-    match &options.endpoint {
-        Some(endpoint) => format!("{endpoint}/{bucket}"),
-        // Amazon's certificate does not cover a name with a dot.
-        None if bucket.contains('.') => format!("https://{host}/{bucket}"),
-        None => format!("https://{bucket}.{host}"),
-    }
-}
-
-fn advice(status: u16, code: &str) -> &'static str {
-    match (status, code) {
-        (_, "NoSuchBucket") => ": create the bucket",
-        (_, "RequestTimeTooSkewed") => ": the clock of this machine is wrong",
-        (_, "InvalidObjectState") => ": a lifecycle rule has moved the object to cold storage",
-        (300..=399, _) | (_, "AuthorizationHeaderMalformed") => {
-            ": check the region and the endpoint"
-        }
-        (507, _) | (_, "QuotaExceeded") => ": the bucket is full",
-        (401 | 403, _) => ": check the credentials, and the policy of the bucket",
-        _ => "",
+    let domain = if region.starts_with("cn-") { ".cn" } else { "" };
+    let amazon = format!("https://s3.{region}.amazonaws.com{domain}");
+    // Amazon's certificate does not cover a name with a dot.
+    let is_usual = options.endpoint.is_none() && !bucket.contains('.');
+    let endpoint = options.endpoint.as_ref().unwrap_or(&amazon);
+    match options
+        .addressing
+        .map_or(is_usual, |it| it == Addressing::Virtual)
+    {
+        true => endpoint.replacen("://", &format!("://{bucket}."), 1),
+        false => format!("{endpoint}/{bucket}"),
     }
 }
 
@@ -351,5 +497,12 @@ mod tests {
             url("a.b", "cn-north-1"),
             "https://s3.cn-north-1.amazonaws.com.cn/a.b"
         );
+        let other = Archive {
+            bucket: "b".into(),
+            endpoint: Some("https://store.example:9000".into()),
+            addressing: Some(Addressing::Virtual),
+            ..Archive::default()
+        };
+        assert_eq!(url_of(&other), "https://b.store.example:9000");
     }
 }

@@ -121,6 +121,9 @@ fn a_wrong_block_is_refused_by_name() {
         (r#"history: "23h""#, "the history of the archive must"),
         (r#"key: """#, "is empty"),
         ("credentials: default", "must be environment"),
+        ("addressing_style: virtual", "not an IP address"),
+        ("server_side_encryption: yes-please", "AES256"),
+        ("kms_key_id: k", "needs server_side_encryption"),
     ] {
         Archive::at(mock.address, line).expect("-t", 1, text);
     }

@@ -1,22 +1,11 @@
 //! A cluster loses all its disks under load, and comes back from the bucket.
 
-use super::mock::{Mock, SECRET};
-use super::{Archive, KEY, archived_in, await_end, await_point, message};
-use crate::support::ClosedPort;
-use crate::support::Folder;
+use super::mock::Mock;
+use super::{Archive, archived_in, await_end, await_point, message};
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
 use crate::support::jetstream::ApiClient;
 use data_encoding::BASE64;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-
-struct RealServer(Child);
-
-impl Drop for RealServer {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 /// A log, a bucket with ten keys, and a work queue. Each gets the same messages.
 const STREAMS: [(&str, &str); 3] = [
@@ -31,7 +20,7 @@ fn payload(sequence: u64) -> Vec<u8> {
         .into()
 }
 
-fn cluster_for(archive: &Archive) -> Cluster {
+pub(super) fn cluster_for(archive: &Archive) -> Cluster {
     let mut cluster = Cluster::plan(archive.launch.clone(), 3);
     for member in &mut cluster.members {
         (member.jetstream, member.accounts) = (Some(archive.block.clone()), String::new());
@@ -88,7 +77,7 @@ fn await_replicas(client: &mut ApiClient, count: usize) {
     }
 }
 
-fn all_disks_are_lost(archive: &Archive) {
+pub(super) fn all_disks_are_lost(archive: &Archive) {
     let (mut cluster, mut last) = (cluster_for(archive), 0);
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
@@ -131,8 +120,9 @@ fn all_disks_are_lost(archive: &Archive) {
         let gone = match name {
             "LOG" => 0,
             "KEYS" => end - 10,
-            _ => done.clamp((end - 1) / 2, end / 2),
+            _ => done,
         };
+        assert!(gone > 0 || name == "LOG", "{name}");
         assert_eq!(client.state(name)["messages"], end - gone, "{name}");
         for sequence in gone + 1..=end {
             assert!(
@@ -148,52 +138,14 @@ fn all_disks_are_lost(archive: &Archive) {
         let lines = list.split_inclusive('\n');
         lines.filter(|line| !line.starts_with("Read ")).collect()
     };
-    let both = rows(&archive.expect("archive list", 0, "$G/LOG"));
+    let both = rows(&archive.await_answer("archive list", 0, "$G/LOG"));
     assert!(both.contains(&rows(&old)), "{old} is not in {both}");
     archive.expect("archive restore x", 2, "has 2 deployments");
-}
-
-fn with_real_server(name: &str) {
-    let (port, folder) = (ClosedPort::reserve(), Folder::create().expect("a folder"));
-    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/s3-server"));
-    command
-        .arg(name)
-        .arg(folder.path())
-        .arg(port.address().port().to_string());
-    command
-        .env("AWS_ACCESS_KEY_ID", "environment")
-        .env("AWS_SECRET_ACCESS_KEY", SECRET);
-    let _server = RealServer(
-        command
-            .stdin(Stdio::null())
-            .spawn()
-            .expect("the script runs"),
-    );
-    let mut archive = Archive::at(port.address(), KEY);
-    eventually("the bucket", || {
-        let (code, text) = archive.try_run("doctor");
-        require(code == 0, text)
-    });
-    all_disks_are_lost(&archive);
-    archive.launch = archive
-        .launch
-        .prelude("export AWS_ACCESS_KEY_ID=environment AWS_SECRET_ACCESS_KEY=wrong");
-    archive.expect("archive list", 2, "SignatureDoesNotMatch");
 }
 
 #[test]
 fn all_disks_are_lost_with_the_mock() {
     all_disks_are_lost(&Archive::at(Mock::start().address, ""));
-}
-
-#[test]
-fn all_disks_are_lost_with_real_s3_of_seaweedfs() {
-    with_real_server("seaweedfs");
-}
-
-#[test]
-fn all_disks_are_lost_with_real_s3_of_rclone() {
-    with_real_server("rclone");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
@@ -10,68 +11,121 @@ use std::thread;
 const PAGE: usize = 5;
 pub(super) const SECRET: &str = "secret-of-the-bucket";
 
+type Refusal = (u16, &'static str);
+
 pub(super) struct Mock {
     pub address: SocketAddr,
     state: Arc<Mutex<State>>,
+}
+
+/// Another address of the same bucket, which can be cut off alone.
+pub(super) struct Gate {
+    pub address: SocketAddr,
+    is_cut: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
 pub(super) struct State {
     pub objects: BTreeMap<String, Vec<u8>>,
     /// The status and the code for all requests to the bucket.
-    pub refusal: Option<(u16, &'static str)>,
+    pub refusal: Option<Refusal>,
+    /// The same for requests whose first line has this text, so many times.
+    pub refusals: Vec<(String, Refusal, usize)>,
     /// Each request, with its body unless that is an object.
     pub requests: Vec<String>,
+    /// The bytes of the objects that it has taken, and of those that it has given.
+    pub uploaded: usize,
+    pub downloaded: usize,
+    pub page: Option<usize>,
 }
 
 impl Mock {
     pub(super) fn start() -> Mock {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let mock = Mock {
-            address: listener.local_addr().expect("an address"),
-            state: Arc::default(),
-        };
-        let state = Arc::clone(&mock.state);
-        thread::spawn(move || {
-            for socket in listener.incoming().flatten() {
-                let (state, mut socket) = (Arc::clone(&state), BufReader::new(socket));
-                thread::spawn(move || while serve(&mut socket, &state).is_some() {});
-            }
-        });
-        mock
+        let state = Arc::default();
+        let address = listen(&state).address;
+        Mock { address, state }
+    }
+
+    pub(super) fn gate(&self) -> Gate {
+        listen(&self.state)
     }
 
     /// The mock stalls for as long as the caller holds this.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("the mock does not panic")
     }
+
+    pub(super) fn refuse(&self, text: &str, refusal: Refusal, times: usize) {
+        self.state()
+            .refusals
+            .push((text.to_owned(), refusal, times));
+    }
+
+    pub(super) fn names(&self, part: &str) -> Vec<String> {
+        let state = self.state();
+        let names = state.objects.keys().filter(|it| it.contains(part));
+        names.cloned().collect()
+    }
 }
 
-fn serve(socket: &mut BufReader<TcpStream>, state: &Mutex<State>) -> Option<()> {
+impl Gate {
+    pub(super) fn cut(&self) {
+        self.is_cut.store(true, Ordering::SeqCst);
+    }
+}
+
+fn listen(state: &Arc<Mutex<State>>) -> Gate {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let gate = Gate {
+        address: listener.local_addr().expect("an address"),
+        is_cut: Arc::default(),
+    };
+    let shared = (Arc::clone(state), Arc::clone(&gate.is_cut));
+    thread::spawn(move || {
+        for socket in listener.incoming().flatten() {
+            let ((state, is_cut), mut socket) = (shared.clone(), BufReader::new(socket));
+            thread::spawn(move || while serve(&mut socket, &state, &is_cut).is_some() {});
+        }
+    });
+    gate
+}
+
+fn serve(
+    socket: &mut BufReader<TcpStream>,
+    state: &Mutex<State>,
+    is_cut: &AtomicBool,
+) -> Option<()> {
     let mut head = String::new();
     while socket.read_line(&mut head).ok()? > 2 {}
-    let length = head
-        .lines()
-        .find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+    let header = |name: &str| head.lines().find_map(|it| it.strip_prefix(name));
+    let length = header("content-length: ").and_then(|it| it.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     socket.read_exact(&mut body).ok()?;
     let (mut words, mut state) = (head.split(' '), state.lock().ok()?);
     let (method, target) = (words.next()?, words.next()?);
+    (!is_cut.load(Ordering::SeqCst)).then_some(())?;
     state
         .requests
         .push(head.clone() + &String::from_utf8_lossy(if method == "POST" { &body } else { b"" }));
-    let (status, answer) = match target.strip_prefix("/backups/") {
-        Some(name) => state
-            .answer(method, name, body)
-            .unwrap_or_else(|(status, code)| {
-                (
-                    status,
-                    format!("<Error><Code>{code}</Code><Token>{SECRET}</Token></Error>").into(),
-                )
-            }),
-        None => (200, credentials(target).into()),
+    let line = head.lines().next()?;
+    let refusal = state
+        .refusals
+        .iter_mut()
+        .find(|it| it.2 > 0 && line.contains(&it.0));
+    let refusal = refusal.map(|it| {
+        it.2 -= 1;
+        it.1
+    });
+    let answer = match (refusal, target.strip_prefix("/backups/")) {
+        (Some(refusal), _) => Err(refusal),
+        (None, Some(name)) => state.answer(method, name, body, header("range: bytes=")),
+        (None, None) => Ok((200, credentials(target).into())),
     };
     drop(state);
+    let (status, answer) = answer.unwrap_or_else(|(status, code)| {
+        let text = format!("<Error><Code>{code}</Code><Token>{SECRET}</Token></Error>");
+        (status, text.into())
+    });
     let head = format!(
         "HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n\r\n",
         answer.len()
@@ -88,20 +142,33 @@ impl State {
         method: &str,
         name: &str,
         body: Vec<u8>,
-    ) -> Result<(u16, Vec<u8>), (u16, &'static str)> {
+        range: Option<&str>,
+    ) -> Result<(u16, Vec<u8>), Refusal> {
         self.refusal.map_or(Ok(()), Err)?;
+        self.uploaded += body.len();
         match (method, name.strip_prefix('?')) {
             ("PUT", _) => self.objects.insert(name.to_owned(), body),
             ("DELETE", _) => self.objects.remove(name),
+            (_, Some(query)) if query.contains("versions=") => return Err((501, "NotImplemented")),
             (_, Some(query)) => return Ok((200, self.list(&query.replace("%2F", "/")).into())),
-            (_, None) => {
-                return Ok((
-                    200,
-                    self.objects.get(name).cloned().ok_or((404, "NoSuchKey"))?,
-                ));
-            }
+            (_, None) => return self.get(name, range),
         };
         Ok((200, Vec::new()))
+    }
+
+    fn get(&mut self, name: &str, range: Option<&str>) -> Result<(u16, Vec<u8>), Refusal> {
+        let object = self.objects.get(name).ok_or((404, "NoSuchKey"))?;
+        let number = |text: &str| text.parse::<usize>().expect("a number");
+        let (status, bytes) = match range.and_then(|it| it.split_once('-')) {
+            Some((first, _)) if number(first) >= object.len() => return Err((416, "InvalidRange")),
+            Some((first, last)) => (
+                206,
+                &object[number(first)..object.len().min(number(last) + 1)],
+            ),
+            None => (200, &object[..]),
+        };
+        self.downloaded += bytes.len();
+        Ok((status, bytes.to_vec()))
     }
 
     fn list(&self, query: &str) -> String {
@@ -121,17 +188,18 @@ impl State {
             Some(&name[..slash.map_or(name.len(), |at| prefix.len() + at + 1)])
         });
         let names: BTreeSet<_> = names.filter(|name| name > after).collect();
+        let size = self.page.unwrap_or(PAGE);
         let mut page = format!(
             "<ListBucketResult><IsTruncated>{}</IsTruncated>",
-            names.len() > PAGE
+            names.len() > size
         );
         page.extend(
             names
                 .iter()
-                .nth(PAGE - 1)
+                .nth(size - 1)
                 .map(|it| format!("<NextContinuationToken>{it}</NextContinuationToken>")),
         );
-        page.extend(names.iter().take(PAGE).map(|name| match name.ends_with('/') {
+        page.extend(names.iter().take(size).map(|name| match name.ends_with('/') {
             true => format!("<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>"),
             false => format!("<Contents><Key>{name}</Key><LastModified>2027-01-01T00:00:00.000Z</LastModified></Contents>"),
         }));

@@ -1,10 +1,13 @@
-//! The continuous archive with real processes: against a mock, and against two real S3 servers.
+//! The continuous archive with real processes: against a mock, and against real S3 servers.
 
 mod bucket_faults;
 mod disasters;
+mod gaps;
 mod mock;
 mod points;
+mod real_stores;
 mod sample;
+mod transfers;
 
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -63,6 +66,14 @@ impl Archive {
         let (own, text) = self.try_run(words);
         assert!(own == code && text.contains(part), "{words}: {own}: {text}");
         text
+    }
+
+    /// Waits until a command ends with this code and has this text. Returns all its output.
+    fn await_answer(&self, words: &str, code: i32, part: &str) -> String {
+        eventually(part, || {
+            let (own, text) = self.try_run(words);
+            require(own == code && text.contains(part), text)
+        })
     }
 
     fn restore(&self, flags: &str, to: &Path, code: i32) -> String {
@@ -129,7 +140,19 @@ fn content(client: &mut ApiClient, stream: &str) -> (Value, Vec<Value>) {
 /// Waits until the list has a time in the last column of its only stream.
 fn await_end(archive: &Archive) {
     eventually("an end marker", || {
-        let list = archive.expect("archive list", 0, "ENDED");
-        require(list.trim_end().ends_with('Z'), list)
+        let (_, list) = archive.try_run("archive list");
+        let row = list.lines().find(|it| it.starts_with("$G/"));
+        require(row.is_some_and(|it| it.ends_with('Z')), list)
+    });
+}
+
+/// Waits until the checkpoints say that every stream is whole up to the present moment.
+fn await_checkpoint(archive: &Archive) {
+    let now = jiff::Timestamp::now();
+    eventually("a checkpoint", || {
+        let (_, list) = archive.try_run("archive list");
+        let until = list.split("Every stream is whole up to ").nth(1);
+        let until = until.and_then(|it| it.get(..24)?.parse::<jiff::Timestamp>().ok());
+        require(until > Some(now), list)
     });
 }

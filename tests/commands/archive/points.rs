@@ -1,7 +1,7 @@
 //! What a restore or an export brings back.
 
 use super::mock::Mock;
-use super::{Archive, KEY, await_end, await_point, content, message};
+use super::{Archive, KEY, await_checkpoint, await_end, await_point, content, message};
 use crate::support::Launch;
 use crate::support::cluster::{PATIENCE, eventually, require};
 use crate::support::jetstream::{ApiClient, StoringServer};
@@ -44,6 +44,7 @@ fn a_restore_reaches_the_end_or_a_chosen_time() {
     client.add_stream("OUT", r#""metadata":{"trunkline.archive":"false"}"#);
     client.add_stream("RAM", r#""storage":"memory""#);
     let (time, before) = (fill(&mut client), content(&mut client, "S"));
+    await_checkpoint(&archive);
     client.must("STREAM.DELETE.GONE", "");
     client.must("STREAM.PURGE.S", "");
     client.store("s.new", b"after the purge");
@@ -69,10 +70,14 @@ fn a_restore_reaches_the_end_or_a_chosen_time() {
     );
 
     let (restored, report) = archive.restored("", 0);
-    assert!(
-        !report.contains("GONE") && report.contains(r#""RAM" of account "$G" was in memory"#),
-        "{report}"
-    );
+    for line in [
+        r#"Left out: Stream "GONE" of account "$G": it was deleted"#,
+        r#"Left out: Stream "OUT" of account "$G": its metadata"#,
+        r#""RAM" of account "$G" was in memory"#,
+        "Every stream is whole up to",
+    ] {
+        assert!(report.contains(line), "{report}");
+    }
     assert_eq!(content(&mut restored.client(), "S"), after);
     let (restored, _) = archive.restored(&format!("--at {time}"), 0);
     let mut client = restored.client();
@@ -153,7 +158,7 @@ fn an_erasure_outlasts_a_kill_and_reaches_earlier_points() {
 }
 
 #[test]
-fn a_restore_names_what_is_lost_and_keeps_a_mirror_behind_its_origin() {
+fn a_restore_names_what_is_lost_and_lets_an_origin_go_on_behind_its_mirror() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let mut server = archive.server();
@@ -174,6 +179,7 @@ fn a_restore_names_what_is_lost_and_keeps_a_mirror_behind_its_origin() {
         await_point(&mut client, "M");
         client.store("s", b"later");
     }
+    eventually("a copy", || require(client.state("M")["last_seq"] == 3, ""));
     server.stop("TERM");
     let segment = earlier.keys().find(|it| it.contains("segments/")).unwrap();
     let folder = segment.split("segments/").next().unwrap();
@@ -189,10 +195,10 @@ fn a_restore_names_what_is_lost_and_keeps_a_mirror_behind_its_origin() {
         report.contains(&named) && report.contains("1 MESSAGES ARE LOST"),
         "{report}"
     );
-    assert_eq!(
-        ["S", "M"].map(|it| restored.client().state(it)["last_seq"].take()),
-        [1, 1]
-    );
+    let mut client = restored.client();
+    assert_eq!(client.state("M")["messages"], 3);
+    assert_eq!(client.store("s", b"new")["seq"], 4);
+    eventually("a copy", || require(client.state("M")["last_seq"] == 4, ""));
 }
 
 #[test]

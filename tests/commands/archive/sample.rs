@@ -1,5 +1,5 @@
-//! `tests/store/archive-1.tar.gz` must open in every release. It has a plain and an encrypted
-//! archive, each with the store that has written it. `WRITE_STORE=DIR` writes a new one.
+//! The samples `tests/store/archive-*.tar.gz` must open in every release. Each has a plain and an
+//! encrypted archive, with the stores that have written them. `WRITE_STORE=DIR` writes a new one.
 
 use super::mock::Mock;
 use super::{Archive, KEY, await_point, message};
@@ -10,7 +10,7 @@ use flate2::write::GzEncoder;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-const FILE: &str = "archive-1.tar.gz";
+const FILE: &str = "archive-2.tar.gz";
 const KINDS: [(&str, &str); 2] = [("plain", ""), ("encrypted", KEY)];
 
 fn with_mqtt(mock: &Mock, key: &str) -> Archive {
@@ -79,7 +79,8 @@ fn write(to: &Path) {
     }
 }
 
-fn check(sample: &Path) {
+/// Version 1 has no checkpoints.
+fn check(sample: &Path, has_checkpoints: bool) {
     let folder = Folder::create().expect("a folder");
     tar::Archive::new(GzDecoder::new(File::open(sample).expect("a sample")))
         .unpack(folder.path())
@@ -100,8 +101,10 @@ fn check(sample: &Path) {
                 )
             })
             .collect();
-        archive.expect("archive verify", 0, "Missing or damaged: 0");
-        let (restored, report) = archive.restored("", 0);
+        let code = i32::from(!has_checkpoints);
+        archive.expect("archive verify", code, "Missing or damaged: 0");
+        let (restored, report) = archive.restored("", code);
+        assert_eq!(report.contains("completeness is unknown"), !has_checkpoints);
         assert_eq!(restored.client().consumer("S", "c")["num_pending"], 3);
         assert_eq!(message(&mut restored.client(), "S", 3)["data"], "dGhyZWU=");
         assert!(
@@ -122,19 +125,18 @@ fn check(sample: &Path) {
             .expect("a point")[..24];
         archive.expect(
             &format!("archive export --at {time} S out"),
-            0,
+            code,
             "messages: 2",
         );
+        archive.await_answer("archive verify", 0, "Every stream is whole");
     }
 }
 
 #[test]
-fn the_sample_archive_opens() {
-    check(
-        &Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("tests/store")
-            .join(FILE),
-    );
+fn the_sample_archives_open() {
+    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store");
+    check(&samples.join("archive-1.tar.gz"), false);
+    check(&samples.join(FILE), true);
 }
 
 #[test]
@@ -144,5 +146,5 @@ fn an_archive_of_this_version_has_what_the_sample_has() {
         .map_or_else(|| folder.path().to_owned(), PathBuf::from)
         .join(FILE);
     write(&to);
-    check(&to);
+    check(&to, true);
 }

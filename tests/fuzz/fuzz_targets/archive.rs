@@ -3,8 +3,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
+use trunkline_archive::format::bundles;
+use trunkline_archive::format::checkpoints::Checkpoint;
 use trunkline_archive::format::frames::{open, seal};
 use trunkline_archive::format::keys::MasterKey;
+use trunkline_archive::format::names::CheckpointName;
 use trunkline_archive::format::points::{Delta, Point};
 
 fuzz_target!(|input: (u16, &[u8], &[u8])| {
@@ -21,6 +24,14 @@ fuzz_target!(|input: (u16, &[u8], &[u8])| {
             .ok()
             .is_none_or(|it| it == content)
     );
+
+    drop(bundles::open(&key, "name", other.to_vec()));
+    let name = CheckpointName {
+        number: u64::from(place & 1),
+        ..CheckpointName::default()
+    };
+    let base = Checkpoint::base_of(&name, content).map(|name| (name, other));
+    drop(Checkpoint::read(name, content, base));
 
     let mut point = Point::of_manifest(0, content).unwrap_or_default();
     for delta in Delta::all_in(other).unwrap_or_default() {

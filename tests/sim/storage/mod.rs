@@ -93,6 +93,7 @@ const CASES: &[&str] = &[
     "republished messages",
     "restores from the archive",
     "restores in a storm",
+    "restores with a gap",
     "resumed sessions",
     "retained deliveries",
     "shared deliveries",

@@ -3,9 +3,10 @@
 //! *Control path.* Pure. No error repeats a URL, because people put passwords there.
 
 use super::{Field, Reader};
-use crate::config::archive::{Archive, CredentialSource};
+use crate::config::archive::{Addressing, Archive, CredentialSource};
 use crate::config::duration::parse_duration;
 use crate::model::Secret;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 const HOUR: u64 = 3600;
@@ -29,6 +30,24 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Archive {
         );
     } else if !has("region") && !has("endpoint") {
         let reason = "the archive needs the region of its bucket, or the endpoint of another store than Amazon S3";
+        reader.fault(field.position(), reason);
+    }
+    let encryption = archive
+        .server_side_encryption
+        .as_deref()
+        .unwrap_or_default();
+    if archive.kms_key_id.is_some() && !encryption.starts_with("aws:kms") {
+        let reason = r#"the kms_key_id of the archive needs server_side_encryption: "aws:kms""#;
+        reader.fault(field.position(), reason);
+    }
+    let host = archive
+        .endpoint
+        .as_deref()
+        .and_then(|it| it.split(['/', ':']).nth(3));
+    let is_address = |it: &str| it.starts_with('[') || it.parse::<Ipv4Addr>().is_ok();
+    if archive.addressing == Some(Addressing::Virtual) && host.is_some_and(is_address) {
+        let reason =
+            "the addressing_style virtual needs an endpoint with a name, not an IP address";
         reader.fault(field.position(), reason);
     }
     archive
@@ -59,6 +78,23 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
             rest.filter(|it| it.chars().all(is_plain)).ok_or(rule)?;
             archive.endpoint = Some(url.to_owned());
         }
+        "addressing_style" => {
+            archive.addressing = Some(match &*text.to_lowercase() {
+                "path" => Addressing::Path,
+                "virtual" => Addressing::Virtual,
+                _ => return Err("must be path or virtual"),
+            })
+        }
+        "server_side_encryption" => {
+            let mut all = ["AES256", "aws:kms", "aws:kms:dsse"].into_iter();
+            let own = all.find(|it| it.eq_ignore_ascii_case(text));
+            let own = own.ok_or(r#"must be "AES256", "aws:kms" or "aws:kms:dsse""#)?;
+            archive.server_side_encryption = Some(own.to_owned());
+        }
+        "kms_key_id" if text.is_empty() || !text.bytes().all(|it| it.is_ascii_graphic()) => {
+            return Err("must be the id, the alias or the ARN of a key");
+        }
+        "kms_key_id" => archive.kms_key_id = Some(text.to_owned()),
         "ca_file" => archive.ca_file = Some(text.into()),
         "credentials" => {
             archive.credentials = match &*text.to_lowercase() {

@@ -2,6 +2,7 @@
 
 mod portable;
 mod repair;
+mod rewinding;
 mod unloaded;
 
 use super::saved::{Created, progress, read};
@@ -16,6 +17,7 @@ use trunkline_log::{LOSS_STATE, LOSSES_STATE, MARK_STATE, SavedState};
 
 pub use portable::{read_portable, save_portable};
 pub use repair::{RepairedStates, States};
+pub use rewinding::{is_identity_of, rewind_consumers, rewind_sources};
 pub use unloaded::UnloadedStream;
 
 /// Whether a start could read a state.

@@ -1,9 +1,10 @@
 //! Each server archives its streams, whichever workload they belong to, in a bucket that fails.
 //!
 //! Each point that a stream calls archived can be restored. When no server is behind, a restore
-//! equals the model.
+//! equals the model. Then anything happens to any object: `harm`.
 
 mod bucket;
+mod harm;
 mod site;
 mod threads;
 
@@ -12,7 +13,7 @@ use crate::storage::clients::Heard;
 use crate::storage::rules::{Checked, Rule};
 use bucket::Objects;
 use serde_json::json;
-use site::{Shared, Site};
+use site::{Latest, Shared, Site};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::Cursor;
@@ -27,6 +28,8 @@ use trunkline::archive::verify::verify;
 
 /// After many failures, an archiver waits so long before it tries the bucket again.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Each server has compared the bucket with its record by then.
+const AUDITS: Duration = Duration::from_secs(35);
 
 /// By stream and sequence, the messages that a restore brings back.
 type Restored = BTreeMap<String, BTreeMap<u64, Heard>>;
@@ -46,9 +49,15 @@ pub(super) async fn run(app: App) -> Checked {
         check_claims(&shared.borrow())?;
     }
 
-    let (began, mut deadline) = (app.now(), app.deadline().extend(RETRY_MAX));
-    while let Some(text) = sites.iter().find_map(|it| it.borrow().borrow().lag(began)) {
-        deadline.pause(Rule::Archived, || text).await?;
+    await_level(&app, &sites).await?;
+    let whole = shared.borrow().objects.clone();
+    harm::check_verdicts(&app, &whole)?;
+    if app.chance(25) {
+        harm::lose_objects(&app, &mut shared.borrow_mut().objects);
+        app.sleep(AUDITS).await;
+        await_level(&app, &sites).await?;
+        harm::check_mended(&shared.borrow().objects)?;
+        shared.borrow_mut().objects.0.extend(whole.0);
     }
     shared.borrow_mut().is_over = true;
     let numbers = sites
@@ -58,6 +67,14 @@ pub(super) async fn run(app: App) -> Checked {
     let restored = restore(&shared.borrow().objects, &numbers);
     let restored = restored.or_else(|error| Rule::Archived.broken(error))?;
     compare(&app, restored).await
+}
+
+async fn await_level(app: &App, sites: &[Latest]) -> Checked {
+    let (began, mut deadline) = (app.now(), app.deadline().extend(RETRY_MAX));
+    while let Some(text) = sites.iter().find_map(|it| it.borrow().borrow().lag(began)) {
+        deadline.pause(Rule::Archived, || text).await?;
+    }
+    Ok(())
 }
 
 fn open(objects: &Objects) -> Result<Option<Deployment>, Error> {
@@ -126,13 +143,6 @@ fn restore(objects: &Objects, numbers: &[u64]) -> Result<Restored, String> {
     }
 
     let mut faults = verify(&deployment, &mut |_| {})?;
-    // A stream may be deleted before its first upload has ended.
-    let is_listed = |text: &str| {
-        numbers
-            .iter()
-            .any(|it| text.contains(&format!("{it:016x}")))
-    };
-    faults.retain(|it| !it.contains("has no manifest") || is_listed(it));
     faults.append(&mut reader.faults);
     faults.pop_first().map_or(Ok(restored), Err)
 }

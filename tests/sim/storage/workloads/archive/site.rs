@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline::archive::archiver::{Archiver, Deletions, Setup};
-use trunkline::archive::{Error, Settings};
+use trunkline::archive::{Census, Error, Settings};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::AccountId;
 use trunkline::jetstream::ids::StreamId;
@@ -133,7 +133,14 @@ impl Site {
         if self.archiver.is_none() {
             return;
         }
+        let census = self.census();
+        self.listed.1 = now;
+        let archiver = self.archiver.as_mut().expect("it is made");
+        archiver.follow_list(census, now);
+    }
 
+    fn census(&mut self) -> Census {
+        let time = self.time_of_day();
         let mut all = Vec::new();
         for shard in &mut self.server().host.shards {
             let mut from = TapCursor::default();
@@ -142,7 +149,7 @@ impl Site {
                 from = page.next;
             }
         }
-        self.listed = (all.iter().map(|it| it.number).collect(), now);
+        self.listed.0 = all.iter().map(|it| it.number).collect();
         let deleted = self.server().host.shards[0]
             .coordinator()
             .and_then(|it| it.stream_numbers(true));
@@ -152,10 +159,14 @@ impl Site {
                 .flatten()
                 .map(|it| TappedStream::deleted(it, Vec::new())),
         );
-        self.archiver
-            .as_mut()
-            .expect("it is made")
-            .follow_list(all, now);
+        let catalog = self.server().host.shards[0]
+            .coordinator()
+            .and_then(|it| it.catalog_for_archive(None));
+        Census {
+            time,
+            streams: all,
+            catalog,
+        }
     }
 
     pub(super) fn all_streams(&self) -> Option<Vec<u64>> {
@@ -252,9 +263,12 @@ async fn drive(app: App, latest: Latest) -> Checked {
 
 fn begin_jobs(app: &App, site: &Rc<RefCell<Site>>) {
     let own = &mut *site.borrow_mut();
+    let wants_list = own.archiver.as_ref().is_some_and(Archiver::wants_list);
+    let census = (wants_list && own.is_running() && !own.is_paused()).then(|| own.census());
     let Some(archiver) = &mut own.archiver else {
         return;
     };
+    census.into_iter().for_each(|it| archiver.close_round(it));
     archiver.check_invariants();
     own.deletions = archiver.deletions();
     for record in archiver.records.drain(..) {

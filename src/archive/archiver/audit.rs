@@ -1,0 +1,125 @@
+//! Compares a server's record with the bucket while it runs: whether its own objects are there, and
+//! whether some server confirms each stream of the catalog.
+//!
+//! Invariant: on average, an audit of an idle server takes about two lists, however large the
+//! deployment is. A part that takes more is left out of the next audits.
+
+use crate::bucket::Error;
+use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate};
+use crate::format::checkpoints::Upload;
+use crate::format::names::{CheckpointName, ManifestKind, bundle_pattern};
+use crate::survey::Survey;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The objects that one request lists.
+const PAGE: usize = 1000;
+
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    /// The last points of the streams that the server answers for.
+    pub(super) uploads: Vec<Upload>,
+    /// The server's last full checkpoint. It becomes `None` if it cannot be read.
+    pub(super) base: Option<CheckpointName>,
+    pub(super) pauses: Pauses,
+    /// The streams whose last point needs a missing object, each with the name of one.
+    pub(super) lost: BTreeMap<u64, Error>,
+    /// `None` unless it has read the checkpoints of the other servers.
+    pub(super) unconfirmed: Option<Vec<Unconfirmed>>,
+}
+
+/// The audits that go without each of the larger parts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pauses {
+    streams: usize,
+    servers: usize,
+}
+
+/// A stream of the catalog that no server archives.
+#[derive(Clone, Debug)]
+pub(super) struct Unconfirmed {
+    pub(super) number: u64,
+    pub(super) account: String,
+    pub(super) name: String,
+    /// The seconds since it was last whole. `None` if it has no point.
+    pub(super) seconds: Option<u64>,
+}
+
+impl Audit {
+    pub(super) fn run(&mut self, deployment: &Deployment, is_cluster: bool) -> Result<(), Error> {
+        if let Some(base) = self.base {
+            let head = deployment.get_range(&base.path(), 0..1);
+            self.base = tolerate(head, &mut BTreeSet::new())?.map(|_| base);
+        }
+        self.check_bundles(deployment)?;
+        self.pauses.streams = match self.pauses.streams.checked_sub(1) {
+            Some(fewer) => fewer,
+            None => self.check_streams(deployment)? / PAGE,
+        };
+        self.pauses.servers = match self.pauses.servers.checked_sub(1) {
+            Some(fewer) => fewer,
+            None if is_cluster => self.check_servers(deployment)?,
+            None => 0,
+        };
+        Ok(())
+    }
+
+    fn check_bundles(&mut self, deployment: &Deployment) -> Result<(), Error> {
+        let (mut blocks, mut there) = (BTreeSet::new(), BTreeSet::new());
+        let open = self.uploads.iter();
+        for upload in open.filter(|it| it.manifest.kind != ManifestKind::Closed) {
+            let writer = upload.manifest.writer;
+            for number in &upload.bundles {
+                if blocks.insert((writer, number / BLOCK_BUNDLES)) {
+                    let all = deployment.bundle_block(writer, number / BLOCK_BUNDLES)?;
+                    there.extend(all.iter().map(|it| (writer, it.number)));
+                }
+                if !there.contains(&(writer, number)) {
+                    let missing = deployment.missing(&bundle_pattern(writer, number));
+                    self.lost.insert(upload.manifest.stream, missing);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how many objects it has listed.
+    fn check_streams(&mut self, deployment: &Deployment) -> Result<usize, Error> {
+        let (all, none) = (deployment.all_stream_objects()?, Default::default());
+        for upload in &self.uploads {
+            let stream = upload.manifest.stream;
+            let objects = all.get(&stream).unwrap_or(&none);
+            let mut segments = upload.segments.as_deref().unwrap_or_default().iter();
+            let lost = match objects.manifests.iter().any(|it| it.0 == upload.manifest) {
+                true => segments
+                    .find(|it| !objects.segments.contains(it))
+                    .map(|it| it.path(stream)),
+                false => Some(upload.manifest.path()),
+            };
+            self.lost
+                .extend(lost.map(|path| (stream, deployment.missing(&path))));
+        }
+        let counts = all
+            .values()
+            .map(|it| it.manifests.len() + it.segments.len());
+        Ok(counts.sum())
+    }
+
+    /// Returns how many audits may go without this.
+    fn check_servers(&mut self, deployment: &Deployment) -> Result<usize, Error> {
+        let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
+        let newest = survey.newest().unwrap_or(0);
+        let all = survey
+            .unconfirmed()
+            .map(|(number, record, until)| Unconfirmed {
+                number,
+                account: record.account.clone(),
+                name: record.name.clone(),
+                seconds: until.map(|it| newest.saturating_sub(it) / 1_000_000_000),
+            });
+        let all = self.unconfirmed.insert(all.collect());
+        Ok(match all.is_empty() {
+            true => survey.store_count().saturating_sub(1),
+            false => 0,
+        })
+    }
+}

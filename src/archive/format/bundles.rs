@@ -1,0 +1,122 @@
+//! The form of a bundle, from which a reader can fetch the delta of one stream alone.
+//!
+//! ```text
+//! bundle: "TRKLARC", 2 u8 | length of the index u32 | index | parts
+//! index:  for each part: its length, a count, the numbers of its streams
+//! part:   deltas
+//! ```
+//!
+//! The index and each part are sealed as objects of their own, under the bundle's name with `#` and
+//! their place. A bundle of version 1 is one sealed row of deltas.
+
+use super::frames;
+use super::keys::MasterKey;
+use super::points::Delta;
+use crate::bucket::Error;
+use std::ops::Range;
+use trunkline_base::codec::{Put, Take};
+
+const MAGIC: &[u8; 8] = b"TRKLARC\x02";
+pub(crate) const HEAD_BYTES: usize = 12;
+/// Small deltas share a part of up to this size.
+const SHARED_BYTES_MAX: usize = 8 << 10;
+
+/// The deltas of a bundle that is not sealed yet, in parts, each with the numbers of its streams.
+#[derive(Debug, Default)]
+pub(crate) struct Parts(Vec<(Vec<u64>, Vec<u8>)>);
+
+/// A line of the index.
+#[derive(Clone, Debug)]
+pub struct Part {
+    place: usize,
+    pub(crate) range: Range<usize>,
+    pub(crate) streams: Vec<u64>,
+}
+
+impl Parts {
+    pub(crate) fn add(&mut self, delta: &Delta<'_>) {
+        let has_room = |it: &(_, Vec<u8>)| it.1.len() + delta.changes.len() <= SHARED_BYTES_MAX;
+        if !self.0.last().is_some_and(has_room) {
+            self.0.push(Default::default());
+        }
+        let (streams, content) = self.0.last_mut().expect("it has one");
+        streams.push(delta.manifest[0]);
+        delta.write(content);
+    }
+
+    pub(crate) fn seal(&self, key: &MasterKey, name: &str) -> Vec<u8> {
+        let (mut index, mut parts) = (Vec::new(), Vec::new());
+        for (place, (streams, content)) in self.0.iter().enumerate() {
+            let part = frames::seal(key, &format!("{name}#{place}"), content);
+            index.numbers(&[part.len() as u64, streams.len() as u64]);
+            index.numbers(streams);
+            parts.push(part);
+        }
+        let index = frames::seal(key, &format!("{name}#"), &index);
+        let length = u32::try_from(index.len()).expect("an index is short");
+        let head = [&MAGIC[..], &length.to_le_bytes(), &index].concat();
+        parts.insert(0, head);
+        parts.concat()
+    }
+}
+
+impl Part {
+    /// Returns its deltas. `bytes` are those of its range.
+    pub(crate) fn open(
+        &self,
+        key: &MasterKey,
+        name: &str,
+        bytes: Vec<u8>,
+    ) -> Result<Vec<u8>, Error> {
+        frames::open(key, &format!("{name}#{}", self.place), bytes)
+            .map_err(|_| Error::Damaged(name.to_owned()))
+    }
+}
+
+/// Where the index ends in a bundle that begins with these bytes. `None` for version 1.
+pub(crate) fn index_end(head: &[u8]) -> Option<usize> {
+    let length = u32::from_le_bytes(*head.strip_prefix(MAGIC)?.first_chunk()?);
+    HEAD_BYTES.checked_add(length as usize)
+}
+
+/// Reads the index from the beginning of a bundle.
+pub(crate) fn index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part>, Error> {
+    let read = || {
+        let mut end = index_end(head)?;
+        let sealed = head.get(HEAD_BYTES..end)?.to_vec();
+        let content = frames::open(key, &format!("{name}#"), sealed).ok()?;
+        let (mut rest, mut parts) = (&content[..], Vec::new());
+        while !rest.is_empty() {
+            let [length, count] = rest.numbers()?;
+            let start = end;
+            end = start.checked_add(usize::try_from(length).ok().filter(|it| *it > 0)?)?;
+            parts.push(Part {
+                place: parts.len(),
+                range: start..end,
+                streams: (0..count).map(|_| rest.number()).collect::<Option<_>>()?,
+            });
+        }
+        Some(parts)
+    };
+    read().ok_or_else(|| Error::Damaged(name.to_owned()))
+}
+
+/// Returns all deltas of a bundle of either version.
+///
+/// # Errors
+/// If any byte of it is damaged.
+pub fn open(key: &MasterKey, name: &str, object: Vec<u8>) -> Result<Vec<u8>, Error> {
+    let Some(mut end) = index_end(&object) else {
+        return frames::open(key, name, object);
+    };
+    let mut content = Vec::new();
+    for part in index(key, name, &object)? {
+        let bytes = object.get(part.range.clone()).unwrap_or_default();
+        content.extend(part.open(key, name, bytes.to_vec())?);
+        end = part.range.end;
+    }
+    match end == object.len() {
+        true => Ok(content),
+        false => Err(Error::Damaged(name.to_owned())),
+    }
+}

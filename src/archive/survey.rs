@@ -1,0 +1,582 @@
+//! Compares the bucket with its checkpoints: which streams should exist at some time, and up to
+//! when each of them is whole. Each verdict about the archive comes from here.
+//!
+//! Invariants
+//! - A stream counts as whole beyond the time of its point only if a checkpoint says that it has
+//!   equalled that very point. So a lost checkpoint makes the time earlier, and never later.
+//! - Points and catalogs are chosen by their succession. Clocks only measure a gap.
+
+use crate::bucket::Error;
+use crate::deployment::{Deployment, StreamObjects, tolerate};
+use crate::format::checkpoints::{Checkpoint, Record, Upload};
+use crate::format::names::{CheckpointName, ManifestKind, ManifestName, SegmentName};
+use crate::format::points::{Place, Point};
+use crate::reader::Reader;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An idle server writes a checkpoint once in so many intervals.
+pub(crate) const HEARTBEAT_INTERVALS: u32 = 6;
+/// A change may take so many intervals, and a second, until it is in the bucket.
+const SLACK_INTERVALS: u64 = 3;
+const SECOND: u64 = 1_000_000_000;
+/// So many checkpoints of a store are tried, apart from those whose base cannot be read.
+const ATTEMPTS_MAX: usize = 16;
+
+/// The checkpoints around one time.
+#[derive(Debug)]
+pub struct Survey {
+    /// `u64::MAX` means the end.
+    pub at: u64,
+    /// For each store: its last checkpoint up to that time, and the one behind it.
+    stores: Vec<(Option<Checkpoint>, Option<Checkpoint>)>,
+    /// The streams that should exist.
+    pub expected: BTreeMap<u64, Record>,
+}
+
+/// One stream, as the bucket and the checkpoints have it.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    pub number: u64,
+    pub account: String,
+    pub name: String,
+    /// The oldest first.
+    pub manifests: Vec<ManifestName>,
+    /// For a stream that has ended, the last point before its end.
+    pub reached: Option<Reached>,
+    pub standing: Standing,
+}
+
+/// The last point of a stream that can be reached.
+#[derive(Clone, Debug)]
+pub struct Reached {
+    pub place: Place,
+    pub time: u64,
+    pub messages: u64,
+    pub last: u64,
+    pub segments: Vec<SegmentName>,
+    /// Changes behind this time are lost. 0 if messages of any age are.
+    pub broken_after: Option<u64>,
+}
+
+/// Times say up to when the stream is whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    Whole(u64),
+    /// It has no point, and was created at this time, just before the end.
+    New(u64),
+    /// No server has confirmed it since.
+    Behind(u64),
+    /// Objects are lost. 0 if it is whole at no time.
+    Broken(u64),
+    /// It should exist since this time, and has no point.
+    Missing(u64),
+    /// The deployment does not have it any more, and no deletion is on record.
+    Gone(u64),
+    /// There is no checkpoint.
+    Unknown(u64),
+    /// It was deleted at this time.
+    Deleted(u64),
+    Excluded,
+    /// It is gone, and has never had a message here, or a later stream has its name.
+    Superseded,
+}
+
+impl Standing {
+    pub fn is_gap(self) -> bool {
+        use Standing::{Behind, Broken, Gone, Missing, Unknown};
+        matches!(
+            self,
+            Behind(_) | Broken(_) | Missing(_) | Gone(_) | Unknown(_)
+        )
+    }
+
+    /// Whether a restore brings the stream back.
+    pub fn is_restored(self) -> bool {
+        use Standing::{Behind, Broken, Gone, Unknown, Whole};
+        matches!(
+            self,
+            Whole(_) | Behind(_) | Broken(_) | Gone(_) | Unknown(_)
+        )
+    }
+}
+
+/// The time up to which all these streams are whole. `None` if any of them has a gap.
+pub fn whole_until(findings: &[Finding]) -> Option<u64> {
+    findings
+        .iter()
+        .try_fold(u64::MAX, |until, it| match it.standing {
+            Standing::Whole(own) | Standing::New(own) => Some(until.min(own)),
+            other => (!other.is_gap()).then_some(until),
+        })
+}
+
+impl Survey {
+    /// Notes the checkpoints among `faults` that cannot be read.
+    pub fn read(
+        deployment: &Deployment,
+        at: u64,
+        faults: &mut BTreeSet<String>,
+    ) -> Result<Survey, Error> {
+        let mut stores = Vec::new();
+        for store in deployment.stores()? {
+            stores.push(around(deployment, store, at, faults)?);
+        }
+        let mut own = Survey {
+            at,
+            stores,
+            expected: BTreeMap::new(),
+        };
+        own.expected = own.find_expected();
+        Ok(own)
+    }
+
+    /// The time of the newest checkpoint up to [`Survey::at`].
+    pub fn newest(&self) -> Option<u64> {
+        self.last_ones().map(|it| it.name.time).max()
+    }
+
+    pub(crate) fn store_count(&self) -> usize {
+        self.stores.len()
+    }
+
+    /// The time that the streams should reach. `None` without a checkpoint.
+    fn target(&self) -> Option<u64> {
+        let newest = self.newest()?;
+        Some(if self.at == u64::MAX { newest } else { self.at })
+    }
+
+    fn last_ones(&self) -> impl Iterator<Item = &Checkpoint> {
+        self.stores.iter().filter_map(|it| it.0.as_ref())
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Checkpoint> {
+        self.stores.iter().flat_map(|it| it.0.iter().chain(&it.1))
+    }
+
+    fn uploads(&self, stream: u64) -> impl Iterator<Item = &Upload> {
+        self.all()
+            .filter_map(move |it| it.records.get(&stream)?.upload.as_ref())
+    }
+
+    fn slack(&self) -> u64 {
+        let interval = self.all().map(|it| it.interval).max().unwrap_or(0);
+        interval
+            .saturating_mul(SLACK_INTERVALS)
+            .saturating_add(SECOND)
+    }
+
+    /// The time until which the next checkpoint of an idle server is due.
+    fn due_after(&self, checkpoint: &Checkpoint) -> u64 {
+        let heartbeat = checkpoint
+            .interval
+            .saturating_mul(HEARTBEAT_INTERVALS.into());
+        let wait = heartbeat.saturating_add(self.slack());
+        checkpoint.name.time.saturating_add(wait)
+    }
+
+    /// Those of the latest catalog that a running server has had, and those that a server has found
+    /// in its store and has yet to bring into that catalog.
+    fn find_expected(&self) -> BTreeMap<u64, Record> {
+        let Some(newest) = self.newest() else {
+            return BTreeMap::new();
+        };
+        let running = || self.last_ones().filter(|it| self.due_after(it) >= newest);
+        let catalog = running().map(|it| it.catalog).max();
+        let latest = running().filter(|it| Some(it.catalog) == catalog);
+        let later = self.stores.iter().filter_map(|it| it.1.as_ref());
+        let later = later.flat_map(|it| &it.records);
+        let known: BTreeSet<&u64> = self.last_ones().flat_map(|it| it.records.keys()).collect();
+        let created = later.filter(|it| it.1.created <= self.at && !known.contains(it.0));
+        let found = running()
+            .flat_map(|it| &it.records)
+            .filter(|it| it.1.created == 0);
+        created
+            .chain(found)
+            .chain(latest.flat_map(|it| &it.records))
+            .map(|(number, record)| (*number, record.clone()))
+            .collect()
+    }
+
+    /// The expected streams that no server has confirmed in time, each with the time up to which it
+    /// is whole. This trusts the checkpoints, and looks at no other object.
+    pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &Record, Option<u64>)> {
+        self.expected.iter().filter_map(|(&number, record)| {
+            let upload = self.uploads(number).max_by_key(|it| it.whole_until);
+            let reached = upload.map(Reached::of_upload);
+            match self.judge(number, reached.as_ref()) {
+                _ if record.is_excluded => None,
+                Standing::Behind(until) => Some((number, record, Some(until))),
+                Standing::Missing(_) => Some((number, record, None)),
+                _ => None,
+            }
+        })
+    }
+
+    /// Looks at all streams. With `reads_points` it reads the manifest and the deltas of each. Without
+    /// it, a checkpoint stands for them if their objects are there.
+    pub fn all_streams(
+        &self,
+        reader: &mut Reader<'_>,
+        reads_points: bool,
+    ) -> Result<Vec<Finding>, Error> {
+        let mut objects = reader.deployment.all_stream_objects()?;
+        for number in self.expected.keys() {
+            objects.entry(*number).or_default();
+        }
+        if reads_points {
+            let mut paths = Vec::new();
+            for own in objects.values() {
+                for (name, _) in own.manifests.iter().rev().filter(|it| it.0.time <= self.at) {
+                    paths.push(name.path());
+                    if name.kind != ManifestKind::End {
+                        break;
+                    }
+                }
+            }
+            reader.deployment.prefetch(&paths)?;
+        }
+        let mut all = Vec::new();
+        for (number, objects) in &objects {
+            all.extend(self.stream(reader, *number, objects, reads_points)?);
+        }
+        supersede(&mut all);
+        Ok(all)
+    }
+
+    /// Looks at the streams for which `is_wanted` holds, given their account and name.
+    pub fn named_streams(
+        &self,
+        reader: &mut Reader<'_>,
+        is_wanted: &dyn Fn(&str, &str) -> bool,
+    ) -> Result<Vec<Finding>, Error> {
+        let expected = self.expected.iter();
+        let mut numbers: Vec<u64> = expected
+            .filter(|it| is_wanted(&it.1.account, &it.1.name))
+            .map(|it| *it.0)
+            .collect();
+        let deployment = reader.deployment;
+        if numbers.is_empty() {
+            let mut others = deployment.all_stream_objects()?;
+            others.retain(|number, _| !self.expected.contains_key(number));
+            let newest = others.values().filter_map(|it| {
+                let mut all = it.manifests.iter().map(|it| it.0);
+                all.rfind(|it| it.kind != ManifestKind::End)
+            });
+            let newest: Vec<ManifestName> = newest.collect();
+            let fetch = |name: &ManifestName| deployment.manifest(name);
+            deployment.fetch_each(&newest, &fetch, &mut |place, point| {
+                let own = tolerate(point, &mut reader.faults)?.map(|it| it.inventory);
+                let is_it = own.is_some_and(|it| is_wanted(&it.account, &it.stream));
+                numbers.extend(is_it.then_some(newest[place].stream));
+                Ok(())
+            })?;
+        }
+        let mut all = Vec::new();
+        for number in numbers {
+            all.extend(self.stream(reader, number, &deployment.objects_of(number)?, true)?);
+        }
+        supersede(&mut all);
+        Ok(all)
+    }
+
+    /// `None` if the stream had not begun at that time.
+    fn stream(
+        &self,
+        reader: &mut Reader<'_>,
+        number: u64,
+        objects: &StreamObjects,
+        reads_points: bool,
+    ) -> Result<Option<Finding>, Error> {
+        self.uploads(number).for_each(|it| reader.learn(it));
+        let manifests = self.manifests(reader.deployment, number, objects);
+        let record = self.expected.get(&number);
+        let (account, name) = record
+            .map(|it| (it.account.clone(), it.name.clone()))
+            .unwrap_or_default();
+        let mut own = Finding {
+            number,
+            account,
+            name,
+            manifests,
+            reached: None,
+            standing: Standing::Excluded,
+        };
+        let past = own.manifests.iter().rposition(|it| it.time <= self.at);
+        let past = &own.manifests[..past.map_or(0, |it| it + 1)];
+        let ends = past
+            .iter()
+            .rev()
+            .take_while(|it| it.kind == ManifestKind::End);
+        let (points, ends) = past.split_at(past.len() - ends.count());
+        let deployment = reader.deployment;
+        if let Some(end) = ends.last()
+            && (!reads_points
+                || tolerate(deployment.get(&end.path()), &mut reader.faults)?.is_some())
+        {
+            // What is lost of a deleted stream is no fault of the others.
+            let faults = std::mem::take(&mut reader.faults);
+            let last = &points[points.len().saturating_sub(1)..];
+            let at = last
+                .first()
+                .filter(|_| reads_points)
+                .map_or(ends[0].time, |it| it.time);
+            if let Some(point) = reader.point(last, at)? {
+                own.reached = Some(Reached::of_point(&point));
+                (own.account, own.name) = (point.inventory.account, point.inventory.stream);
+            }
+            reader.faults = faults;
+            // A stream that was excluded for a while gets points again.
+            let is_back = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
+            own.standing = match record {
+                Some(record) if record.is_excluded => Standing::Excluded,
+                Some(_) if is_back => Standing::Missing(end.time),
+                _ => Standing::Deleted(ends[0].time),
+            };
+            return Ok(Some(own));
+        }
+        if !reads_points && record.is_some() {
+            own.reached = self.recorded(reader, points, objects)?;
+        }
+        if own.reached.is_none()
+            && let Some(point) = reader.point(points, self.at)?
+        {
+            own.reached = Some(Reached::of_point(&point));
+            (own.account, own.name) = (point.inventory.account, point.inventory.stream);
+        }
+        if let Some(reached) = &mut own.reached {
+            for lost in reached
+                .segments
+                .iter()
+                .filter(|it| !objects.segments.contains(it))
+            {
+                reader
+                    .faults
+                    .insert(reader.deployment.missing(&lost.path(number)).into());
+                reached.broken_after = Some(0);
+            }
+        }
+        if own.reached.is_none() && record.is_none() {
+            if own.manifests.is_empty() && self.target().is_none() && objects.manifests.is_empty() {
+                reader.faults.insert(format!(
+                    "streams/{number:016x} has no manifest: its first upload has not ended, or its \
+                     manifests are lost"
+                ));
+            }
+            return Ok(None);
+        }
+        own.standing = self.judge(number, own.reached.as_ref());
+        Ok(Some(own))
+    }
+
+    /// The manifests of a stream that count, with those that a checkpoint names and that are lost.
+    fn manifests(
+        &self,
+        deployment: &Deployment,
+        number: u64,
+        objects: &StreamObjects,
+    ) -> Vec<ManifestName> {
+        let counts = |it: &ManifestName| !deployment.discarded.contains(&it.writer);
+        let mut all: BTreeSet<_> = objects
+            .manifests
+            .iter()
+            .map(|it| it.0)
+            .filter(counts)
+            .collect();
+        let last = all.iter().rfind(|it| it.time <= self.at).copied();
+        let named = self.uploads(number).map(|it| it.manifest).filter(counts);
+        // The collector has taken all objects of a stream that has ended long ago.
+        let named = named.filter(|_| self.expected.contains_key(&number));
+        all.extend(
+            named.filter(|it| it.time <= self.at && last.is_none_or(|last| follows(it, &last))),
+        );
+        all.into_iter().collect()
+    }
+
+    /// The point that a checkpoint names for the last of these manifests, if its objects are there.
+    fn recorded(
+        &self,
+        reader: &mut Reader<'_>,
+        manifests: &[ManifestName],
+        objects: &StreamObjects,
+    ) -> Result<Option<Reached>, Error> {
+        let is_there = |name: &&ManifestName| objects.manifests.iter().any(|it| it.0 == **name);
+        let Some(name) = manifests.last().filter(is_there) else {
+            return Ok(None);
+        };
+        let uploads = self.uploads(name.stream);
+        let upload = uploads.filter(|it| it.manifest == *name && it.time <= self.at);
+        let Some(upload) = upload.max_by_key(|it| it.place()) else {
+            return Ok(None);
+        };
+        let there = reader.window(name, self.at)?;
+        let there = there.iter().filter(|it| upload.bundles.contains(it.number));
+        let is_whole = upload.segments.is_some() && there.count() as u64 == upload.bundles.len();
+        Ok(is_whole.then(|| Reached::of_upload(upload)))
+    }
+
+    fn judge(&self, number: u64, reached: Option<&Reached>) -> Standing {
+        let record = self.expected.get(&number);
+        let (Some(target), slack) = (self.target(), self.slack()) else {
+            return match reached {
+                Some(Reached {
+                    broken_after: Some(time),
+                    ..
+                }) => Standing::Broken(*time),
+                _ => Standing::Unknown(reached.map_or(0, |it| it.time)),
+            };
+        };
+        let mut past = self.uploads(number).filter(|it| it.time <= self.at);
+        let Some(reached) = reached else {
+            let created = record.map_or(0, |it| it.created);
+            return match record {
+                Some(record) if record.is_excluded => Standing::Excluded,
+                _ if past.next().is_none() && created.saturating_add(slack) >= target => {
+                    Standing::New(created.min(target))
+                }
+                _ => Standing::Missing(created),
+            };
+        };
+        let own = reached.place;
+        let is_lost = |it: &Upload| match it.manifest == own.manifest {
+            true => it.place() > own,
+            false => follows(&it.manifest, &own.manifest),
+        };
+        if reached.broken_after.is_some() || record.is_some() && past.any(is_lost) {
+            return Standing::Broken(reached.broken_after.unwrap_or(reached.time));
+        }
+        let confirmed = self.uploads(number).filter(|it| it.place() == own);
+        let until = confirmed
+            .map(|it| it.whole_until)
+            .fold(reached.time, u64::max)
+            .min(self.at);
+        let is_recent = until.saturating_add(slack) >= target;
+        let is_known = || self.last_ones().any(|it| it.records.contains_key(&number));
+        match record {
+            Some(record) if record.is_excluded => Standing::Excluded,
+            Some(_) if is_recent || self.is_idle(number, own, target) => Standing::Whole(until),
+            Some(_) => Standing::Behind(until),
+            // No checkpoint has come since it was created.
+            None if reached.time.saturating_add(slack) >= self.newest().unwrap_or(0)
+                && !is_known() =>
+            {
+                Standing::Whole(until)
+            }
+            None if reached.last == 0 => Standing::Superseded,
+            None => Standing::Gone(until),
+        }
+    }
+
+    /// Whether a server has confirmed a point in its last checkpoint, and the next one is not due.
+    fn is_idle(&self, number: u64, place: Place, target: u64) -> bool {
+        self.stores.iter().any(|(last, next)| {
+            let Some(last) = last else {
+                return false;
+            };
+            let upload = last.records.get(&number).and_then(|it| it.upload.as_ref());
+            let failed = next.as_ref().and_then(|it| it.failed_since);
+            upload.is_some_and(|it| it.place() == place && it.whole_until >= last.name.time)
+                && self.due_after(last) >= target
+                && failed.is_none_or(|since| since >= target)
+        })
+    }
+}
+
+impl Reached {
+    fn of_point(point: &Point) -> Reached {
+        Reached {
+            place: point.place.expect("a reader has found it"),
+            time: point.time,
+            messages: point.inventory.alive.len(),
+            last: point.next - 1,
+            segments: point.needed_segments().collect(),
+            broken_after: point.broken_after,
+        }
+    }
+
+    fn of_upload(upload: &Upload) -> Reached {
+        Reached {
+            place: upload.place(),
+            time: upload.time,
+            messages: upload.messages,
+            last: upload.last,
+            segments: upload.segments.as_deref().unwrap_or_default().to_vec(),
+            broken_after: None,
+        }
+    }
+}
+
+/// Whether a manifest succeeds another one. After a loss, generations begin again at the newest
+/// manifest that is left, so an older one of another writer may have a higher generation.
+fn follows(one: &ManifestName, other: &ManifestName) -> bool {
+    one > other && (one.writer == other.writer || one.time > other.time)
+}
+
+/// An account has each name once: an expected stream hides one that is gone, and a later one hides
+/// an earlier one.
+fn supersede(all: &mut [Finding]) {
+    let rank = |it: &Finding| {
+        let is_gone = matches!(it.standing, Standing::Gone(_));
+        (!is_gone, it.reached.as_ref().map(|it| it.time), it.number)
+    };
+    let mut best = BTreeMap::new();
+    for one in all.iter().filter(|it| it.standing.is_restored()) {
+        let own = best
+            .entry((one.account.clone(), one.name.clone()))
+            .or_default();
+        *own = rank(one).max(*own);
+    }
+    for one in all.iter_mut().filter(|it| it.standing.is_restored()) {
+        if best[&(one.account.clone(), one.name.clone())] != rank(one) {
+            one.standing = Standing::Superseded;
+        }
+    }
+}
+
+/// The last checkpoint of a store up to the time `at`, and the one behind it.
+pub(crate) fn around(
+    deployment: &Deployment,
+    store: u64,
+    at: u64,
+    faults: &mut BTreeSet<String>,
+) -> Result<(Option<Checkpoint>, Option<Checkpoint>), Error> {
+    if at == u64::MAX {
+        let newest = deployment.checkpoints(store, 1)?;
+        if let Some(found) = first_readable(deployment, newest.iter().rev().take(1), faults)? {
+            return Ok((Some(found), None));
+        }
+    }
+    let all = deployment.checkpoints(store, usize::MAX)?;
+    let split = all
+        .iter()
+        .rposition(|it| it.time <= at)
+        .map_or(0, |it| it + 1);
+    Ok((
+        first_readable(deployment, all[..split].iter().rev(), faults)?,
+        first_readable(deployment, all[split..].iter(), faults)?,
+    ))
+}
+
+fn first_readable<'a>(
+    deployment: &Deployment,
+    names: impl Iterator<Item = &'a CheckpointName>,
+    faults: &mut BTreeSet<String>,
+) -> Result<Option<Checkpoint>, Error> {
+    let (mut attempts, mut lost_base) = (0, None);
+    for name in names {
+        if lost_base == Some(name.base) || attempts == ATTEMPTS_MAX {
+            continue;
+        }
+        attempts += 1;
+        let result = deployment.checkpoint(name);
+        if let Err(Error::Missing(object) | Error::Damaged(object) | Error::Refused(object, _)) =
+            &result
+            && !object.ends_with(&name.path())
+        {
+            lost_base = Some(name.base);
+        }
+        if let Some(found) = tolerate(result, faults)? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,106 @@
+//! Ends each command with its verdict: the time up to which every stream is whole, or else each
+//! stream with its gap.
+//!
+//! Invariant: a command exits with 0 only if this has printed that time.
+
+use super::{list, shown_time};
+use crate::output::show_line;
+use std::collections::BTreeSet;
+use trunkline_archive::claims;
+use trunkline_archive::deployment::Deployment;
+use trunkline_archive::survey::{Finding, Standing, Survey, whole_until};
+
+/// Prints what a restore leaves out on purpose.
+pub(super) fn show_left_out(findings: &[Finding]) {
+    for one in findings.iter().filter(|it| !it.name.is_empty()) {
+        let why = match one.standing {
+            Standing::Deleted(time) => format!("it was deleted at {}", shown_time(time)),
+            Standing::Excluded => "its metadata keeps it out of the archive".to_owned(),
+            Standing::New(time) => format!(
+                "it was created at {}, and has no point yet",
+                shown_time(time)
+            ),
+            Standing::Superseded => format!(
+                "the deployment does not have it any more, and it is empty or has a successor. Its id is {:016x}",
+                one.number
+            ),
+            _ => continue,
+        };
+        show_line(format_args!("Left out: {}: {why}", title(one)));
+    }
+}
+
+/// Prints the faults, the gaps, and a fork that no discarded writer explains. Returns whether there
+/// is none of these. `current` is the deployment without the bucket's earlier versions.
+pub(super) fn report(
+    current: &Deployment,
+    survey: &Survey,
+    findings: &[Finding],
+    faults: &BTreeSet<String>,
+) -> Result<bool, String> {
+    faults
+        .iter()
+        .for_each(|fault| show_line(format_args!("FAULT: {fault}")));
+    let gaps: Vec<_> = findings.iter().filter_map(gap_of).collect();
+    gaps.iter().for_each(show_line);
+    let all = claims::list(current)?;
+    let forked = claims::forked_stores(&all);
+    let is_open =
+        !forked.is_empty() && all.iter().all(|it| !current.discarded.contains(&it.writer));
+    if is_open {
+        list::show_fork(all.iter().filter(|it| forked.contains(&it.store)));
+    }
+    let until = whole_until(findings).filter(|_| faults.is_empty() && !is_open);
+    match (survey.newest(), until) {
+        (Some(newest), Some(until)) => {
+            let until = if until == u64::MAX { newest } else { until };
+            show_line(format_args!(
+                "Every stream is whole up to {}",
+                shown_time(until)
+            ));
+            return Ok(true);
+        }
+        (None, _) => show_line(
+            "UNKNOWN: the completeness is unknown, because the archive has no checkpoint up to that time. \
+             Servers before 0.6 write none, so a stream or its last changes may be missing",
+        ),
+        (Some(newest), None) => show_line(format_args!(
+            "NOT WHOLE. Streams with a gap: {}, faults: {}. The last checkpoint is of {}",
+            gaps.len(),
+            faults.len() + usize::from(is_open),
+            shown_time(newest)
+        )),
+    }
+    Ok(false)
+}
+
+fn gap_of(one: &Finding) -> Option<String> {
+    let text = match one.standing {
+        Standing::Behind(time) => format!(
+            "is whole only up to {}: no server has confirmed it since",
+            shown_time(time)
+        ),
+        Standing::Broken(0) => "lacks messages, because objects with them are lost".to_owned(),
+        Standing::Broken(time) => format!(
+            "is whole only up to {}: objects with later changes are lost",
+            shown_time(time)
+        ),
+        Standing::Missing(0) => "is missing: it has no point that can be read".to_owned(),
+        Standing::Missing(time) => format!(
+            "is missing: it should be there since {}, and has no point that can be read",
+            shown_time(time)
+        ),
+        Standing::Gone(time) => format!(
+            "is whole only up to {}, and is gone from the deployment without a deletion. If that \
+             is meant, run `archive resolve --forget {:016x}`",
+            shown_time(time),
+            one.number
+        ),
+        _ => return None,
+    };
+    Some(format!("GAP: {} {text}", title(one)))
+}
+
+pub(super) fn title(one: &Finding) -> String {
+    format!("Stream {:?} of account {:?}", one.name, one.account)
+}

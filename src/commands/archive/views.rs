@@ -1,0 +1,123 @@
+//! Finds the deployments in a bucket, and the best view of each.
+//!
+//! A bucket with versioning still has the objects that were deleted or overwritten. They are read
+//! if that restores as much as the present objects do, or more.
+
+use super::arguments::{Arguments, Command};
+use super::export::is_named;
+use super::spool;
+use crate::output::show_line;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_archive::Bucket;
+use trunkline_archive::deployment::Deployment;
+use trunkline_archive::reader::Reader;
+use trunkline_archive::survey::{Survey, whole_until};
+use trunkline_configuration::config::archive::Archive;
+use trunkline_configuration::model::Secret;
+use trunkline_server::archive::s3::{S3Bucket, View};
+
+/// A request is tried for about half a minute.
+const ATTEMPTS: u32 = 9;
+const DOWNLOADS: usize = 8;
+
+/// A bucket, as the command line wants it.
+pub(super) struct Source<'a> {
+    options: &'a Archive,
+    arguments: &'a Arguments,
+    current: Arc<dyn Bucket>,
+    /// `None` unless the bucket has versions, and the command may look behind delete markers.
+    undeleted: Option<Arc<dyn Bucket>>,
+    pub(super) ids: Vec<u64>,
+}
+
+/// One deployment.
+pub(super) struct Views {
+    pub(super) current: Deployment,
+    pub(super) best: Deployment,
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn open(
+        options: &'a Archive,
+        arguments: &'a Arguments,
+    ) -> Result<Source<'a>, String> {
+        let mut first = S3Bucket::new(options)?;
+        let mut ids = Deployment::all(&first)?;
+        let looks_behind = !matches!(arguments.command, Command::Verify | Command::Resolve);
+        let has_versions =
+            (looks_behind || arguments.bucket_at.is_some()) && first.shows_versions();
+        if arguments.bucket_at.is_some() && !has_versions {
+            return Err(
+                "--bucket-at needs a bucket with versioning, and a login with \
+                        s3:ListBucketVersions and s3:GetObjectVersion"
+                    .to_owned(),
+            );
+        }
+        let bucket = |view| -> Result<Arc<dyn Bucket>, String> {
+            let mut own = S3Bucket::new(options)?;
+            (own.attempts, own.view) = (ATTEMPTS, view);
+            Ok(Arc::new(own))
+        };
+        let is_wanted = |id: &u64| arguments.deployment.is_none_or(|wanted| wanted == *id);
+        ids.retain(is_wanted);
+        // A deployment that an operator has deleted stays hidden while another one is there.
+        if has_versions && (ids.is_empty() || arguments.bucket_at.is_some()) {
+            first.view = arguments.bucket_at.map_or(View::Undeleted, View::At);
+            ids = Deployment::all(&first)?;
+            ids.retain(is_wanted);
+        }
+        let undeleted = has_versions && arguments.bucket_at.is_none();
+        Ok(Source {
+            options,
+            arguments,
+            current: bucket(arguments.bucket_at.map_or(View::Current, View::At))?,
+            undeleted: undeleted.then(|| bucket(View::Undeleted)).transpose()?,
+            ids,
+        })
+    }
+
+    pub(super) fn views(&self, id: u64) -> Result<Views, String> {
+        let current = self.deployment(&self.current, id)?;
+        let mut best = current.clone();
+        if let Some(bucket) = &self.undeleted {
+            let undeleted = self.deployment(bucket, id)?;
+            let (now, then) = (self.rank(&current)?, self.rank(&undeleted)?);
+            if then > now {
+                show_line(
+                    "The bucket's earlier versions give more than its present objects, so these are read",
+                );
+            }
+            if then >= now {
+                best = undeleted;
+            }
+        }
+        Ok(Views { current, best })
+    }
+
+    fn deployment(&self, bucket: &Arc<dyn Bucket>, id: u64) -> Result<Deployment, String> {
+        let key = self.options.key.as_ref().map(Secret::expose);
+        let mut own = Deployment::open(Arc::clone(bucket), id, key)?;
+        own.downloads = DOWNLOADS;
+        own.discarded.extend(&self.arguments.discarded);
+        Ok(own)
+    }
+
+    /// How much a view gives: whether it is whole, how late its checkpoints are, and how many
+    /// streams it restores without a gap.
+    fn rank(&self, deployment: &Deployment) -> Result<(bool, Option<u64>, usize), String> {
+        let survey = Survey::read(deployment, self.arguments.at, &mut BTreeSet::new())?;
+        let mut reader = Reader::selective(deployment, spool()?);
+        let findings = match &self.arguments.command {
+            Command::Export(wanted, _) => survey.named_streams(&mut reader, &|account, name| {
+                is_named(wanted, account, name)
+            })?,
+            _ => survey.all_streams(&mut reader, false)?,
+        };
+        let is_whole = whole_until(&findings).is_some() && survey.newest().is_some();
+        let sound = findings
+            .iter()
+            .filter(|it| it.standing.is_restored() && !it.standing.is_gap());
+        Ok((is_whole, survey.newest(), sound.count()))
+    }
+}

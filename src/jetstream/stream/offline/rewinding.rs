@@ -1,0 +1,93 @@
+//! Sets the consumers and the sources of a saved stream back, so that streams which were saved at
+//! different moments repeat work, and skip none. *In the restore of an archive.*
+
+use crate::consumer::PortableProgress;
+use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
+use crate::json::Time;
+use crate::portable::SourcePositions;
+use crate::stream::saved::{Created, config_of, consumer_of, progress, read};
+use crate::stream::sourcing::{POSITIONS, identity_of};
+use std::collections::BTreeMap;
+use trunkline_log::{SavedState, Sequence};
+
+type States = BTreeMap<Box<[u8]>, SavedState>;
+
+/// Gives the consumers in `states` the progress that they have in the states `earlier`, when the
+/// stream has ended at `last`. Those that were created after `moment` begin anew. Returns how many
+/// have gone back.
+pub fn rewind_consumers(
+    states: &mut States,
+    earlier: &States,
+    last: Sequence,
+    moment: Time,
+) -> usize {
+    let configs = states.iter().filter(|(name, _)| name.ends_with(b"."));
+    let consumers: Vec<(String, Created<ConsumerConfig>)> = configs
+        .filter_map(|(name, saved)| Some((consumer_of(name)?.to_owned(), read(saved)?)))
+        .collect();
+    let mut count = 0;
+    for (name, own) in consumers {
+        let then = earlier
+            .get(&config_of(&name)[..])
+            .and_then(read::<Created<ConsumerConfig>>);
+        let then = then.filter(|it| it.created == own.created);
+        let saved = earlier.get(name.as_bytes());
+        let wanted = match then {
+            _ if own.created > moment => start_of(&own.config, last, states.get(name.as_bytes())),
+            Some(then) if then.config == own.config => saved.cloned(),
+            Some(then) => saved.and_then(progress).map(|state| {
+                let plain = PortableProgress::of(&state, &then.config).without_keys();
+                state_of(&plain, &own.config)
+            }),
+            None => continue,
+        };
+        count += usize::from(states.get(name.as_bytes()) != wanted.as_ref());
+        match wanted {
+            Some(state) => states.insert(name.as_bytes().into(), state),
+            None => states.remove(name.as_bytes()),
+        };
+    }
+    count
+}
+
+/// The progress of a consumer that has delivered nothing. Without one, it finds its start itself.
+fn start_of(
+    config: &ConsumerConfig,
+    last: Sequence,
+    own: Option<&SavedState>,
+) -> Option<SavedState> {
+    let before = match config.deliver_policy {
+        DeliverPolicy::New => last,
+        DeliverPolicy::Last => last.saturating_sub(1),
+        _ => return None,
+    };
+    let floor = own
+        .and_then(progress)
+        .map(|it| it.marks.floor.stream_sequence);
+    let mut start = PortableProgress::default();
+    start.floor.stream_sequence = floor.map_or(before, |it| it.min(before));
+    start.delivered = start.floor;
+    Some(state_of(&start, config))
+}
+
+fn state_of(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState {
+    SavedState {
+        value: progress.to_state(config, u64::MAX),
+        changes: Vec::new(),
+    }
+}
+
+/// Lets these sources go on behind these positions.
+pub fn rewind_sources(states: &mut States, positions: &SourcePositions) {
+    if let Some(saved) = states
+        .get_mut(POSITIONS)
+        .filter(|_| !positions.0.is_empty())
+    {
+        saved.changes.push(positions.to_run());
+    }
+}
+
+/// Whether a source with this identity in its position reads the stream that was created then.
+pub fn is_identity_of(identity: &[u8], created: Time) -> bool {
+    identity == identity_of(created).as_bytes()
+}

@@ -1,0 +1,144 @@
+//! The answers of a bucket: its lists, and what an error means. Pure.
+//!
+//! Invariant: an error has only the status and the code of an answer, because its body may quote a
+//! token.
+
+use serde::Deserialize;
+
+/// A page of `ListObjectsV2` or of `ListObjectVersions`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Page {
+    /// The two kinds of versions come in any order.
+    #[serde(rename = "$value", default)]
+    pub(super) lines: Vec<Line>,
+}
+
+#[derive(Deserialize)]
+pub(super) enum Line {
+    IsTruncated(bool),
+    NextContinuationToken(String),
+    NextKeyMarker(String),
+    NextVersionIdMarker(String),
+    Contents(Object),
+    Version(Object),
+    DeleteMarker(Object),
+    CommonPrefixes(Folder),
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Object {
+    pub(super) key: String,
+    last_modified: String,
+    #[serde(default)]
+    pub(super) version_id: String,
+    #[serde(default)]
+    pub(super) is_latest: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Folder {
+    pub(super) prefix: String,
+}
+
+/// An answer that is no success.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Refusal {
+    #[serde(skip)]
+    status: u16,
+    code: String,
+}
+
+/// What an error says, by S3's list of error codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Meaning {
+    /// The same request may succeed soon.
+    Passing,
+    Missing,
+    /// It may concern one object, or all.
+    Lasting,
+}
+
+impl Page {
+    pub(super) fn read(body: &[u8]) -> Option<Page> {
+        let page: Page = quick_xml::de::from_str(&String::from_utf8_lossy(body)).ok()?;
+        let says_end = |it: &Line| matches!(it, Line::IsTruncated(_));
+        page.lines.iter().any(says_end).then_some(page)
+    }
+
+    pub(super) fn is_truncated(&self) -> bool {
+        let mut lines = self.lines.iter();
+        lines.any(|it| matches!(it, Line::IsTruncated(true)))
+    }
+
+    /// The parameters that ask for the next page.
+    pub(super) fn markers(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let all = self.lines.iter().filter_map(|it| match it {
+            Line::NextContinuationToken(text) => Some(("continuation-token", &**text)),
+            Line::NextKeyMarker(text) => Some(("key-marker", &**text)),
+            Line::NextVersionIdMarker(text) => Some(("version-id-marker", &**text)),
+            _ => None,
+        });
+        all.filter(|it| !it.1.is_empty())
+    }
+}
+
+impl Object {
+    /// Nanoseconds since the Unix epoch. An object without a date never counts as old.
+    pub(super) fn modified(&self) -> u64 {
+        let time = self.last_modified.parse::<jiff::Timestamp>().ok();
+        time.and_then(|it| it.as_nanosecond().try_into().ok())
+            .unwrap_or(u64::MAX)
+    }
+}
+
+impl Refusal {
+    pub(super) fn read(status: u16, body: &[u8]) -> Refusal {
+        let own: Refusal =
+            quick_xml::de::from_str(&String::from_utf8_lossy(body)).unwrap_or_default();
+        let code = own.code.chars();
+        let code = code.filter(|it| it.is_ascii_alphanumeric() || *it == '.');
+        Refusal {
+            status,
+            code: code.take(64).collect(),
+        }
+    }
+
+    pub(super) fn meaning(&self) -> Meaning {
+        match (self.status, &*self.code) {
+            (_, "NoSuchKey" | "NoSuchVersion") => Meaning::Missing,
+            (_, "RequestTimeout" | "IncompleteBody" | "BadDigest" | "OperationAborted")
+            | (_, "ExpiredToken" | "TokenRefreshRequired")
+            | (_, "KMS.ThrottlingException" | "ThrottlingException") => Meaning::Passing,
+            (501 | 505 | 507, _) => Meaning::Lasting,
+            // Proxies have their own codes, such as 520 and 524.
+            (408 | 429 | 500..=599, _) => Meaning::Passing,
+            _ => Meaning::Lasting,
+        }
+    }
+
+    /// The status, the code, and what an operator can do.
+    pub(super) fn text(&self) -> String {
+        let advice = match (self.status, &*self.code) {
+            (_, "NoSuchBucket") => ": create the bucket",
+            (_, "RequestTimeTooSkewed") => ": the clock of this machine is wrong",
+            (_, "InvalidObjectState") => ": a lifecycle rule has moved the object to cold storage",
+            (_, code) if code.starts_with("KMS.") => ": check the KMS key, and who may use it",
+            (300..=399, _) | (_, "AuthorizationHeaderMalformed") => {
+                ": check the region and the endpoint"
+            }
+            (507, _) | (_, "QuotaExceeded") => ": the bucket is full",
+            (401 | 403, _) => ": check the credentials, and the policy of the bucket",
+            _ => "",
+        };
+        format!("{} {}", self.status, self.code)
+            .trim_end()
+            .to_owned()
+            + advice
+    }
+}
