@@ -72,7 +72,7 @@ pub enum Standing {
     Missing(u64),
     /// The deployment does not have it any more, and no deletion is on record.
     Gone(u64),
-    /// There is no checkpoint.
+    /// There is no checkpoint, or the last one is much older than the points.
     Unknown(u64),
     /// It was deleted at this time.
     Deleted(u64),
@@ -239,8 +239,7 @@ impl Survey {
         for (number, objects) in &objects {
             all.extend(self.stream(reader, *number, objects, reads_points)?);
         }
-        supersede(&mut all);
-        Ok(all)
+        Ok(self.settle(all))
     }
 
     /// Looks at the streams for which `is_wanted` holds, given their account and name.
@@ -275,8 +274,30 @@ impl Survey {
         for number in numbers {
             all.extend(self.stream(reader, number, &deployment.objects_of(number)?, true)?);
         }
+        Ok(self.settle(all))
+    }
+
+    fn settle(&self, mut all: Vec<Finding>) -> Vec<Finding> {
         supersede(&mut all);
-        Ok(all)
+        // A release without checkpoints has gone on with the archive, or they are lost.
+        let due = self.last_ones().map(|it| self.due_after(it)).max();
+        let latest = all.iter().filter_map(|it| Some(it.reached.as_ref()?.time));
+        if due.is_some() && latest.max() > due {
+            for one in &mut all {
+                if let Standing::Whole(time) | Standing::Behind(time) = one.standing {
+                    one.standing = Standing::Unknown(time);
+                }
+            }
+        }
+        all
+    }
+
+    /// The time up to which a stream has surely equalled this point.
+    pub fn confirmed_until(&self, point: &Point) -> u64 {
+        let place = point.place.expect("a reader has found it");
+        let uploads = self.uploads(place.manifest.stream);
+        let own = uploads.filter(|it| it.place() == place);
+        own.map(|it| it.whole_until).fold(point.time, u64::max)
     }
 
     /// `None` if the stream had not begun at that time.
@@ -364,7 +385,16 @@ impl Survey {
             }
             return Ok(None);
         }
-        own.standing = self.judge(number, own.reached.as_ref());
+        own.standing = match (
+            self.judge(number, own.reached.as_ref()),
+            own.manifests.last(),
+        ) {
+            // The catalog loses a stream before its end marker is written.
+            (Standing::Gone(_), Some(end)) if end.kind == ManifestKind::End => {
+                Standing::Deleted(end.time)
+            }
+            (standing, _) => standing,
+        };
         Ok(Some(own))
     }
 

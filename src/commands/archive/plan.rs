@@ -10,11 +10,11 @@
 use super::shown_time;
 use super::verdict::title;
 use crate::output::show_line;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
 use trunkline_archive::survey::{Finding, Standing};
-use trunkline_jetstream::config::{Storage, StreamSource};
+use trunkline_jetstream::config::{Retention, Storage, StreamSource};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::portable::{PortableStream, SourcePositions};
 use trunkline_jetstream::stream::{is_identity_of, read_portable};
@@ -27,6 +27,8 @@ type Definitions = BTreeMap<(String, String), PortableStream>;
 pub(super) struct Plan {
     /// The moment whose acks count.
     pub(super) acks_at: u64,
+    /// The time of the archive's first point.
+    pub(super) began: u64,
     /// By account and name: the last sequences of origins whose mirrors are ahead of them.
     pub(super) raised: BTreeMap<(String, String), Sequence>,
     /// By account and name: the sources that are ahead of their origins.
@@ -47,6 +49,7 @@ pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Re
     let began = first_points.map(|it| it.time).min().unwrap_or(0);
     let mut plan = Plan {
         acks_at: reached.max(began.min(at)),
+        began,
         ..Plan::default()
     };
     for (key, stream) in all.iter().filter(|it| it.1.config.mirror.is_some()) {
@@ -70,6 +73,46 @@ pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Re
         }
     }
     Ok(plan)
+}
+
+/// Takes the streams with work into the restore that were deleted after the moment of the acks: the
+/// results of that work may be in no other stream.
+pub(super) fn undelete(
+    reader: &mut Reader<'_>,
+    findings: &mut [Finding],
+    acks_at: u64,
+) -> Result<(), String> {
+    let key = |it: &Finding| (it.account.clone(), it.name.clone());
+    let restored = findings.iter().filter(|it| it.standing.is_restored());
+    let mut taken: BTreeSet<_> = restored.map(key).collect();
+    for one in findings {
+        let Standing::Deleted(time) = one.standing else {
+            continue;
+        };
+        if time <= acks_at || reader.point(&one.manifests, acks_at)?.is_none() {
+            continue;
+        }
+        let stream = definition(&point_of(reader, one, time - 1)?)?;
+        let is_queue = stream.config.retention != Retention::Limits;
+        if stream.config.storage == Storage::Memory || !is_queue && stream.consumers.is_empty() {
+            continue;
+        }
+        let (title, deleted) = (title(one), shown_time(time));
+        if taken.insert(key(one)) {
+            show_line(format_args!(
+                "{title} was deleted at {deleted}, and comes back, because other streams may lack \
+                 the results of its last messages"
+            ));
+            one.standing = Standing::Whole(time - 1);
+        } else if is_queue {
+            reader.faults.insert(format!(
+                "{title} was deleted at {deleted} and created again, and other streams may lack \
+                 the results of its last messages. `export --at {}` gives them",
+                shown_time(acks_at)
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The time up to which a stream has the results of the other streams' work.

@@ -12,20 +12,21 @@ use super::plan::{self, Plan};
 use super::progress::Progress;
 use super::{Views, spool, verdict};
 use crate::output::show_line;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_archive::Error;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Finding, Survey};
+use trunkline_archive::survey::{Finding, Standing, Survey};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::offline::copying::Failure;
 use trunkline_disk::offline::staging::{Staging, check_empty};
 use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_jetstream::config::{Retention, Storage};
-use trunkline_jetstream::stream::{rewind_consumers, rewind_sources, save_for_adoption};
+use trunkline_jetstream::json::Time;
+use trunkline_jetstream::stream::{make_room, rewind_consumers, rewind_sources, save_for_adoption};
 use trunkline_log::{NewMessage, StreamDirectory};
 
 /// The directory beside the store with the definitions of memory streams.
@@ -36,6 +37,10 @@ struct Restorer<'a> {
     reader: Reader<'a>,
     plan: Plan,
     at: u64,
+    /// By stream, the time of its deletion.
+    deleted: BTreeMap<u64, u64>,
+    /// The checkpoints around the moment of the acks, once they are needed.
+    survey_of_acks: Option<Survey>,
     store: StoreDirectory,
     to: &'a Path,
     progress: Progress,
@@ -97,6 +102,12 @@ fn write_store(
     if arguments.has_latest_acks {
         plan.acks_at = at;
     }
+    let deleted = findings.iter().filter_map(|it| match it.standing {
+        Standing::Deleted(time) => Some((it.number, time)),
+        _ => None,
+    });
+    let deleted = deleted.collect();
+    plan::undelete(&mut reader, &mut findings, plan.acks_at)?;
     let reached = || {
         let restored = findings.iter().filter(|it| it.standing.is_restored());
         restored.filter_map(|it| Some((it.number, it.reached.as_ref()?)))
@@ -109,6 +120,8 @@ fn write_store(
         reader,
         plan,
         at,
+        deleted,
+        survey_of_acks: None,
         store: StoreDirectory::open_for(staging.path(), None, keys)?,
         to,
         progress: Progress::new("messages", Some(reached().map(|it| it.1.messages).sum())),
@@ -131,7 +144,9 @@ impl Restorer<'_> {
     fn write_stream(&mut self, one: &mut Finding) -> Result<(), String> {
         let text = |(Failure::Stream(why) | Failure::Target(why))| why;
         let (reader, plan) = (&mut self.reader, &self.plan);
-        let mut point = plan::point_of(reader, one, self.at)?;
+        let end = self.deleted.get(&one.number);
+        let at = end.map_or(self.at, |time| self.at.min(time - 1));
+        let mut point = plan::point_of(reader, one, at)?;
         let stream = plan::definition(&point)?;
         if stream.config.storage == Storage::Memory {
             let folder = self.to.join(MEMORY_STREAMS);
@@ -148,30 +163,62 @@ impl Restorer<'_> {
             number: u64::from_le_bytes(random()),
         };
         let mut writer = StreamWriter::new(&self.store, directory, &stream.config).map_err(text)?;
-        let mut messages = 0;
+        let goes_back = plan.acks_at < point.time;
+        let has_jobs_back = goes_back && stream.config.retention != Retention::Limits;
+        let earlier = match goes_back {
+            true => reader.point_or_first(&one.manifests, plan.acks_at)?,
+            false => None,
+        };
+        let then = earlier.as_ref().filter(|it| it.time <= plan.acks_at);
+        // A stream without a point of that moment may have had no message then.
+        let last_then = then.map_or(0, |it| it.next - 1);
+        let counts_subjects = has_jobs_back && stream.config.max_msgs_per_subject > 0;
+        let (mut messages, mut later) = (0, 0);
+        let mut by_subject: HashMap<Box<[u8]>, u64> = HashMap::new();
         let mut append = |sequence, message: &NewMessage<'_>| {
             self.progress.add(message.payload.len());
             messages += 1;
+            later += u64::from(sequence > last_then);
+            if counts_subjects {
+                *by_subject
+                    .entry(message.subject.as_bytes().into())
+                    .or_default() += 1;
+            }
             let appended = writer.append(sequence, message);
             appended.map_err(|why| Error::Unavailable(text(why)))
         };
-        let goes_back = plan.acks_at < point.time;
-        let lost = match goes_back && stream.config.retention != Retention::Limits {
+        let lost = match has_jobs_back {
             true => {
-                let period = (plan.acks_at, self.at);
+                let period = (plan.acks_at, at);
                 reader.messages_since(&one.manifests, period, &mut point, &mut append)?
             }
             false => reader.messages(one.number, &point, &mut append)?,
         };
-        if goes_back && let Some(earlier) = reader.point_or_first(&one.manifests, plan.acks_at)? {
-            // A stream without a point of that moment may have had no message then.
-            let last = if earlier.time <= plan.acks_at {
-                earlier.next - 1
+        if let Some(earlier) = &earlier {
+            // The first point of a young stream has acks that are later than the moment.
+            let is_young = then.is_none() && stream.created > Time::since_epoch(plan.began);
+            let states = if is_young {
+                &BTreeMap::new()
             } else {
-                0
+                &earlier.states
             };
-            self.rewound +=
-                rewind_consumers(&mut point.states, &earlier.states, last, plan.moment());
+            self.rewound += rewind_consumers(&mut point.states, states, last_then, plan.moment());
+        }
+        // A job that has come and gone between two points is in none, and its result may be lost.
+        if let (Standing::Whole(until), true) = (one.standing, has_jobs_back)
+            && last_then + later + 1 < point.next
+        {
+            let survey = match &mut self.survey_of_acks {
+                Some(survey) => survey,
+                none => none.insert(Survey::read(
+                    reader.deployment,
+                    plan.acks_at,
+                    &mut reader.faults,
+                )?),
+            };
+            let created = u64::try_from(stream.created.nanos()).unwrap_or(0);
+            let sure = then.map_or(created.max(plan.began), |it| survey.confirmed_until(it));
+            one.standing = Standing::Whole(until.min(sure));
         }
         if let Some(positions) = plan.lowered.get(&key) {
             rewind_sources(&mut point.states, positions);
@@ -183,6 +230,17 @@ impl Restorer<'_> {
             .max(point.next);
         writer
             .finish_with(|log| {
+                if has_jobs_back {
+                    let most = by_subject.into_values().max().unwrap_or(0);
+                    let held = [messages, log.state().bytes, most];
+                    for (key, limit) in make_room(&mut point.states, held) {
+                        show_line(format_args!(
+                            "{} gets {key} {limit}, so that its finished jobs push out no others. \
+                             Lower that again when they are done",
+                            verdict::title(one)
+                        ));
+                    }
+                }
                 plan::save(&point, log);
                 save_for_adoption(log);
             })

@@ -51,7 +51,9 @@ pub(super) fn report(
         list::show_fork(all.iter().filter(|it| forked.contains(&it.store)));
     }
     let until = whole_until(findings).filter(|_| faults.is_empty() && !is_open);
-    match (survey.newest(), until) {
+    let is_unknown = |it: &Finding| matches!(it.standing, Standing::Unknown(_));
+    let newest = survey.newest().filter(|_| !findings.iter().any(is_unknown));
+    match (newest, until) {
         (Some(newest), Some(until)) => {
             let until = if until == u64::MAX { newest } else { until };
             show_line(format_args!(
@@ -61,7 +63,7 @@ pub(super) fn report(
             return Ok(true);
         }
         (None, _) => show_line(
-            "UNKNOWN: the completeness is unknown, because the archive has no checkpoint up to that time. \
+            "UNKNOWN: the completeness is unknown, because the archive has no checkpoint of that time. \
              Servers before 0.6 write none, so a stream or its last changes may be missing",
         ),
         (Some(newest), None) => show_line(format_args!(

@@ -110,7 +110,7 @@ pub(crate) use gets::{GET_WEIGHT, read_bytes_of_gets};
 pub use intake::Intake;
 pub use messages::{MessageBatch, Outgoing, Publication};
 pub use offline::{
-    RepairedStates, States, UnloadedStream, is_identity_of, is_readable, read_portable,
+    RepairedStates, States, UnloadedStream, is_identity_of, is_readable, make_room, read_portable,
     rewind_consumers, rewind_sources, save_portable,
 };
 pub use outlet::Outlet;

@@ -288,6 +288,91 @@ fn jobs_come_back_whose_results_are_not_in_the_archive() {
 }
 
 #[test]
+fn jobs_come_back_to_full_queues_new_consumers_and_deleted_queues() {
+    let mock = Mock::start();
+    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    cluster.start_all();
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    add_stream_on(&mut client, 2, "RESULTS", "");
+    let queues = [
+        ("FULL", r#","max_msgs":10"#),
+        ("NARROW", r#","max_msgs_per_subject":10"#),
+        ("OLD", ""),
+    ];
+    for (queue, limit) in queues {
+        add_stream_on(
+            &mut client,
+            0,
+            queue,
+            &format!(r#","retention":"workqueue"{limit}"#),
+        );
+        store(&mut client, queue, 10);
+    }
+    await_checkpoint(&archive);
+    gate.cut();
+    for (queue, _) in queues {
+        client.add_consumer(queue, "worker", r#""ack_policy":"explicit""#);
+        // The first two jobs stay unfinished.
+        for job in &client.fetch(queue, "worker", 10, PATIENCE)[2..] {
+            client.ack(job, "+ACK");
+        }
+        eventually("the acks", || {
+            require(client.state(queue)["messages"] == 2, queue)
+        });
+        store(&mut client, queue, 8);
+        await_point(&mut client, queue);
+    }
+    client.must("STREAM.DELETE.OLD", "");
+    eventually("the end marker", || {
+        let is_end = |name: &String| name.ends_with("-ffffffffffffffff");
+        require(mock.names("manifests/").iter().any(is_end), "")
+    });
+    archive.await_answer("archive list", 1, "GAP");
+    cluster.stop_all("KILL");
+
+    let (restored, report) = archive.restored("", 1);
+    for part in [
+        "gets max_msgs 28",
+        "gets max_msgs_per_subject 28",
+        "and comes back",
+    ] {
+        assert!(report.contains(part), "{report}");
+    }
+    let mut client = restored.client();
+    for (queue, _) in queues {
+        assert_eq!(
+            client.fetch(queue, "worker", 18, PATIENCE).len(),
+            18,
+            "{queue}"
+        );
+    }
+}
+
+#[test]
+fn points_that_are_much_later_than_all_checkpoints_are_of_unknown_completeness() {
+    let mock = Mock::start();
+    let archive = Archive::at(mock.address, "");
+    let mut server = archive.server();
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["S"]"#);
+    await_checkpoint(&archive);
+    let early = mock.names("checkpoints/");
+    std::thread::sleep(Duration::from_secs(12));
+    store(&mut client, "S", 3);
+    server.stop("TERM");
+    for name in mock
+        .names("checkpoints/")
+        .iter()
+        .filter(|it| !early.contains(it))
+    {
+        mock.state().objects.remove(name);
+    }
+    let (restored, report) = archive.restored("", 1);
+    assert!(report.contains("UNKNOWN"), "{report}");
+    assert_eq!(restored.client().state("S")["messages"], 3);
+}
+
+#[test]
 fn a_stream_that_is_gone_without_a_deletion_comes_back_until_it_is_forgotten() {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");

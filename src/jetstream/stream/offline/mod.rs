@@ -17,7 +17,7 @@ use trunkline_log::{LOSS_STATE, LOSSES_STATE, MARK_STATE, SavedState};
 
 pub use portable::{read_portable, save_portable};
 pub use repair::{RepairedStates, States};
-pub use rewinding::{is_identity_of, rewind_consumers, rewind_sources};
+pub use rewinding::{is_identity_of, make_room, rewind_consumers, rewind_sources};
 pub use unloaded::UnloadedStream;
 
 /// Whether a start could read a state.

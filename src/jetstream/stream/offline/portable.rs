@@ -79,7 +79,10 @@ pub fn save_portable(stream: &PortableStream, log: &mut Log, now_seconds: u64) {
     }
 }
 
-fn with_time<T: Clone + Default + serde::Serialize>(config: &T, created: Time) -> Vec<u8> {
+pub(super) fn with_time<T: Clone + Default + serde::Serialize>(
+    config: &T,
+    created: Time,
+) -> Vec<u8> {
     json::write(&Created {
         config: config.clone(),
         created,

@@ -1,11 +1,13 @@
 //! Sets the consumers and the sources of a saved stream back, so that streams which were saved at
 //! different moments repeat work, and skip none. *In the restore of an archive.*
 
+use super::portable::with_time;
+use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::json::Time;
 use crate::portable::SourcePositions;
-use crate::stream::saved::{Created, config_of, consumer_of, progress, read};
+use crate::stream::saved::{Created, STREAM, config_of, consumer_of, progress, read};
 use crate::stream::sourcing::{POSITIONS, identity_of};
 use std::collections::BTreeMap;
 use trunkline_log::{SavedState, Sequence};
@@ -13,8 +15,8 @@ use trunkline_log::{SavedState, Sequence};
 type States = BTreeMap<Box<[u8]>, SavedState>;
 
 /// Gives the consumers in `states` the progress that they have in the states `earlier`, when the
-/// stream has ended at `last`. Those that were created after `moment` begin anew. Returns how many
-/// have gone back.
+/// stream has ended at `last`. Those that it lacks, or that were created after `moment`, begin
+/// anew. Returns how many have gone back.
 pub fn rewind_consumers(
     states: &mut States,
     earlier: &States,
@@ -39,7 +41,7 @@ pub fn rewind_consumers(
                 let plain = PortableProgress::of(&state, &then.config).without_keys();
                 state_of(&plain, &own.config)
             }),
-            None => continue,
+            None => start_of(&own.config, last, states.get(name.as_bytes())),
         };
         count += usize::from(states.get(name.as_bytes()) != wanted.as_ref());
         match wanted {
@@ -75,6 +77,40 @@ fn state_of(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState 
         value: progress.to_state(config, u64::MAX),
         changes: Vec::new(),
     }
+}
+
+/// Raises each limit of the stream in `states` that is below what it holds by that much, so that
+/// messages which have come back push out no other one. Returns the keys with their new values.
+pub fn make_room(
+    states: &mut States,
+    [messages, bytes, of_a_subject]: [u64; 3],
+) -> Vec<(&'static str, i64)> {
+    let Some(mut own) = states.get(STREAM).and_then(read::<Created<StreamConfig>>) else {
+        return Vec::new();
+    };
+    let config = &mut own.config;
+    let limits = [
+        ("max_msgs", &mut config.max_msgs, messages),
+        ("max_bytes", &mut config.max_bytes, bytes),
+        (
+            "max_msgs_per_subject",
+            &mut config.max_msgs_per_subject,
+            of_a_subject,
+        ),
+    ];
+    let mut raised = Vec::new();
+    for (key, limit, held) in limits {
+        if StreamConfig::limit(*limit).is_some_and(|it| it < held) {
+            *limit = limit.saturating_add_unsigned(held);
+            raised.push((key, *limit));
+        }
+    }
+    if !raised.is_empty() {
+        let value = with_time(&own.config, own.created);
+        let changes = Vec::new();
+        states.insert(STREAM.into(), SavedState { value, changes });
+    }
+    raised
 }
 
 /// Lets these sources go on behind these positions.

@@ -16,7 +16,7 @@ const ROUNDS: usize = 8;
 
 /// What a restore of the newest points gives.
 #[derive(Debug, Default)]
-struct Outcome {
+pub(super) struct Outcome {
     /// `None` if it does not exit with 0.
     whole_until: Option<u64>,
     /// By stream and sequence: the time and the payload.
@@ -24,11 +24,13 @@ struct Outcome {
     /// By stream, the time of its deletion.
     deleted: BTreeMap<u64, u64>,
     gaps: Vec<String>,
+    /// The gaps that clocks measure.
+    late: Vec<String>,
 }
 
-pub(super) fn check_verdicts(app: &App, whole: &Objects) -> Checked {
-    let truth = restore(whole).or_else(|error| Rule::Archived.broken(error))?;
-    Rule::Archived.check(truth.gaps.is_empty(), || format!("{:?}", truth.gaps))?;
+/// `has_skew`: the servers' clocks differ so much that the streams of one look behind.
+pub(super) fn check_verdicts(app: &App, whole: &Objects, has_skew: bool) -> Checked {
+    let truth = check_whole(whole, has_skew)?;
     for _ in 0..ROUNDS {
         let mut harmed = whole.clone();
         let names: Vec<_> = (0..app.range(1, 5))
@@ -67,9 +69,13 @@ pub(super) fn lose_objects(app: &App, objects: &mut Objects) {
         .retain(|name, _| is_spared(name) || app.chance(70));
 }
 
-pub(super) fn check_mended(objects: &Objects) -> Checked {
+pub(super) fn check_whole(objects: &Objects, has_skew: bool) -> Checked<Outcome> {
     let outcome = restore(objects).or_else(|error| Rule::Archived.broken(error))?;
-    Rule::Archived.check(outcome.gaps.is_empty(), || format!("{:?}", outcome.gaps))
+    let is_whole = outcome.gaps.is_empty() && (has_skew || outcome.late.is_empty());
+    Rule::Archived.check(is_whole, || {
+        format!("{:?} {:?}", outcome.gaps, outcome.late)
+    })?;
+    Ok(outcome)
 }
 
 /// Returns what it has done.
@@ -113,6 +119,7 @@ fn restore(objects: &Objects) -> Result<Outcome, Error> {
             Standing::Deleted(time) => drop(outcome.deleted.insert(one.number, time)),
             // A server that is killed just after a deletion may never tell of it.
             Standing::Gone(_) => {}
+            Standing::Behind(_) | Standing::Unknown(_) => outcome.late.push(format!("{one:?}")),
             other if other.is_gap() => outcome.gaps.push(format!("{one:?}")),
             _ => {}
         }

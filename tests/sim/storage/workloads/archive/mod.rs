@@ -15,7 +15,7 @@ use bucket::Objects;
 use serde_json::json;
 use site::{Latest, Shared, Site};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,6 +28,8 @@ use trunkline::archive::verify::verify;
 
 /// After many failures, an archiver waits so long before it tries the bucket again.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Clocks that differ by up to two intervals make no gap.
+const SKEW_MAX: Duration = Duration::from_secs(2);
 /// Each server has compared the bucket with its record by then.
 const AUDITS: Duration = Duration::from_secs(35);
 
@@ -51,12 +53,17 @@ pub(super) async fn run(app: App) -> Checked {
 
     await_level(&app, &sites).await?;
     let whole = shared.borrow().objects.clone();
-    harm::check_verdicts(&app, &whole)?;
-    if app.chance(25) {
+    let times = sites.iter().map(|it| it.borrow().borrow().time_of_day());
+    let times: BTreeSet<u64> = times.collect();
+    let skew = times.last().zip(times.first()).map_or(0, |(a, b)| a - b);
+    let has_skew = Duration::from_nanos(skew) > SKEW_MAX;
+    harm::check_verdicts(&app, &whole, has_skew)?;
+    // So long a calm takes most of the time of a run.
+    if app.chance(if app.plan.is_single() { 20 } else { 4 }) {
         harm::lose_objects(&app, &mut shared.borrow_mut().objects);
         app.sleep(AUDITS).await;
         await_level(&app, &sites).await?;
-        harm::check_mended(&shared.borrow().objects)?;
+        harm::check_whole(&shared.borrow().objects, has_skew)?;
         shared.borrow_mut().objects.0.extend(whole.0);
     }
     shared.borrow_mut().is_over = true;
