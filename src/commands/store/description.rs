@@ -62,14 +62,21 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "downgrade",
-            summary: "Convert a store so that release 0.3 can use it",
+            summary: "Convert a store so that release 0.3 or 0.4 can use it",
             details: "Run it as the user of the server. If the command is interrupted, run it again.",
-            forms: &["DIR [-c FILE]"],
+            forms: &["DIR [-c FILE] [--to RELEASE]"],
             examples: &[(
                 "Prepare the way back to release 0.3",
                 "store downgrade /var/lib/trunkline",
             )],
-            arguments: in_place,
+            arguments: || {
+                let to = option(
+                    "to",
+                    "RELEASE",
+                    "The release to go back to: 0.3 or 0.4 [default: 0.3]",
+                );
+                [in_place(), vec![to]].concat()
+            },
             commands: &[],
         },
         Description {

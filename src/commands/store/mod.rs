@@ -69,7 +69,20 @@ fn run_words(
     }
     let (words, keys): (Vec<&str>, _) =
         (others.iter().map(String::as_str).collect(), &transfer.keys);
+    let downgrade = |directory: &str, release: &str, say: &mut dyn FnMut(&str)| {
+        let target = match release {
+            "0.3" => downgrade::Target::WithoutWal,
+            "0.4" => downgrade::Target::WithoutEarlyLogs,
+            _ => return Err("--to needs 0.3 or 0.4. Release 0.5 reads the store as it is".into()),
+        };
+        downgrade::run(Path::new(directory), keys, target, say)
+    };
     match words[..] {
+        ["downgrade", directory, "--to", release] | ["downgrade", "--to", release, directory]
+            if !has_flags && !directory.is_empty() && !directory.starts_with('-') =>
+        {
+            downgrade(directory, release, say)
+        }
         _ if words
             .iter()
             .any(|word| word.is_empty() || word.starts_with('-')) =>
@@ -84,7 +97,7 @@ fn run_words(
         ["check", directory] => check::run(Path::new(directory), keys, say),
         ["repair", directory] => repair::run(Path::new(directory), keys, say),
         ["detach", directory] => detach::run(Path::new(directory), keys, say),
-        ["downgrade", directory] => downgrade::run(Path::new(directory), keys, say),
+        ["downgrade", directory] => downgrade(directory, "0.3", say),
         _ => Err(refusal()),
     }
 }

@@ -211,6 +211,12 @@ impl StoreDirectory {
         self.format().write(&self.format_file.0)
     }
 
+    /// Ends the feature `written`. The store must have no write-ahead log.
+    pub(super) fn end_early_logs(&mut self) -> io::Result<()> {
+        *self.has_early_logs.get_mut() = false;
+        self.format().write(&self.format_file.0)
+    }
+
     /// Gives the store a format of earlier versions, and returns its number.
     pub(super) fn end_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;

@@ -2,7 +2,7 @@
 //! process of its own.*
 //!
 //! Commit batches go to their segments, and each member gets a Raft log of its own. Then the WALs
-//! go in one step, and the format changes.
+//! go in one step, and the format changes. For release 0.4, only the feature `written` ends.
 //!
 //! Invariant: a Raft log is replaced only while a WAL has its member. So after a kill at any step,
 //! a server of this version starts, and the command can be run again.
@@ -27,30 +27,51 @@ use trunkline_log::Log;
 use trunkline_os::logger::Logger;
 use trunkline_wal::Member;
 
+/// The release that is to open the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// 0.3
+    WithoutWal,
+    /// 0.4
+    WithoutEarlyLogs,
+}
+
 /// Downgrades the store in `parent`. `say` gets the lines of the report. Returns whether the store
 /// has all that the server has had.
 ///
 /// # Errors
 /// When it cannot go on, with a text for the operator.
-pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+pub fn run(
+    parent: &Path,
+    keys: &StoreKeys,
+    target: Target,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
     let mut store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path().to_owned();
-    if store.has_further_stores() {
+    if target == Target::WithoutWal && store.has_further_stores() {
         let streams = store.list().map_err(failure(&root))?.streams;
         let mut names = streams.iter().map(|found| &found.directory.stream);
         if store.is_replicated() || names.any(|name| further_store_of(name).is_some()) {
             return Err(format!(
                 "{} cannot be downgraded: an account has had several MQTT session stores, which \
-                 earlier versions cannot use",
+                 release 0.3 cannot use. For 0.4, add --to 0.4",
                 root.display()
             ));
         }
     }
-    refuse_key_order(&store)?;
+    if target == Target::WithoutWal {
+        refuse_key_order(&store)?;
+    }
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
     let result = empty_wals(&store, &logger);
     logger.flush_and_stop();
     let is_whole = result?;
+    if target == Target::WithoutEarlyLogs {
+        store.end_early_logs().map_err(failure(&root))?;
+        say(&format!("Release 0.4 can use {} now", root.display()));
+        return Ok(is_whole);
+    }
     let number = store.end_wal().map_err(failure(&root))?;
     say(&format!(
         "{} now has the format {number}, without a write-ahead log. A version that knows the \
@@ -84,8 +105,8 @@ fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
         {
             return Err(format!(
                 "{} cannot be downgraded: consumer {consumer:?} of stream {:?} in account \
-                 {account:?} has trunkline.order_by, which earlier versions cannot use. Delete \
-                 such consumers first",
+                 {account:?} has trunkline.order_by, which release 0.3 cannot use. Delete such \
+                 consumers first. For 0.4, add --to 0.4",
                 root.display(),
                 stream.config.name
             ));

@@ -214,7 +214,15 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
     }
     drop(Arc::into_inner(store));
     for _ in 0..2 {
-        assert_eq!(downgrade::run(scratch.path(), &keys, &mut |_| {}), Ok(true));
+        assert_eq!(
+            downgrade::run(
+                scratch.path(),
+                &keys,
+                downgrade::Target::WithoutWal,
+                &mut |_| {}
+            ),
+            Ok(true)
+        );
     }
     let format = std::fs::read_to_string(scratch.path().join("jetstream/trunkline"));
     assert_eq!(format.expect("a store"), "trunkline store 4\n");

@@ -64,6 +64,18 @@ fn a_store_with_such_a_consumer_is_not_downgraded() {
     assert!(!refusal.status.success(), "{refusal:?}");
     let is_named = format!("{refusal:?}").contains("trunkline.order_by");
     assert!(is_named, "{refusal:?}");
+    let format = server.store().join("jetstream/trunkline");
+    let features = std::fs::read_to_string(&format)
+        .unwrap()
+        .replace("-written\n", "");
+    std::fs::write(&format, features.replace("+written\n", "") + "+written\n").unwrap();
+    let launch = Launch::trunkline(1).flags(["store", "downgrade", &store, "--to", "0.4"]);
+    assert!(launch.command().output().unwrap().status.success());
+    let features = std::fs::read_to_string(&format).unwrap();
+    assert!(
+        features.contains("+wal") && !features.contains("+written"),
+        "{features}"
+    );
 
     server.start_again();
     server.client().must("CONSUMER.DELETE.S.C", "");
