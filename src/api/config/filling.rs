@@ -15,6 +15,8 @@ use crate::json::Time;
 pub const FILLING_KEY: &str = "trunkline.filling";
 /// The value with which an update opens the stream. It is not stored.
 pub const FILLED: &str = "done";
+/// The stream with the record of a migration. It stays filling, and its messages can be read.
+pub const RECORD_NAME: &str = "TRUNKLINE_MIGRATE_RECORD";
 
 impl StreamConfig {
     pub fn is_filling(&self) -> bool {

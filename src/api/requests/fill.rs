@@ -10,10 +10,14 @@
 //! ```
 //!
 //! A record may span chunks, so a message of `max_payload` bytes fits too.
+//!
+//! With a [`DigestRequest`] as its body, the request only reads. It then ends no session, and works
+//! on an open stream too.
 
 use crate::consumer_config::ConsumerConfig;
 use crate::json::{Time, is_default};
 use crate::progress::BackupProgress;
+use highway::{HighwayHash, HighwayHasher, Key};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use trunkline_log::{Change, LogState, NewMessage, Sequence};
@@ -29,7 +33,7 @@ const ORDER: u8 = 3;
 pub enum FillRecord<'a> {
     /// An append, a skip or a removal.
     Change(Change<'a>),
-    /// An append that removes the earlier messages of its subject.
+    /// An append that removes the oldest messages of its subject, as the stream's limit would.
     Replacement(Sequence, NewMessage<'a>),
     Order(Box<FillOrder>),
 }
@@ -48,6 +52,8 @@ pub enum FillOrder {
     },
     /// Says how far the source with this key has copied its origin.
     Source { key: String, position: Sequence },
+    /// Lets the stream give no sequence up to this one. Its consumers stay.
+    Reserve { last: Sequence },
     /// Asks which messages of a range match. It must be the last record of its chunk.
     Find {
         first: Sequence,
@@ -81,6 +87,49 @@ pub struct FoundMessages {
     pub ranges: Vec<(Sequence, Sequence)>,
     /// Where the next search goes on.
     pub next: Sequence,
+}
+
+/// Asks for a digest of the messages from `first` to `last`.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DigestRequest {
+    pub first: Sequence,
+    pub last: Sequence,
+    /// It lists the digest of each message, and may end earlier.
+    pub details: bool,
+}
+
+/// The answer to a [`DigestRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DigestShown {
+    /// It covers the sequences before this one.
+    pub next: Sequence,
+    pub messages: u64,
+    pub sum: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub details: Vec<MessageDigest>,
+}
+
+/// The sequence of a message, its time, and a hash of its sequence, subject, headers and payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MessageDigest(pub Sequence, pub u64, pub u64);
+
+impl MessageDigest {
+    /// `parts` are the subject, the headers and the payload.
+    pub fn of(sequence: Sequence, time: u64, parts: [&[u8]; 3]) -> MessageDigest {
+        let [subject, headers, payload] = parts.map(|it| it.len() as u64);
+        let mut hasher = HighwayHasher::new(Key([sequence, subject, headers, payload]));
+        parts.iter().for_each(|it| hasher.append(it));
+        MessageDigest(sequence, time, hasher.finalize64())
+    }
+}
+
+impl DigestShown {
+    pub fn add(&mut self, MessageDigest(_, time, hash): MessageDigest) {
+        self.messages += 1;
+        self.sum = self.sum.wrapping_add(hash ^ time);
+    }
 }
 
 impl FillShown {

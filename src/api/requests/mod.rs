@@ -23,7 +23,10 @@ pub use consumers::{
     Action, ConsumerInfo, ConsumerList, ConsumerRequest, KeyOrder, LongestBlocked, PauseRequest,
     Paused, PriorityGroup, Reset, ResetRequest, SequenceInfo, Stall, UnpinRequest,
 };
-pub use fill::{FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
+pub use fill::{
+    DigestRequest, DigestShown, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages,
+    MessageDigest,
+};
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
 pub use streams::{
     AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,

@@ -71,6 +71,11 @@ impl Activity {
         }
     }
 
+    /// Only a delivery, or the end of a pull request, takes the time back.
+    pub(super) fn expect_until(&mut self, until: Now) {
+        self.last = until;
+    }
+
     pub(super) fn seen(&mut self, at: Now) {
         self.last = at.max(self.last);
     }

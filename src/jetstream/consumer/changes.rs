@@ -193,6 +193,11 @@ impl Consumer {
         }
     }
 
+    /// Its `inactive_threshold` counts from this time, or from an earlier use.
+    pub(crate) fn expect_client_until(&mut self, until: Now) {
+        self.activity.expect_until(until);
+    }
+
     pub(super) fn apply_config(&mut self, config: ConsumerConfig, time: Moment) {
         self.progress.set_waits(AckWaits {
             usual: config.ack_wait.duration(),

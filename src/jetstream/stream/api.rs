@@ -3,6 +3,7 @@
 
 use super::consumer_api::ConsumerRequests;
 use super::jobs::Job;
+use super::readers::Digest;
 use super::readers::{DirectGet, Get, Show, stream_info};
 use super::request::{NO_RESPONDERS, TOO_MANY_REQUESTS, direct_request, refusal};
 use super::retention::{Delete, purge_for};
@@ -41,13 +42,17 @@ impl Stream {
                     return self.core.inform(request.reply, TOO_MANY_REQUESTS, b"");
                 }
                 Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
-                Kind::Fill => self.transfers().begin_fill(request),
-                _ if self.core.is_filling && !is_survey(kind) => Err(filling::not_open()),
+                Kind::Fill if json::is_empty(request.body) => self.transfers().begin_fill(request),
+                _ if self.core.is_filling && !is_survey(kind, &self.core.config.name) => {
+                    Err(filling::not_open())
+                }
                 _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
                 _ if saves_state(kind) && self.core.is_disk_behind(false) => {
                     Err(errors::STREAM_TOO_MANY_REQUESTS)
                 }
                 Kind::StreamInfo => self.begin_info(request),
+                Kind::Fill => Digest::new(request, &self.core.server)
+                    .map(|job| self.begin(Job::Digest(Box::new(job)))),
                 Kind::StreamPurge => purge_for(&mut self.core, request)
                     .map(|job| self.begin(Job::Purge(Box::new(job)))),
                 Kind::MessageGet => Get::new(request, &self.core.server)
@@ -172,12 +177,13 @@ impl Stream {
 }
 
 /// Whether a request shows a stream or its consumers, and no message.
-fn is_survey(kind: Kind) -> bool {
-    use Kind::{ConsumerInfo, ConsumerList, ConsumerNames, StreamInfo};
-    matches!(
-        kind,
-        StreamInfo | ConsumerInfo | ConsumerList | ConsumerNames
-    )
+fn is_survey(kind: Kind, stream: &str) -> bool {
+    use Kind::{ConsumerInfo, ConsumerList, ConsumerNames, Fill, MessageGet, StreamInfo};
+    match kind {
+        StreamInfo | ConsumerInfo | ConsumerList | ConsumerNames | Fill => true,
+        MessageGet => stream == filling::RECORD_NAME,
+        _ => false,
+    }
 }
 
 /// Whether a request adds a whole state of a consumer to the log, which may be large.

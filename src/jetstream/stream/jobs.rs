@@ -4,12 +4,13 @@
 use super::consumer_api::ConsumerJob;
 use super::core::{Core, Purge};
 use super::intake::Intake;
-use super::readers::{DirectGet, Get, Reader, Show};
+use super::readers::{Digest, DirectGet, Get, Reader, Show};
 use super::recovery::Recovery;
 use super::request::NO_RESPONDERS;
 use super::retention::{Delete, TrimSubjects};
 use super::scan::Slice;
 use super::{Rest, Stream};
+use crate::api::FILL_ANSWER;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
@@ -27,6 +28,7 @@ pub(super) enum Job {
     Free(Box<Dropped>),
     Get(Box<Get>),
     DirectGet(Box<DirectGet>),
+    Digest(Box<Digest>),
     Show(Box<Show>),
     Consumer(ConsumerJob),
     Recover(Recovery),
@@ -83,6 +85,7 @@ impl Jobs {
                 Job::Delete(job) => job.give_up(core),
                 Job::Get(job) => core.give_up(&job.to, job.answer, false),
                 Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
+                Job::Digest(job) => core.give_up(&job.to, FILL_ANSWER, false),
                 Job::Show(job) => job.give_up(core),
                 Job::Consumer(job) => job.give_up(core),
                 Job::Trim | Job::TrimSubjects(_) | Job::Free(_) | Job::Recover(_) => {}
@@ -188,6 +191,7 @@ impl Stream {
             }),
             Job::Get(job) => Ok(job.run(&mut Reader::of(core))),
             Job::DirectGet(job) => Ok(job.run(&mut Reader::of(core))),
+            Job::Digest(job) => Ok(job.run(&mut Reader::of(core))),
             Job::Show(job) => Ok(self.show(job)),
             Job::Consumer(job) => Ok(job.run(core, self.watch.as_deref())),
             Job::Recover(job) => Ok(job.run(core, &mut self.admission)),

@@ -9,6 +9,7 @@ use trunkline_base::subject::intersection;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, OF_CONSUMERS, OF_STREAMS, is_on};
+use trunkline_jetstream::config::filling::RECORD_NAME;
 use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
 use trunkline_jetstream::host::Unhealthy;
@@ -58,7 +59,10 @@ pub(crate) fn of_stream(
         return [trouble].into_iter().chain(lost(info)).collect();
     }
     if info.config.is_filling() {
-        let text = "is being filled by a migration, and serves no client until the cut-over";
+        let text = match info.config.name == RECORD_NAME {
+            true => "has the record of a migration that has not ended",
+            false => "is being filled by a migration, and serves no client until the cut-over",
+        };
         let found = [
             unhealthy,
             lost(info),

@@ -60,6 +60,8 @@ const RECORDS_BYTES_MAX: usize = 96 << 20;
 const OWED_MAX: usize = 4096;
 /// An idle session ends after this time.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// The client of a consumer has so long to switch, whatever its `inactive_threshold` is.
+const SWITCH_MAX: Duration = Duration::from_secs(3600);
 /// Ranges in one answer.
 const FOUND_MAX: usize = 4096;
 
@@ -202,6 +204,8 @@ impl Fill {
                             target.add_consumer(*config, created, &progress, record.len())?;
                         }
                         FillOrder::Source { key, position } => target.set_source(key, position)?,
+                        FillOrder::Reserve { last } if last < stream.log.next_sequence() => {}
+                        FillOrder::Reserve { last } => skip_to(stream, last.saturating_add(1), 0)?,
                         FillOrder::Find {
                             first,
                             last,
@@ -341,6 +345,9 @@ impl FillTarget<'_> {
         definitions.remove_consumer(&name);
         definitions.add_restored(config, created, state.as_ref());
         stream.consumers.start(&name);
+        let until = stream.time.now.after(SWITCH_MAX);
+        let own = stream.consumers.get_mut(&name).expect("it is added");
+        own.expect_client_until(until);
         Ok(())
     }
 }
@@ -367,10 +374,11 @@ fn skip_to(stream: &mut Core, next: Sequence, time: u64) -> Result<(), ApiError>
     Ok(())
 }
 
-/// Does one slice of removing all messages of a subject.
+/// Does one slice of removing the oldest messages of a subject, until one more fits its limit.
 fn remove_subject(stream: &mut Core, subject: &[u8]) -> Result<Rest, Unread> {
     let mut slice = stream.slice_of_removals();
-    while let Some((id, _)) = stream.log.subject(subject) {
+    let limit = u64::try_from(stream.config.max_msgs_per_subject).unwrap_or(0);
+    while let Some((id, _)) = stream.log.subject(subject).filter(|it| it.1.count >= limit) {
         if !slice.goes_on(&stream.log) {
             return Ok(Rest::More);
         }

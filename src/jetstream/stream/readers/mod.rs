@@ -1,5 +1,6 @@
-//! Requests that read a stream and change nothing: gets, direct gets, and its state.
+//! Requests that read a stream and change nothing: gets, direct gets, digests, and its state.
 
+mod digest;
 mod direct;
 mod expiry;
 mod get;
@@ -13,6 +14,7 @@ use std::fmt::Debug;
 use trunkline_api::ledger::Attempts;
 use trunkline_log::Log;
 
+pub(super) use digest::Digest;
 pub(super) use direct::DirectGet;
 pub(super) use get::{Get, filter};
 pub(super) use info::{Show, stream_info};
