@@ -1,10 +1,12 @@
 //! The command line of a live migration.
 
+use crate::accounts;
 use crate::client::{Endpoint, Settings};
 use crate::failure::{Failure, Result};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use std::collections::BTreeSet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_api::config::is_asset_name;
 use trunkline_configuration::config::arguments::{option, switch};
@@ -13,21 +15,39 @@ use trunkline_configuration::config::size::parse_size;
 
 #[derive(Debug)]
 pub(crate) struct Arguments {
+    /// By their names.
+    pub(crate) accounts: Vec<Account>,
+    pub(crate) choices: Choices,
+}
+
+#[derive(Debug)]
+pub(crate) struct Account {
+    /// `None` without `--accounts`.
+    pub(crate) name: Option<String>,
     pub(crate) from: Endpoint,
     /// Only `--abort` can do without.
     pub(crate) to: Option<Endpoint>,
-    pub(crate) choices: Choices,
+    pub(crate) selection: Selection,
+}
+
+/// The streams of an account that move.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Selection {
+    /// Empty: all streams.
+    pub(crate) streams: BTreeSet<String>,
+    pub(crate) skipped: BTreeSet<String>,
+    pub(crate) drops_placement: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Choices {
     pub(crate) mode: Mode,
-    /// Empty: all streams.
-    pub(crate) streams: BTreeSet<String>,
-    pub(crate) skipped: BTreeSet<String>,
     /// Bytes a second.
     pub(crate) rate: Option<u64>,
-    pub(crate) keeps_placement: bool,
+    pub(crate) max_repeats: Option<u64>,
+    /// By `[ACCOUNT/]STREAM/ORIGIN`: the last sequence of the origin that the stream has taken.
+    pub(crate) source_positions: BTreeMap<String, u64>,
     pub(crate) ack_wait: Duration,
     pub(crate) switch: Option<String>,
     pub(crate) watch: Duration,
@@ -37,6 +57,7 @@ pub(crate) struct Choices {
 pub(crate) enum Mode {
     DryRun,
     Follow,
+    Verify,
     CutOver,
     Abort,
 }
@@ -55,7 +76,14 @@ const LOGIN_FLAGS: [(&str, &str, &str); 8] = [
 
 /// Whether these words of `migrate` ask for a live migration, and not for a conversion.
 pub fn is_live(words: &[String]) -> bool {
-    let flags = ["--from", "--to", "--cut-over", "--abort"];
+    let flags = [
+        "--from",
+        "--to",
+        "--cut-over",
+        "--abort",
+        "--accounts",
+        "--verify",
+    ];
     let is_own = |word: &String| flags.iter().any(|flag| word.starts_with(flag));
     words.iter().any(is_own)
 }
@@ -69,30 +97,101 @@ impl Arguments {
         let matches = matches.map_err(|error| mistake(&error))?;
         let modes = [
             ("dry-run", Mode::DryRun),
+            ("verify", Mode::Verify),
             ("cut-over", Mode::CutOver),
             ("abort", Mode::Abort),
         ];
         let chosen = modes.iter().find(|(flag, _)| matches.get_flag(flag));
         let mode = chosen.map_or(Mode::Follow, |(_, mode)| *mode);
         let lacks = |side| Failure::lasting(format!("give --{side} URL or --{side}-context NAME"));
-        let from = endpoint(&matches, "from")?.ok_or_else(|| lacks("from"))?;
-        let to = endpoint(&matches, "to")?;
-        if to.is_none() && mode != Mode::Abort {
+        let (from, to) = (settings(&matches, "from")?, settings(&matches, "to")?);
+        let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
+        let endpoint = |side: &str, settings| {
+            Endpoint::new(settings).map_err(|it| it.at(format_args!("--{side}")))
+        };
+        let mut accounts = match matches.get_one::<String>("accounts") {
+            Some(path) => accounts::read(path, &from.unwrap_or_default(), to.as_ref())?,
+            None => vec![Account {
+                name: None,
+                from: endpoint("from", from.ok_or_else(|| lacks("from"))?)?,
+                to: to.map(|it| endpoint("to", it)).transpose()?,
+                selection: Selection {
+                    streams: names("stream").collect(),
+                    skipped: names("skip").collect(),
+                    drops_placement: false,
+                },
+            }],
+        };
+        let with_new_side = accounts.iter().filter(|it| it.to.is_some()).count();
+        if with_new_side < accounts.len() && (mode != Mode::Abort || with_new_side > 0) {
             return Err(lacks("to"));
         }
-        let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
+        for account in &mut accounts {
+            account.selection.drops_placement = matches.get_flag("no-placement");
+        }
         let duration = |flag| *matches.get_one(flag).expect("it has a default");
+        let positions = matches.get_many("source-position").into_iter().flatten();
         let choices = Choices {
             mode,
-            streams: names("stream").collect(),
-            skipped: names("skip").collect(),
             rate: matches.get_one("rate").copied(),
-            keeps_placement: !matches.get_flag("no-placement"),
+            max_repeats: matches.get_one("max-repeats").copied(),
+            source_positions: positions.cloned().collect(),
             ack_wait: duration("ack-wait"),
             switch: matches.get_one("switch").cloned(),
             watch: duration("watch"),
         };
-        Ok(Arguments { from, to, choices })
+        Ok(Arguments { accounts, choices })
+    }
+}
+
+impl Selection {
+    pub(crate) fn selects(&self, stream: &str) -> bool {
+        (self.streams.is_empty() || self.streams.contains(stream)) && !self.skipped.contains(stream)
+    }
+
+    pub(crate) fn has_all(&self) -> bool {
+        self.streams.is_empty() && self.skipped.is_empty()
+    }
+
+    /// Whether some stream could be in both.
+    pub(crate) fn overlaps(&self, other: &Selection) -> bool {
+        let mut named = self.streams.iter().chain(&other.streams).peekable();
+        named.peek().is_none() || named.any(|it| self.selects(it) && other.selects(it))
+    }
+
+    /// Whether it has each stream that the other one has.
+    pub(crate) fn covers(&self, other: &Selection) -> bool {
+        let mut named = other.streams.iter().chain(&self.skipped);
+        (self.streams.is_empty() || !other.streams.is_empty())
+            && named.all(|it| self.selects(it) || !other.selects(it))
+    }
+
+    /// The streams that either one has.
+    pub(crate) fn join(&self, other: &Selection) -> Selection {
+        let has = |it: &&String| self.selects(it) || other.selects(it);
+        let named = self.streams.iter().chain(&other.streams);
+        let is_named = !self.streams.is_empty() && !other.streams.is_empty();
+        let skipped = self.skipped.union(&other.skipped).filter(|it| !has(it));
+        Selection {
+            streams: named.filter(|_| is_named).cloned().collect(),
+            skipped: skipped.cloned().collect(),
+            drops_placement: self.drops_placement || other.drops_placement,
+        }
+    }
+
+    /// As the flags of a command.
+    pub(crate) fn flags(&self) -> String {
+        let flag = |name: &str, all: &BTreeSet<String>| {
+            let all: Vec<&str> = all.iter().map(String::as_str).collect();
+            (!all.is_empty()).then(|| format!("--{name} {}", all.join(",")))
+        };
+        let placement = self.drops_placement.then(|| "--no-placement".to_owned());
+        let all = [
+            flag("stream", &self.streams),
+            flag("skip", &self.skipped),
+            placement,
+        ];
+        all.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -114,7 +213,7 @@ fn mistake(error: &clap::Error) -> Failure {
     Failure::lasting(words.join(" "))
 }
 
-fn endpoint(matches: &ArgMatches, side: &str) -> Result<Option<Endpoint>> {
+fn settings(matches: &ArgMatches, side: &str) -> Result<Option<Settings>> {
     let value = |flag: &str| matches.get_one::<String>(&format!("{side}{flag}"));
     let mut settings = match value("-context") {
         Some(name) => Settings::of_context(name)?,
@@ -134,8 +233,7 @@ fn endpoint(matches: &ArgMatches, side: &str) -> Result<Option<Endpoint>> {
         value(flag).inspect(|value| setting.clone_from(value));
     }
     settings.tls_first |= matches.get_flag(&format!("{side}-tlsfirst"));
-    let endpoint = Endpoint::new(settings).map_err(|it| it.at(format_args!("--{side}")))?;
-    Ok(Some(endpoint))
+    Ok(Some(settings))
 }
 
 /// The flags of a live migration. The help of `migrate` shows them.
@@ -153,6 +251,12 @@ pub fn flags() -> Vec<Arg> {
         let bytes = parse_size(text).and_then(|it| u64::try_from(it).ok());
         bytes.filter(|it| *it > 0).ok_or("give a size such as 20MB")
     };
+    let position = |text: &str| {
+        let (names, sequence) = text.rsplit_once('=').unwrap_or_default();
+        let sequence = sequence.parse::<u64>().ok().filter(|_| names.contains('/'));
+        let found = sequence.map(|it| (names.to_owned(), it));
+        found.ok_or("give STREAM/ORIGIN=SEQUENCE")
+    };
     let mut flags = vec![
         option(
             "from",
@@ -161,6 +265,11 @@ pub fn flags() -> Vec<Arg> {
         ),
         option("to", "URL", "The Trunkline servers"),
         switch("dry-run", "Say what would move, and what stands in the way").group("step"),
+        switch(
+            "verify",
+            "Compare the copies with the old streams, and change nothing",
+        )
+        .group("step"),
         switch("cut-over", "Fence the old streams, and open the new ones").group("step"),
         switch(
             "abort",
@@ -169,6 +278,25 @@ pub fn flags() -> Vec<Arg> {
         .group("step"),
         names(option("stream", "NAME", "Move only these streams")),
         names(option("skip", "NAME", "Leave these streams out")),
+        option(
+            "accounts",
+            "FILE",
+            "Move all accounts of this file together",
+        )
+        .conflicts_with_all(["stream", "skip"]),
+        option(
+            "max-repeats",
+            "COUNT",
+            "Do not open if more finished messages would come again",
+        )
+        .value_parser(clap::value_parser!(u64)),
+        option(
+            "source-position",
+            "POSITION",
+            "STREAM/ORIGIN=SEQUENCE: how far a source is, if that is unknown",
+        )
+        .action(ArgAction::Append)
+        .value_parser(position),
         option("rate", "BYTES", "Copy at most so much a second").value_parser(rate),
         switch("no-placement", "Drop the placement of streams"),
         option(

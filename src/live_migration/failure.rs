@@ -9,6 +9,8 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 pub(crate) struct Failure {
     /// Such as a lost connection or an election.
     pub(crate) is_passing: bool,
+    /// Something stands in the way, which the command has named. That is exit code 1.
+    pub(crate) is_obstacle: bool,
     /// The `err_code` of the API, a status, or 0.
     code: u16,
     text: String,
@@ -45,8 +47,16 @@ impl Failure {
     pub(crate) fn lasting(text: impl fmt::Display) -> Failure {
         Failure {
             is_passing: false,
+            is_obstacle: false,
             code: 0,
             text: text.to_string(),
+        }
+    }
+
+    pub(crate) fn obstacle(text: impl fmt::Display) -> Failure {
+        Failure {
+            is_obstacle: true,
+            ..Failure::lasting(text)
         }
     }
 
@@ -66,6 +76,7 @@ impl Failure {
         Failure {
             is_passing: PASSING.iter().any(|it| it.err_code == code)
                 || PASSING_TEXTS.iter().any(|it| text.starts_with(it)),
+            is_obstacle: false,
             code,
             text: format!("{text} ({code})"),
         }

@@ -1,29 +1,31 @@
-//! `trunkline migrate --from URL --to URL`: moves the streams of an account from servers that keep
+//! `trunkline migrate --from URL --to URL`: moves the streams of accounts from servers that keep
 //! running. *Control path*, in a process that is no broker.
 //!
 //! It is an ordinary client of both sides, on one thread.
 //!
 //! ```text
-//! survey → follow → pause → fence → finish and prove → open → switch → watch
-//!                   └──── a failure here is undone ────┘
+//! survey → follow → pause → fence → finish → gate → decide → open → switch → watch
+//!                   └─── a failure here is undone ───┘
 //! ```
 //!
 //! | module | what it does |
 //! |---|---|
 //! | `failure`, `report`, `tasks` | errors; what the user sees; retries and concurrency |
 //! | `client` | connections, logins and the JetStream API of one side |
-//! | `arguments` | the command line |
+//! | `arguments`, `accounts` | the command line; the file of several accounts |
 //! | `copy` | one stream: reads it, writes it, proves the two equal, and moves its consumers |
 //! | `steps` | the steps above, for all streams |
 //!
 //! Invariants
-//! - It has no state of its own that matters. How far a stream is, its two configurations say: the
-//!   new one is marked as filling, and the old one as fenced. So a run goes on where another ended.
+//! - How far a stream is, its two configurations say: the new one is marked as filling, and the old
+//!   one as fenced. So a run goes on where another ended.
+//! - One record on the new side decides whether a cut-over opens or is undone.
 //! - On the old side it changes only subjects and pauses, from the cut-over on.
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+mod accounts;
 mod arguments;
 mod client;
 mod copy;

@@ -5,17 +5,27 @@ use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_base::visible::is_hidden;
 
+/// The output about one account, or about the whole run.
 #[derive(Debug)]
 pub(crate) struct Report {
+    account: Option<String>,
+    output: Rc<Output>,
+}
+
+#[derive(Debug)]
+struct Output {
     is_json: bool,
     show: fn(&str),
     is_terminal: bool,
     has_bar: Cell<bool>,
     progress_shown_at: Cell<Option<Instant>>,
+    /// The last one of each account.
+    progress: RefCell<BTreeMap<Option<String>, Progress>>,
     /// When each warning was last shown.
     warnings: RefCell<BTreeMap<String, Instant>>,
 }
@@ -37,30 +47,55 @@ const BAR_CELLS: u64 = 20;
 
 impl Report {
     pub(crate) fn new(is_json: bool, show: fn(&str)) -> Report {
-        Report {
+        let output = Output {
             is_json,
             show,
             is_terminal: !is_json && std::io::stdout().is_terminal(),
             has_bar: Cell::new(false),
             progress_shown_at: Cell::new(None),
+            progress: RefCell::default(),
             warnings: RefCell::default(),
+        };
+        Report {
+            account: None,
+            output: Rc::new(output),
         }
+    }
+
+    pub(crate) fn of_account(&self, account: Option<String>) -> Report {
+        Report {
+            account,
+            output: Rc::clone(&self.output),
+        }
+    }
+
+    pub(crate) fn account(&self) -> Option<&str> {
+        self.account.as_deref()
+    }
+
+    /// Says in which account something has failed, for a report about the whole run.
+    pub(crate) fn placed(&self, failure: Failure) -> Failure {
+        self.account().into_iter().fold(failure, Failure::at)
     }
 
     /// `event` and `fields` are for scripts, and the documentation lists them.
     pub(crate) fn tell(&self, event: &str, text: impl AsRef<str>, mut fields: Value) {
-        if self.has_bar.replace(false) {
+        let mut text = text.as_ref().to_owned();
+        if let Some(account) = &self.account {
+            (fields["account"], text) = (account.as_str().into(), format!("{account}: {text}"));
+        }
+        if self.output.has_bar.replace(false) {
             draw("");
         }
-        if self.is_json {
-            (fields["event"], fields["text"]) = (event.into(), text.as_ref().into());
-            return (self.show)(&fields.to_string());
+        if self.output.is_json {
+            (fields["event"], fields["text"]) = (event.into(), text.into());
+            return (self.output.show)(&fields.to_string());
         }
         let visible = |one: char| match is_hidden(one) {
             true => one.escape_default().to_string(),
             false => one.to_string(),
         };
-        (self.show)(&text.as_ref().chars().map(visible).collect::<String>());
+        (self.output.show)(&text.chars().map(visible).collect::<String>());
     }
 
     /// Says something about one stream.
@@ -71,23 +106,37 @@ impl Report {
 
     /// Tells of a trouble that the command waits out. It is repeated twice a minute at most.
     pub(crate) fn warn(&self, trouble: impl ToString) {
-        let (mut shown, text) = (self.warnings.borrow_mut(), trouble.to_string());
+        let (mut shown, text) = (self.output.warnings.borrow_mut(), trouble.to_string());
         shown.retain(|_, at| at.elapsed() < WARNING_EVERY);
-        shown.entry(text).or_insert_with_key(|text| {
-            self.tell("warning", format!("Warning: {text}"), json!({}));
-            Instant::now()
-        });
+        shown
+            .entry(format!("{:?}{text}", self.account))
+            .or_insert_with(|| {
+                self.tell("warning", format!("Warning: {text}"), json!({}));
+                Instant::now()
+            });
     }
 
     /// Returns the exit code.
     pub(crate) fn fail(&self, failure: &Failure) -> u8 {
         self.tell("error", format!("Error: {failure}"), json!({}));
-        2
+        2 - u8::from(failure.is_obstacle)
     }
 
-    pub(crate) fn show_progress(&self, progress: &Progress) {
-        let every = Duration::from_secs(if self.is_json { 1 } else { 10 });
-        let is_due = (self.progress_shown_at.get()).is_none_or(|at| at.elapsed() >= every);
+    /// Shows the sum of all accounts.
+    pub(crate) fn show_progress(&self, own: &Progress) {
+        let output = &*self.output;
+        let mut all = output.progress.borrow_mut();
+        all.insert(self.account.clone(), *own);
+        let sum = |of: fn(&Progress) -> u64| all.values().map(of).sum();
+        let progress = &Progress {
+            streams: all.values().map(|it| it.streams).sum(),
+            copied: sum(|it| it.copied),
+            lag: sum(|it| it.lag),
+            messages_a_second: sum(|it| it.messages_a_second),
+            bytes_a_second: sum(|it| it.bytes_a_second),
+        };
+        let every = Duration::from_secs(if output.is_json { 1 } else { 10 });
+        let is_due = (output.progress_shown_at.get()).is_none_or(|at| at.elapsed() >= every);
         let percent = percent_of(progress);
         let text = format!(
             "{percent:3} %  {}  {}/s  {}/s  lag {}",
@@ -96,13 +145,13 @@ impl Report {
             bytes(progress.bytes_a_second),
             count(progress.lag),
         );
-        if self.is_terminal {
+        if output.is_terminal {
             let is_done = |cell| cell < percent * BAR_CELLS / 100;
             let cells = (0..BAR_CELLS).map(|cell| if is_done(cell) { '#' } else { '-' });
             draw(&format!("[{}] {text}", cells.collect::<String>()));
-            self.has_bar.set(true);
+            output.has_bar.set(true);
         } else if is_due {
-            self.progress_shown_at.set(Some(Instant::now()));
+            output.progress_shown_at.set(Some(Instant::now()));
             let fields = json!({
                 "streams": progress.streams,
                 "messages": progress.copied,
@@ -110,7 +159,7 @@ impl Report {
                 "messages_per_second": progress.messages_a_second,
                 "bytes_per_second": progress.bytes_a_second,
             });
-            self.tell("progress", text, fields);
+            self.of_account(None).tell("progress", text, fields);
         }
     }
 }

@@ -15,13 +15,21 @@ const PATIENCE: Duration = Duration::from_secs(45);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Repeats a step until it succeeds, or fails for a reason that lasts.
-pub(crate) async fn persist<T>(mut step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+pub(crate) async fn persist<T>(step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    persist_for(PATIENCE, step).await
+}
+
+/// The same with another patience.
+pub(crate) async fn persist_for<T>(
+    patience: Duration,
+    mut step: impl AsyncFnMut() -> Result<T>,
+) -> Result<T> {
     let (mut pause, mut failing_since) = (Duration::from_millis(5), None);
     loop {
         match step().await {
             Err(failure)
                 if failure.is_passing
-                    && failing_since.get_or_insert_with(Instant::now).elapsed() < PATIENCE => {}
+                    && failing_since.get_or_insert_with(Instant::now).elapsed() < patience => {}
             result => return result,
         }
         sleep(pause).await;

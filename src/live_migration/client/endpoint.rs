@@ -9,6 +9,7 @@ use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use trunkline_net::tls_files::ThisMachine;
 use trunkline_protocols::wire::tls::acceptor::World;
 
 /// The fields of a context's file. An empty one is not set.
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
     pub(crate) url: String,
@@ -73,7 +74,7 @@ impl Settings {
             true => name.to_owned(),
             false => format!("{folder}/nats/context/{name}.json"),
         };
-        let settings: Settings = serde_json::from_str(&read(&path)?).map_err(|error| {
+        let settings: Settings = serde_json::from_str(&read_file(&path)?).map_err(|error| {
             let line = error.line();
             Failure::lasting(format!(
                 "{path}:{line}: that is no context of the nats tool"
@@ -89,6 +90,39 @@ impl Settings {
             }
         }
         Ok(settings)
+    }
+
+    /// The same with the fields that one account has of its own.
+    pub(crate) fn with(&self, fields: &BTreeMap<String, String>) -> Result<Settings> {
+        let mut own = match fields.get("context") {
+            Some(name) => Settings::of_context(name)?,
+            None => self.clone(),
+        };
+        for (field, value) in fields {
+            let setting = match &**field {
+                "context" => continue,
+                "url" => &mut own.url,
+                "user" => &mut own.user,
+                "password" => &mut own.password,
+                "token" => &mut own.token,
+                "creds" => &mut own.creds,
+                "nkey" => &mut own.nkey,
+                "cert" => &mut own.cert,
+                "key" => &mut own.key,
+                "ca" => &mut own.ca,
+                "jetstream_domain" => &mut own.jetstream_domain,
+                "inbox_prefix" => &mut own.inbox_prefix,
+                _ => return Err(Failure::lasting(format!("a login has no field {field:?}"))),
+            };
+            setting.clone_from(value);
+        }
+        let has_login = ["user", "token", "creds", "nkey"]
+            .iter()
+            .any(|it| fields.contains_key(*it));
+        match has_login && own.url.contains('@') {
+            true => Err(Failure::lasting("the URL has a login too")),
+            false => Ok(own),
+        }
     }
 }
 
@@ -179,10 +213,10 @@ impl Endpoint {
         let mut fields = json!({});
         let (mut jwt, mut seed) = (own.user_jwt.clone(), own.user_seed.clone());
         if !own.creds.is_empty() {
-            let text = read(&own.creds)?;
+            let text = read_file(&own.creds)?;
             (jwt, seed) = (token_in(&text).into(), seed_in(&text).unwrap_or("?").into());
         } else if !own.nkey.is_empty() {
-            let text = read(&own.nkey)?;
+            let text = read_file(&own.nkey)?;
             let line = text.lines().map(str::trim).find(|it| it.starts_with("SU"));
             seed = line.unwrap_or("?").into();
         }
@@ -266,7 +300,7 @@ fn expanded(path: &str) -> PathBuf {
     }
 }
 
-fn read(path: &str) -> Result<String> {
+pub(crate) fn read_file(path: &str) -> Result<String> {
     let bytes = ThisMachine
         .read(&expanded(path))
         .map_err(Failure::lasting)?;

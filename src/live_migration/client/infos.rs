@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use trunkline_api::config::{External, StreamConfig, SubjectTransform};
 use trunkline_api::config_readers::ReadConfig;
-use trunkline_api::consumer_config::ConsumerConfig;
+use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig};
 use trunkline_api::json::{Time, UnknownFields};
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -124,8 +124,21 @@ impl<'de, T: ReadConfig + Default> Deserialize<'de> for Config<T> {
 }
 
 impl StreamInfo {
+    /// The name of its leader. Empty on a single server.
+    pub(crate) fn leader(&self) -> &str {
+        self.cluster.as_ref().map_or("", |it| &it.leader)
+    }
+
     pub(crate) fn name(&self) -> &str {
         self.config.raw["name"].as_str().unwrap_or_default()
+    }
+}
+
+impl ConsumerInfo {
+    /// Whether it moves. Clients create ordered consumers and watchers again by themselves.
+    pub(crate) fn moves(&self) -> bool {
+        let config = &self.config.known;
+        !config.direct && (config.is_durable() || config.ack_policy != AckPolicy::None)
     }
 }
 

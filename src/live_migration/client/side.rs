@@ -10,14 +10,17 @@ use super::endpoint::{Address, Endpoint};
 use super::handshake::ServerInfo;
 use super::infos::{ConsumerInfo, StoredMessage, StreamInfo};
 use crate::failure::{Failure, Result, unless_absent};
+use crate::tasks::{WIDTH, side_by_side};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use tokio::sync::Mutex;
-use trunkline_api::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
+use std::time::Duration;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::Instant;
+use trunkline_api::errors::{ApiError, CONSUMER_NOT_FOUND, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 use trunkline_base::cold::SortCold;
 
 pub(crate) struct Side {
@@ -29,7 +32,16 @@ pub(crate) struct Side {
     /// The endpoint's, and those that servers have announced. The next one to try is first.
     addresses: RefCell<Vec<Address>>,
     current: Mutex<Rc<Connection>>,
+    /// Of the first connection.
+    pub(crate) round_trip: Duration,
+    /// All accounts of a run share it.
+    requests: Rc<Semaphore>,
+    /// By stream: the consumers that do not move, as last seen, and whether a list has lacked any.
+    passing_consumers: RefCell<BTreeMap<String, (BTreeSet<String>, bool)>>,
 }
+
+/// So many requests to one side are open at a time, apart from the gets of messages.
+pub(crate) const REQUESTS_MAX: usize = 256;
 
 /// One page of any list.
 #[derive(Deserialize)]
@@ -41,12 +53,21 @@ struct Page<T> {
 }
 
 impl Side {
-    pub(crate) async fn connect(name: &'static str, endpoint: Endpoint) -> Result<Side> {
+    pub(crate) async fn connect(
+        name: &'static str,
+        endpoint: Endpoint,
+        requests: &Rc<Semaphore>,
+    ) -> Result<Side> {
         let addresses = RefCell::new(endpoint.addresses.clone());
         let first = dial(&endpoint, &addresses, None).await;
         let first = first.map_err(|failure| failure.at(name))?;
+        let asked_at = Instant::now();
+        first.flush().await.map_err(|failure| failure.at(name))?;
         Ok(Side {
             name,
+            round_trip: asked_at.elapsed(),
+            requests: Rc::clone(requests),
+            passing_consumers: RefCell::default(),
             server: first.info.clone(),
             endpoint,
             addresses,
@@ -74,6 +95,11 @@ impl Side {
 
     /// A body of `null` is sent as none.
     pub(crate) async fn ask<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T> {
+        let _permit = self.requests.acquire().await;
+        self.ask_at_once(request, body).await
+    }
+
+    async fn ask_at_once<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T> {
         let body = if body.is_null() {
             String::new()
         } else {
@@ -117,35 +143,98 @@ impl Side {
         }
     }
 
-    /// All consumers of a stream, by their names.
+    /// All consumers of a stream, by their names. One that is known not to move may be missing.
     pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>> {
-        let request = format!("CONSUMER.LIST.{stream}");
-        let (mut all, missing) = self.list::<ConsumerInfo>(&request).await?;
-        if let Some(name) = missing.first() {
-            let text = format!("the consumer {name:?} does not answer");
-            return Err(Failure::passing(text).at(self.name));
-        }
-        all.sort_cold_by(|one, other| one.name.cmp(&other.name));
-        all.dedup_by(|one, other| one.name == other.name);
-        Ok(all)
+        let (all, silent) = self.answering_consumers(stream).await?;
+        let Some(name) = silent.first() else {
+            return Ok(all);
+        };
+        let text = format!(
+            "the consumer {name:?} does not answer. Start its server, or delete the consumer"
+        );
+        Err(Failure::passing(text).at(self.name))
     }
 
-    /// The message with this sequence or, if `or_later`, the next one.
+    /// The consumers that answer, and the names of the others that may have to move.
+    pub(crate) async fn answering_consumers(
+        &self,
+        stream: &str,
+    ) -> Result<(Vec<ConsumerInfo>, Vec<String>)> {
+        let known = self.passing_consumers.borrow().get(stream).cloned();
+        let (mut passing, has_lacked) = known.unwrap_or_default();
+        let (mut all, mut silent) = match has_lacked {
+            // A list would wait for the dead server each time.
+            true => self.consumers_one_by_one(stream, &passing).await?,
+            false => self.list(&format!("CONSUMER.LIST.{stream}")).await?,
+        };
+        let has_lacked = has_lacked || !silent.is_empty();
+        let listed: BTreeSet<&String> = silent.iter().collect();
+        passing.retain(|name| listed.contains(name));
+        silent.retain(|name| !passing.contains(name));
+        passing.extend(
+            all.iter()
+                .filter(|it| !it.moves())
+                .map(|it| it.name.clone()),
+        );
+        (self.passing_consumers.borrow_mut()).insert(stream.to_owned(), (passing, has_lacked));
+        all.sort_cold_by(|one, other| one.name.cmp(&other.name));
+        all.dedup_by(|one, other| one.name == other.name);
+        Ok((all, silent))
+    }
+
+    async fn consumers_one_by_one(
+        &self,
+        stream: &str,
+        skipped: &BTreeSet<String>,
+    ) -> Result<(Vec<ConsumerInfo>, Vec<String>)> {
+        let (names, _) = self
+            .list::<String>(&format!("CONSUMER.NAMES.{stream}"))
+            .await?;
+        let (mut silent, asked): (Vec<_>, Vec<_>) =
+            names.into_iter().partition(|it| skipped.contains(it));
+        let each = asked.iter().map(async |name| {
+            let info = self
+                .ask(&format!("CONSUMER.INFO.{stream}.{name}"), &Value::Null)
+                .await;
+            unless_absent(info, &CONSUMER_NOT_FOUND)
+        });
+        let mut all = Vec::new();
+        for (info, name) in side_by_side(WIDTH, each).await.into_iter().zip(&asked) {
+            match info {
+                Ok(info) => all.extend(info),
+                Err(failure) if failure.is_passing => silent.push(name.clone()),
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok((all, silent))
+    }
+
+    /// The message with this sequence or, with a subject or a pattern, the next one of that.
     pub(crate) async fn message(
         &self,
         stream: &str,
         sequence: u64,
-        or_later: bool,
+        next_of: Option<&str>,
+    ) -> Result<Option<StoredMessage>> {
+        let body = match next_of {
+            Some(subject) => json!({ "seq": sequence, "next_by_subj": subject }),
+            None => json!({ "seq": sequence }),
+        };
+        self.message_by(stream, &body).await
+    }
+
+    pub(crate) async fn message_by(
+        &self,
+        stream: &str,
+        body: &Value,
     ) -> Result<Option<StoredMessage>> {
         #[derive(Deserialize)]
         struct Answer {
             message: StoredMessage,
         }
-        let body = match or_later {
-            true => json!({ "seq": sequence, "next_by_subj": ">" }),
-            false => json!({ "seq": sequence }),
-        };
-        let answer = self.ask(&format!("STREAM.MSG.GET.{stream}"), &body).await;
+        let answer = self
+            .ask_at_once(&format!("STREAM.MSG.GET.{stream}"), body)
+            .await;
         Ok(unless_absent(answer, &NO_MESSAGE_FOUND)?.map(|it: Answer| it.message))
     }
 

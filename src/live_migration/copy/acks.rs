@@ -83,6 +83,8 @@ impl Acks {
             *word |= 1 << (sequence % 64);
             own.delays.remove(&sequence);
         } else {
+            // Any further answer shows that a worker has had the message again.
+            own.delays.remove(&sequence);
             let until = now().saturating_add(delay_of(payload.strip_prefix(b"-NAK")?)?);
             let deliveries = numbers.deliveries;
             self.entries += usize::from(
@@ -144,17 +146,15 @@ impl StreamAcks {
         self.0.get(consumer)
     }
 
-    /// As JSON of at most so many bytes. The largest consumers are left out for that.
-    pub(crate) fn to_json(&self, bytes_max: usize) -> Vec<u8> {
+    /// Leaves out the largest consumers, until its JSON has at most so many bytes.
+    pub(crate) fn within(&self, bytes_max: usize) -> StreamAcks {
         let mut own = self.clone();
-        loop {
-            let json = serde_json::to_vec(&own).unwrap_or_default();
-            let largest = own.0.iter().max_by_key(|(_, it)| it.entries());
-            match largest.map(|(name, _)| name.clone()) {
-                Some(name) if json.len() > bytes_max => own.0.remove(&name),
-                _ => return json,
-            };
+        while serde_json::to_vec(&own).is_ok_and(|json| json.len() > bytes_max)
+            && let Some((name, _)) = own.0.iter().max_by_key(|(_, it)| it.entries())
+        {
+            own.0.remove(&name.clone());
         }
+        own
     }
 
     fn entries(&self) -> usize {
@@ -248,10 +248,10 @@ mod tests {
 
     #[test]
     fn the_acks_of_two_runs_add_up() {
-        let json = seen(&[(1, ""), (70, "")]).of("S").unwrap().to_json(1000);
+        let earlier = seen(&[(1, ""), (70, "")]).of("S").unwrap().within(1000);
         let mut acks = seen(&[(2, "")]);
-        acks.merge("S", serde_json::from_slice(&json).unwrap());
+        acks.merge("S", earlier);
         assert_eq!(done(&acks), [1, 2, 70]);
-        assert_eq!(acks.of("S").unwrap().to_json(10), b"{}");
+        assert!(acks.of("S").unwrap().within(10).is_empty());
     }
 }

@@ -22,6 +22,9 @@ pub(crate) struct Fence {
     /// The last sequence that has moved, once the copy is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) last_seq: Option<u64>,
+    /// That of the cut-over that answers for it. Release 0.5 has written none.
+    #[serde(default)]
+    pub(crate) epoch: u64,
 }
 
 pub(crate) fn fence_subject(stream: &str) -> String {
@@ -51,11 +54,12 @@ pub(crate) fn own_subjects(original: &StreamInfo) -> Vec<String> {
 }
 
 /// The update that fences a stream.
-pub(crate) fn fenced(original: &StreamInfo, last_seq: Option<u64>) -> Value {
+pub(crate) fn fenced(original: &StreamInfo, epoch: u64, last_seq: Option<u64>) -> Value {
     let fence = Fence {
         subjects: own_subjects(original),
         created: created(original),
         last_seq,
+        epoch,
     };
     let mut config = original.config.raw.clone();
     config["subjects"] = json!([fence_subject(original.name())]);
@@ -91,7 +95,7 @@ pub(crate) fn of_copy(original: &StreamInfo, sides: &Sides) -> StreamConfig {
     }
     config
         .placement
-        .take_if(|_| is_single || !sides.keeps_placement);
+        .take_if(|_| is_single || sides.drops_placement);
     config
 }
 
@@ -108,8 +112,8 @@ mod tests {
         let config =
             json!({"name": "S", "subjects": ["a", "b.>"], "later": 1, "metadata": {"k": "v"}});
         let open = stream(&config, "2026-01-01T00:00:00.5Z");
-        let closed = stream(&fenced(&open, None), "2026-06-06T00:00:00Z");
-        let twice = stream(&fenced(&closed, Some(7)), "2026-06-06T00:00:00Z");
+        let closed = stream(&fenced(&open, 1, None), "2026-06-06T00:00:00Z");
+        let twice = stream(&fenced(&closed, 2, Some(7)), "2026-06-06T00:00:00Z");
         assert!(takes_publishes(&open) && !takes_publishes(&twice));
         assert_eq!(fence_of(&twice).unwrap().last_seq, Some(7));
         assert_eq!((created(&twice), unfenced(&twice)), (open.created, config));
@@ -118,7 +122,7 @@ mod tests {
     #[test]
     fn other_subjects_end_a_fence() {
         let open = stream(&json!({"name": "S", "subjects": ["a"]}), "");
-        let mut edited = fenced(&open, None);
+        let mut edited = fenced(&open, 1, None);
         edited["subjects"] = json!(["c"]);
         let edited = stream(&edited, "");
         assert!(takes_publishes(&edited));

@@ -9,10 +9,10 @@ use super::acks::{ConsumerAcks, StreamAcks};
 use super::session::Session;
 use super::{Sides, StreamCopy};
 use crate::client::{ConsumerInfo, StreamInfo};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::tasks::wall_nanos;
 use serde_json::Value;
-use trunkline_api::config::set_required_level;
+use trunkline_api::config::{Retention, set_required_level};
 use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use trunkline_api::progress::{BackupProgress, PortablePending, PortableProgress, SequencePair};
 use trunkline_api::requests::{FillOrder, FillRecord};
@@ -26,6 +26,8 @@ pub(crate) struct MovedConsumer {
     /// The last message that the original had delivered.
     pub(crate) delivered: u64,
     pub(crate) differences: Differences,
+    /// The messages that the copy must have pending.
+    ack_pending: u64,
 }
 
 /// Between what the copy of a consumer will deliver, and what the original would.
@@ -37,6 +39,8 @@ pub(crate) struct Differences {
     pub(crate) unmatched: u64,
     /// Messages that `last_per_subject` would have left out.
     pub(crate) superseded: u64,
+    /// Messages that the original counts as not delivered yet, and the copy does not.
+    pub(crate) fewer: u64,
 }
 
 /// The new side's time of day, by which the waits for acks end. This machine's may be wrong.
@@ -48,12 +52,6 @@ struct NewClock {
 const SECOND: u64 = 1_000_000_000;
 /// With more pending messages than these, a consumer goes back to the first one beyond them.
 const PENDING_MAX: std::ops::RangeInclusive<u64> = 10_000..=200_000;
-
-/// Whether a consumer moves. Clients create ordered consumers and watchers again by themselves.
-pub(crate) fn moves(consumer: &ConsumerInfo) -> bool {
-    let config = &consumer.config.known;
-    !config.direct && (config.is_durable() || config.ack_policy != AckPolicy::None)
-}
 
 /// Whether a mirror or a source reads through it.
 pub(crate) fn is_feed(config: &ConsumerConfig) -> bool {
@@ -95,13 +93,85 @@ impl StreamCopy {
             })));
             all.push(MovedConsumer {
                 name: consumer.name.clone(),
+                ack_pending: progress.pending.len() as u64,
                 pending: progress.pending.into_keys().filter(is_unseen).collect(),
                 delivered: consumer.delivered.stream_seq,
                 differences,
             });
         }
         self.commit(session).await?;
+        self.check_consumers(sides, consumers, &mut all).await?;
         Ok(all)
+    }
+
+    /// Reads the copy's consumers back, and compares what they will get with the original's.
+    async fn check_consumers(
+        &self,
+        sides: &Sides,
+        consumers: &[ConsumerInfo],
+        moved: &mut [MovedConsumer],
+    ) -> Result<()> {
+        if consumers.is_empty() {
+            return Ok(());
+        }
+        let copies = sides.new.consumers(self.name()).await?;
+        if !copies
+            .iter()
+            .map(|it| &it.name)
+            .eq(consumers.iter().map(|it| &it.name))
+        {
+            return Err(Failure::passing("the copy lacks a consumer"));
+        }
+        for ((old, new), moved) in consumers.iter().zip(&copies).zip(moved) {
+            let has_begun = old.delivered.consumer_seq > 0;
+            if has_begun && new.delivered.stream_seq > old.delivered.stream_seq
+                || new.num_ack_pending < moved.ack_pending
+            {
+                let text = format!("the copy of the consumer {} would skip messages", old.name);
+                return Err(Failure::passing(text));
+            }
+            if !self.original.config.known.has_origins() && !is_feed(&old.config.known) {
+                moved.differences.fewer = old.num_pending.saturating_sub(new.num_pending);
+            }
+        }
+        Ok(())
+    }
+
+    /// For each of these consumers, how many finished messages would come again after a cut-over.
+    pub(crate) async fn count_repeats(
+        &mut self,
+        sides: &Sides,
+        consumers: &[ConsumerInfo],
+        acks: &StreamAcks,
+    ) -> Result<Vec<u64>> {
+        let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
+        for consumer in consumers {
+            let own = progress_of(
+                &mut session,
+                consumer,
+                acks.of(&consumer.name),
+                NewClock::default(),
+            );
+            all.push(own.await?.1.repeats);
+        }
+        self.commit(session).await.map(|()| all)
+    }
+}
+
+/// At most so many finished messages come again to a consumer, if no run sees their acks.
+pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInfo) -> u64 {
+    let (config, pending) = (&consumer.config.known, consumer.num_ack_pending);
+    let (delivered, floor) = (consumer.delivered, consumer.ack_floor);
+    let between = (delivered.stream_seq.saturating_sub(floor.stream_seq))
+        .min(delivered.consumer_seq.saturating_sub(floor.consumer_seq))
+        .min(original.state.messages);
+    let is_exact = pending == 0
+        || config.ack_policy != AckPolicy::Explicit
+        || original.config.known.retention == Retention::WorkQueue;
+    if is_exact {
+        0
+    } else {
+        between.saturating_sub(pending)
     }
 }
 
@@ -192,7 +262,10 @@ async fn progress_of(
     let ack_wait = u64::try_from(config.ack_wait.0).unwrap_or(0);
     for (sequence, consumer_sequence) in pending.into_iter().zip(floor.consumer_sequence + 1..) {
         let delay = acks.and_then(|it| it.delay(sequence));
-        let delayed = delay.map(|it| clock.at(it.until).saturating_sub(ack_wait).div_ceil(SECOND));
+        // After its delay, a worker may have it again.
+        let delayed = delay.filter(|it| it.until > wall_nanos());
+        let delayed =
+            delayed.map(|it| clock.at(it.until).saturating_sub(ack_wait).div_ceil(SECOND));
         let own = PortablePending {
             consumer_sequence,
             deliveries: delay.map_or(1, |it| u32::try_from(it.deliveries).unwrap_or(1)),
@@ -203,7 +276,7 @@ async fn progress_of(
     let differences = Differences {
         repeats,
         unmatched: known.saturating_sub(count),
-        superseded: 0,
+        ..Differences::default()
     };
     Ok((progress, differences))
 }

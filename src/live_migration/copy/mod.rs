@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `configs` | the copy's configuration, and the fence in the original's |
 //! | `reader`, `session` | reads the original's messages; writes into the copy |
+//! | `content`, `sightings` | compares the messages of the two; notes where they come from |
 //! | `proof` | finds what the original has removed, and shows that the two are equal |
 //! | `acks`, `consumers` | the acks that were seen; the pending messages that follow from them |
 //!
@@ -13,17 +14,20 @@
 mod acks;
 pub(crate) mod configs;
 mod consumers;
+mod content;
 mod proof;
 mod reader;
 mod session;
+mod sightings;
 
 use crate::client::{Side, StreamInfo};
 use crate::failure::{Failure, Result, unless_absent};
+use content::Range;
 use reader::Reader;
 use serde_json::{Value, json};
-use session::Session;
 use std::cell::Cell;
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
@@ -34,16 +38,25 @@ use trunkline_api::requests::{FillOrder, FillRecord, FillShown};
 use trunkline_log::Change;
 
 pub(crate) use acks::{Acks, StreamAcks};
-pub(crate) use consumers::{MovedConsumer, is_feed, moves};
+pub(crate) use consumers::{MovedConsumer, is_feed, repeats_without_acks};
+pub(crate) use content::Verified;
 pub(crate) use proof::Proof;
 pub(crate) use reader::{bytes_a_second, uses_consumer};
-pub(crate) use session::{PROBE_NAME, probe};
+pub(crate) use session::{PROBE_NAME, Session, own_config, probe};
+pub(crate) use sightings::Sightings;
 
-/// The two sides, and the limits on rate and memory that all copies share.
+/// The two sides of one account.
 pub(crate) struct Sides {
     pub(crate) old: Side,
     pub(crate) new: Side,
-    pub(crate) keeps_placement: bool,
+    pub(crate) drops_placement: bool,
+    pub(crate) load: Rc<Load>,
+    /// Messages and bytes that this run has copied.
+    pub(crate) copied: Cell<(u64, u64)>,
+}
+
+/// The limits on rate and memory that the copies of all accounts share.
+pub(crate) struct Load {
     /// Bytes a second.
     pub(crate) rate: Cell<Option<u64>>,
     /// When the bytes that were read so far are paid for.
@@ -51,8 +64,7 @@ pub(crate) struct Sides {
     /// These two bound the memory: the streams that a consumer reads, and the gets on their way.
     bulk: Semaphore,
     gets: Semaphore,
-    /// Messages and bytes that this run has copied.
-    pub(crate) copied: Cell<(u64, u64)>,
+    gets_max: u32,
 }
 
 pub(crate) struct StreamCopy {
@@ -64,8 +76,13 @@ pub(crate) struct StreamCopy {
     applied: Option<StreamConfig>,
     session: Option<Session>,
     reader: Reader,
-    /// A proof has failed, so it reads only from the original's leader, and infers no removal.
+    pub(crate) verified: Verified,
+    /// The old streams are fenced, so it does not read all again for another leader.
+    pub(crate) is_closing: bool,
+    /// A proof has failed, so it reads only with gets, and infers no removal.
     is_careful: bool,
+    /// An earlier copy has differed from the same leader.
+    has_differed: bool,
     /// Since when the original's answers have said that the copy is wrong.
     doubted_since: Option<Instant>,
     /// It must be deleted and made again, for this reason.
@@ -77,44 +94,58 @@ pub(crate) struct StreamCopy {
 const DOUBT_MAX: Duration = Duration::from_secs(5);
 /// A stream's turn ends after this time, so that all streams make progress.
 const TURN: Duration = Duration::from_secs(1);
+/// A turn takes some round trips before it reads, so on a far link it lasts for so many.
+const TURN_ROUND_TRIPS: u32 = 50;
+/// The digests of so many messages wait for their comparison at most.
+const UNCOMPARED_MAX: usize = 1 << 19;
+/// The old side may make so many messages by itself after the cut-over, and no sequence is in both.
+const RESERVED: u64 = 100_000;
 /// While a copy has more messages than its original, they are compared so often.
 const COMPARE_EVERY: Duration = Duration::from_secs(10);
-/// With a limited rate, one read may spend the bytes of so much time.
+/// With a limited rate, one read may spend the bytes of so much time, or of a few round trips.
 const CREDIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(100);
 
-impl Sides {
-    pub(crate) fn new(old: Side, new: Side, keeps_placement: bool, rate: Option<u64>) -> Sides {
-        Sides {
-            old,
-            new,
-            keeps_placement,
+impl Load {
+    pub(crate) fn new(rate: Option<u64>, round_trip: Duration) -> Load {
+        let gets_max = reader::gets_max(round_trip);
+        Load {
             rate: Cell::new(rate),
             paid_at: Cell::new(Instant::now()),
             bulk: Semaphore::new(3),
-            gets: Semaphore::new(reader::GETS_MAX as usize),
-            copied: Cell::new((0, 0)),
+            gets: Semaphore::new(gets_max as usize),
+            gets_max,
         }
     }
+}
 
+impl Sides {
     /// Counts what was read, and waits as long as the rate demands.
     async fn pay(&self, messages: u64, bytes: u64) {
-        let before = self.copied.get();
+        let (load, before) = (&self.load, self.copied.get());
         self.copied.set((before.0 + messages, before.1 + bytes));
-        if let Some(rate) = self.rate.get() {
-            let earliest = Instant::now() - *CREDIT.end();
+        if let Some(rate) = load.rate.get() {
+            let earliest = Instant::now() - self.credit_max();
             let price = Duration::from_secs_f64(bytes as f64 / rate as f64);
-            self.paid_at.set(self.paid_at.get().max(earliest) + price);
-            sleep_until(self.paid_at.get()).await;
+            load.paid_at.set(load.paid_at.get().max(earliest) + price);
+            sleep_until(load.paid_at.get()).await;
         }
     }
 
     /// The bytes that the next read may bring. Small reads delay the old side's clients least, and
     /// the credit makes them as large as a slow round trip needs.
     fn allowance(&self) -> u64 {
-        let credit = self.paid_at.get().elapsed();
-        let micros = credit.clamp(*CREDIT.start(), *CREDIT.end()).subsec_micros();
-        let bytes = |rate: u64| rate.saturating_mul(micros.into()) / 1_000_000;
-        self.rate.get().map_or(u64::MAX, bytes)
+        let credit = self.load.paid_at.get().elapsed();
+        let micros = credit.clamp(*CREDIT.start(), self.credit_max()).as_micros();
+        let bytes = |rate: u64| u64::try_from(u128::from(rate) * micros / 1_000_000).ok();
+        self.load.rate.get().and_then(bytes).unwrap_or(u64::MAX)
+    }
+
+    fn credit_max(&self) -> Duration {
+        (*CREDIT.end()).max(4 * self.old.round_trip)
+    }
+
+    fn turn(&self) -> Duration {
+        TURN.max(TURN_ROUND_TRIPS * self.old.round_trip.max(self.new.round_trip))
     }
 
     pub(crate) async fn delete_copy(&self, name: &str) -> Result<()> {
@@ -133,6 +164,9 @@ impl Sides {
 impl StreamCopy {
     pub(crate) fn new(original: StreamInfo) -> StreamCopy {
         StreamCopy {
+            verified: Verified::of(&original),
+            is_closing: false,
+            has_differed: false,
             original,
             state: FillShown::default(),
             applied: None,
@@ -153,13 +187,17 @@ impl StreamCopy {
     pub(crate) fn lag(&self) -> u64 {
         let original = &self.original.state;
         let sequences = original.last_seq.saturating_sub(self.state.last_seq);
-        sequences.min(original.messages)
+        let unverified = self.state.last_seq.saturating_sub(self.verified.last);
+        (sequences + unverified).min(original.messages)
     }
 
     /// Takes newer facts about the original.
     pub(crate) fn observe(&mut self, original: StreamInfo) {
         if configs::created(&original) != configs::created(&self.original) {
             self.is_void = Some("the stream was created anew");
+        }
+        if !self.verified.holds_for(&original) && !self.is_closing {
+            (self.verified, self.has_differed) = (Verified::of(&original), false);
         }
         self.original = original;
     }
@@ -170,15 +208,26 @@ impl StreamCopy {
             (self.session, self.applied) = (None, None);
             sides.delete_copy(self.name()).await?;
             (self.is_void, self.doubted_since) = (None, None);
+            self.verified = Verified::of(&self.original);
         }
         let last = self.original.state.last_seq;
-        self.copy_to(sides, last, Some(TURN)).await?;
+        match self.copy_to(sides, last, Some(sides.turn())).await {
+            // The original may have removed what takes the room.
+            Err(failure) if failure.is_lack_of_room() && self.applied.is_some() => {
+                self.session = Some(self.take_session(sides).await?);
+                let before = self.state.messages;
+                self.prove(sides).await?;
+                return (self.state.messages < before)
+                    .then_some(false)
+                    .ok_or(failure);
+            }
+            copied => copied?,
+        }
         let has_surplus = self.state.messages > self.original.state.messages;
-        if self.state.last_seq >= last && has_surplus && self.compared_at.elapsed() > COMPARE_EVERY
-        {
+        if has_surplus && self.compared_at.elapsed() > COMPARE_EVERY {
             self.prove(sides).await?;
         }
-        Ok(self.state.last_seq >= last)
+        Ok(self.state.last_seq >= last && self.is_verified())
     }
 
     /// Copies the messages up to `last` and perhaps further, or for the time of `turn`.
@@ -203,6 +252,12 @@ impl StreamCopy {
         allows_bulk: bool,
     ) -> Result<()> {
         self.apply_config(sides).await?;
+        if !self.is_verified() {
+            self.verify(sides, turn).await?;
+            if !self.is_verified() {
+                return Ok(());
+            }
+        }
         let first = self.original.state.first_seq;
         let has_removed = self.state.messages > 0 && self.state.first_seq < first;
         if self.state.last_seq >= last && !has_removed {
@@ -210,6 +265,10 @@ impl StreamCopy {
         }
         // After a failure it is not known what has arrived, so the session is dropped.
         let mut session = self.take_session(sides).await?;
+        if !self.is_verified() {
+            self.session = Some(session);
+            return Err(Failure::passing("another run has written to the copy"));
+        }
         let mut position = self.state.last_seq;
         if has_removed {
             session.write(&FillRecord::Change(Change::Remove(0, first - 1)));
@@ -219,20 +278,43 @@ impl StreamCopy {
         }
         let is_bulk = last.saturating_sub(position.max(first)) > reader::FEW && allows_bulk;
         let _permit = match is_bulk {
-            true => sides.bulk.acquire().await.ok(),
+            true => sides.load.bulk.acquire().await.ok(),
             false => None,
         };
         let began = Instant::now();
-        let replaces = self.original.config.known.max_msgs_per_subject == 1 && !self.is_careful;
-        while position < last && turn.is_none_or(|turn| began.elapsed() < turn) {
-            let range = (position + 1, last);
-            let batch = (self.reader).read(sides, &self.original, range, is_bulk, replaces);
-            let batch = batch.await?;
-            session.send(&batch.records).await?;
-            sides.pay(batch.messages, batch.records.len() as u64).await;
-            position = batch.last;
+        let replaces = self.original.config.known.max_msgs_per_subject > 0 && !self.is_careful;
+        let goes_on =
+            |position: u64| position < last && turn.is_none_or(|turn| began.elapsed() < turn);
+        loop {
+            let (first, mut digests, mut sightings) =
+                (position + 1, Vec::new(), Sightings::default());
+            while goes_on(position) && digests.len() < UNCOMPARED_MAX {
+                let range = (position + 1, last);
+                let batch = (self.reader).read(sides, &self.original, range, is_bulk, replaces);
+                let batch = batch.await?;
+                session.send(&batch.records).await?;
+                sides.pay(batch.messages, batch.records.len() as u64).await;
+                digests.extend(batch.digests);
+                sightings.add(batch.sightings);
+                position = batch.last;
+            }
+            self.commit(session).await?;
+            let range = Range {
+                first,
+                last: position,
+                digests: &digests,
+                may_be_replaced: replaces,
+            };
+            if range.first_difference(sides, self.name()).await?.is_some() {
+                return self.differs();
+            }
+            self.verified.last = position;
+            self.verified.sightings.add(sightings);
+            if !goes_on(position) {
+                return Ok(());
+            }
+            session = self.take_session(sides).await?;
         }
-        self.commit(session).await
     }
 
     pub(crate) async fn set_sources(
@@ -253,8 +335,32 @@ impl StreamCopy {
         self.commit(session).await
     }
 
-    /// Lets the copy serve.
-    pub(crate) async fn open(&self, sides: &Sides) -> Result<()> {
+    /// How many messages the original may still make by itself. A watcher that switches late goes
+    /// on behind the last one that it has got, so the copy must not use their sequences.
+    pub(crate) fn reserve(&self, takes_from_outside: bool) -> u64 {
+        let config = &self.original.config.known;
+        let has_markers = config.subject_delete_marker_ttl.0 > 0;
+        match config.allow_msg_schedules || takes_from_outside {
+            _ if config.mirror.is_some() || config.sealed => 0,
+            true => RESERVED + self.state.messages,
+            false if has_markers => self.state.messages,
+            false => 0,
+        }
+    }
+
+    /// Lets the copy serve, and give sequences behind `last`.
+    pub(crate) async fn open(&self, sides: &Sides, last: u64) -> Result<()> {
+        let copy = match last > self.state.last_seq {
+            true => sides.new.stream(self.name()).await?,
+            false => None,
+        };
+        if copy.is_some_and(|it| {
+            it.config.known.is_filling() && it.state.last_seq >= self.state.last_seq
+        }) {
+            let mut session = Session::begin(&sides.new, self.name()).await?;
+            session.write(&FillRecord::Order(Box::new(FillOrder::Reserve { last })));
+            session.finish().await?;
+        }
         let mut config = configs::of_copy(&self.original, sides);
         config
             .metadata
@@ -291,7 +397,8 @@ impl StreamCopy {
             }
             Some(copy) => {
                 let limits = [&copy.config.known, &wanted].map(|it| it.max_msgs_per_subject);
-                if limits[0] == 1 && limits[1] != 1 && !self.is_careful {
+                let has_grown = limits[0] > 0 && !(1..=limits[0]).contains(&limits[1]);
+                if has_grown && !self.is_careful {
                     return self.void("the stream keeps more messages of a subject now");
                 }
                 (configs::as_asked_for(copy.config.known) != wanted).then_some("UPDATE")
@@ -323,6 +430,10 @@ impl StreamCopy {
         }
         let session = Session::begin(&sides.new, self.name()).await?;
         self.state = session.state.clone();
+        if self.state.last_seq < self.verified.last {
+            // The new side has lost messages, such as those in its memory.
+            self.verified = Verified::of(&self.original);
+        }
         Ok(session)
     }
 
@@ -331,22 +442,6 @@ impl StreamCopy {
         session.finish().await?;
         (self.state, self.session) = (session.state.clone(), Some(session));
         Ok(())
-    }
-
-    /// Notices an original that has lost its last messages, and has used their sequences again.
-    async fn check_history(&mut self, sides: &Sides) -> Result<()> {
-        let (own, first) = (&self.state, &self.original.state);
-        if own.messages == 0 {
-            return Ok(());
-        }
-        let last = sides.old.message(self.name(), own.last_seq, false).await?;
-        let first =
-            (first.messages > 0 && first.first_seq <= own.last_seq).then_some(first.first_ts);
-        let mut times = last.map(|it| it.time).into_iter().chain(first);
-        match times.any(|it| u64::try_from(it.nanos()).is_ok_and(|it| it > own.last_time)) {
-            true => self.void("the stream has used sequences again"),
-            false => Ok(()),
-        }
     }
 
     /// The original's answers contradict the copy. If they go on doing so, the copy is void.

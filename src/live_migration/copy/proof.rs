@@ -1,8 +1,9 @@
 //! Shows that a copy has exactly the messages of its original.
 //!
-//! The original does not announce removals. The copy has all that the original has, so equal counts
-//! at the same last sequence prove equal contents. A surplus is found by the original's list of
-//! holes or, if that would be too long, by the counts of its subjects.
+//! The original does not announce removals. The copy has all that the original has, as `content`
+//! shows, so equal counts at the same last sequence prove that the two are equal. A surplus is
+//! found by the original's list of holes or, if that would be too long, by the counts of its
+//! subjects.
 
 use super::session::Session;
 use super::{Sides, StreamCopy};
@@ -37,7 +38,7 @@ impl StreamCopy {
         // Long lists of many streams at once would take much memory.
         let _permit = match asks_for_holes {
             true => None,
-            false => sides.bulk.acquire().await.ok(),
+            false => sides.load.bulk.acquire().await.ok(),
         };
         loop {
             let options = json!({ "deleted_details": asks_for_holes });
@@ -89,10 +90,12 @@ impl StreamCopy {
                 return self.doubt("the copy lacks messages");
             }
             self.doubted_since = None;
-            return Ok(match expected == Some(self.state.messages) {
-                true => Proof::Equal,
-                false => Proof::Open,
-            });
+            return Ok(
+                match expected == Some(self.state.messages) && self.is_verified() {
+                    true => Proof::Equal,
+                    false => Proof::Open,
+                },
+            );
         }
     }
 }
@@ -136,7 +139,7 @@ async fn remove_surplus_of_subjects(
                 let count = usize::try_from(surplus).map_or(256, |it| it.clamp(4, 256));
                 let asked = rest.split_off(..count.min(rest.len())).unwrap_or_default();
                 let is_gone = async |sequence: &u64| {
-                    let message = sides.old.message(name, *sequence, false).await?;
+                    let message = sides.old.message(name, *sequence, None).await?;
                     Ok(message.is_none().then_some(*sequence))
                 };
                 let gone = tasks::all(asked.iter().map(is_gone)).await?;

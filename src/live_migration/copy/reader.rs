@@ -4,28 +4,32 @@
 //! queue or an interest stream, a consumer would take or hold messages, so those are read with
 //! gets. So are a few messages, for which a consumer does not pay.
 //!
-//! Invariant: only the original's leader can say that no message is left. A consumer may run on a
-//! follower that is behind.
+//! A read asks for a window of messages at once, which grows until it fills the link.
+//!
+//! Invariant: all messages come from the original's leader, because a follower may differ from it.
+//! Only a get can say that no message is left.
 
 use super::Sides;
+use super::sightings::Sightings;
 use crate::client::{Connection, Delivery, StoredMessage, StreamInfo, Subscription};
 use crate::failure::{Failure, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_api::config::Retention;
-use trunkline_api::requests::FillRecord;
+use trunkline_api::requests::{FillRecord, MessageDigest};
 use trunkline_base::subject::Subject;
 use trunkline_jetstream::consumer::read_ack;
 use trunkline_log::{Change, NewMessage};
 
 pub(super) struct Reader {
     consumer: Option<Consumer>,
-    /// The old side has refused a consumer.
+    /// The old side has refused a consumer, or puts none on the stream's leader.
     is_refused: bool,
     /// The bytes that one read asks for. It follows the speed of the link.
     batch_bytes: u64,
@@ -39,9 +43,11 @@ pub(super) struct Reader {
 pub(super) struct Batch {
     pub(super) records: Vec<u8>,
     pub(super) messages: u64,
+    pub(super) digests: Vec<MessageDigest>,
+    pub(super) sightings: Sightings,
     /// The records say all about the sequences up to this one.
     pub(super) last: u64,
-    /// A message removes the earlier ones of its subject, as it has in the original.
+    /// A message removes the oldest ones of its subject, as it has in the original.
     replaces: bool,
 }
 
@@ -52,6 +58,8 @@ struct Consumer {
     subscription: Subscription,
     pull: Rc<(RefCell<Pull>, Notify)>,
     batch_max: u64,
+    /// The server that it runs on.
+    server: String,
     used_at: Instant,
 }
 
@@ -67,14 +75,28 @@ struct Pull {
 
 /// Up to so many messages are read with gets.
 pub(super) const FEW: u64 = 256;
-/// Of all streams together. A get counts once for each [`GET_BYTES`] that it is expected to bring.
-pub(super) const GETS_MAX: u32 = 256;
+/// Of all streams together, on a near link and on a far one. A get counts once for each
+/// [`GET_BYTES`] that it is expected to bring.
+const GETS: RangeInclusive<u32> = 256..=4096;
 const GET_BYTES: u64 = 32 << 10;
-const BATCH_BYTES: std::ops::RangeInclusive<u64> = 32 << 10..=4 << 20;
+/// The window of one read. It reaches its end only on a far link.
+const BATCH_BYTES: RangeInclusive<u64> = 32 << 10..=16 << 20;
+const NEAR_BATCH_BYTES_MAX: u64 = 4 << 20;
+const NEAR: Duration = Duration::from_millis(5);
+/// nats-server gives a consumer with one replica to any server of its stream.
+const PLACEMENTS_MAX: usize = 24;
 /// The protocol overhead of one message.
 const OVERHEAD_BYTES: u64 = 100;
 /// The old side deletes a consumer that has not been used for twice this time.
 const IDLE_MAX: Duration = Duration::from_secs(10);
+
+/// The gets that may be on their way over a link with this round trip.
+pub(super) fn gets_max(round_trip: Duration) -> u32 {
+    let times = u32::try_from(round_trip.as_micros() / NEAR.as_micros()).unwrap_or(u32::MAX);
+    GETS.start()
+        .saturating_mul(times)
+        .clamp(*GETS.start(), *GETS.end())
+}
 
 /// Whether many messages of this stream can be read through a consumer.
 pub(crate) fn uses_consumer(original: &StreamInfo) -> bool {
@@ -87,7 +109,7 @@ pub(crate) fn uses_consumer(original: &StreamInfo) -> bool {
 pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Result<u64> {
     let (mut reader, began, state) = (Reader::default(), Instant::now(), &original.state);
     let (mut position, mut messages) = (0, 0);
-    while position < state.last_seq && began.elapsed() < Duration::from_secs(1) {
+    while position < state.last_seq && began.elapsed() < sides.turn() {
         let range = (position + 1, state.last_seq);
         let batch = reader.read(sides, original, range, true, false).await?;
         sides.pay(batch.messages, batch.records.len() as u64).await;
@@ -107,7 +129,7 @@ impl Default for Reader {
             is_refused: false,
             batch_bytes: *BATCH_BYTES.start(),
             message_bytes: 0,
-            gets_max: GETS_MAX.into(),
+            gets_max: (*GETS.start()).into(),
         }
     }
 }
@@ -136,27 +158,62 @@ impl Reader {
             batch = self.pull(sides, original, batch, count).await?;
         }
         if batch.messages == 0 {
-            let weight = u32::try_from(bytes.div_ceil(GET_BYTES)).unwrap_or(GETS_MAX);
+            let all = sides.load.gets_max;
+            let weight = u32::try_from(bytes.div_ceil(GET_BYTES)).unwrap_or(all);
             let count = u32::try_from(count.min(self.gets_max))
                 .unwrap_or(u32::MAX)
-                .min(GETS_MAX / weight)
+                .min(all / weight)
                 .max(1);
             let _permits = sides
+                .load
                 .gets
-                .acquire_many((count * weight).min(GETS_MAX))
+                .acquire_many((count * weight).min(all))
                 .await;
-            get(sides, original, &mut batch, count.into(), last).await?;
+            let unspelled = get(sides, original, &mut batch, count.into(), last).await?;
             self.gets_max = 4 + 16 * batch.messages.saturating_sub(1);
+            if let Some(sequence) = unspelled.filter(|_| batch.messages == 0) {
+                batch = self
+                    .pull_unspelled(sides, original, batch, sequence)
+                    .await?;
+            }
         }
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
         // nats-server closes a client to which it cannot write all that it owes within 10 s.
-        let next = match began.elapsed().as_millis() {
-            ..100 => self.batch_bytes * 2,
-            100..1000 => self.batch_bytes,
+        let (took, round_trip) = (began.elapsed(), sides.old.round_trip);
+        let next = match took {
+            _ if took < 2 * round_trip => self.batch_bytes * 4,
+            _ if took < Duration::from_millis(100).max(5 * round_trip) => self.batch_bytes * 2,
+            _ if took < Duration::from_secs(1) + 5 * round_trip => self.batch_bytes,
             _ => self.batch_bytes / 4,
         };
-        self.batch_bytes = next.clamp(*BATCH_BYTES.start(), *BATCH_BYTES.end());
+        let most = match round_trip < NEAR {
+            true => NEAR_BATCH_BYTES_MAX,
+            false => *BATCH_BYTES.end(),
+        };
+        // A window that was not used has proven nothing about the link.
+        let proven = (4 * batch.records.len() as u64).max(self.batch_bytes);
+        self.batch_bytes = next.min(proven).clamp(*BATCH_BYTES.start(), most);
         Ok(batch)
+    }
+
+    /// Reads a message whose subject is no UTF-8, which the JSON of a get cannot carry.
+    async fn pull_unspelled(
+        &mut self,
+        sides: &Sides,
+        original: &StreamInfo,
+        mut batch: Batch,
+        sequence: u64,
+    ) -> Result<Batch> {
+        if uses_consumer(original) && !self.is_refused {
+            batch = self.pull(sides, original, batch, 1).await?;
+        }
+        match batch.messages {
+            0 => Err(Failure::obstacle(format!(
+                "the subject of message {sequence} is no UTF-8, and cannot be read exactly. Finish \
+                 or delete that message first"
+            ))),
+            _ => Ok(batch),
+        }
     }
 
     async fn pull(
@@ -168,12 +225,13 @@ impl Reader {
     ) -> Result<Batch> {
         let is_usable = |it: &Consumer| {
             it.used_at.elapsed() < IDLE_MAX
+                && it.server == original.leader()
                 && it.pull.0.borrow().delivered.0 == batch.last
                 && it.subscription.connection.check().is_ok()
         };
         let mut consumer = match self.consumer.take().filter(is_usable) {
             Some(consumer) => consumer,
-            None => match Consumer::create(sides, original, batch.last).await {
+            None => match Consumer::on_leader(sides, original, batch.last).await {
                 Err(failure) if !failure.is_passing => {
                     self.is_refused = true;
                     return Ok(batch);
@@ -188,31 +246,37 @@ impl Reader {
 }
 
 /// Asks for `count` sequences at once. If the last of them is a hole, it looks for the hole's end.
+/// It stops before a message whose subject has not come as it is, and returns its sequence.
 async fn get(
     sides: &Sides,
     original: &StreamInfo,
     batch: &mut Batch,
     count: u64,
     last: u64,
-) -> Result<()> {
+) -> Result<Option<u64>> {
     let (name, first) = (
         original.name(),
         (batch.last + 1).max(original.state.first_seq),
     );
     let end = (first + count - 1).min(last);
-    let gets = (first..=end).map(|sequence| sides.old.message(name, sequence, false));
+    let gets = (first..=end).map(|sequence| sides.old.message(name, sequence, None));
     for message in join_all(gets).await {
-        message?.map(|it| batch.add_stored(&it)).transpose()?;
+        let Some(message) = message? else { continue };
+        if !is_spelled(sides, name, &message).await? {
+            return Ok(Some(message.seq));
+        }
+        batch.add_stored(&message)?;
     }
     if batch.last == end {
-        return Ok(());
+        return Ok(None);
     }
     let next = match end < last {
-        true => sides.old.message(name, end + 1, true).await?,
+        true => sides.old.message(name, end + 1, Some(">")).await?,
         false => None,
     };
     match next.filter(|it| it.seq <= last) {
-        Some(message) => batch.add_stored(&message),
+        Some(message) if !is_spelled(sides, name, &message).await? => Ok(Some(message.seq)),
+        Some(message) => batch.add_stored(&message).map(|()| None),
         None => {
             let time = u64::try_from(original.state.last_ts.nanos()).unwrap_or(0);
             let time = if last == original.state.last_seq {
@@ -221,9 +285,28 @@ async fn get(
                 0
             };
             FillRecord::Change(Change::SkipTo(last + 1, time)).write(&mut batch.records);
+            batch.sightings.note_gap(last);
             batch.last = last;
-            Ok(())
+            Ok(None)
         }
+    }
+}
+
+/// JSON has the replacement character in place of each byte that is no UTF-8.
+async fn is_spelled(sides: &Sides, stream: &str, message: &StoredMessage) -> Result<bool> {
+    if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
+        return Ok(true);
+    }
+    let same = sides
+        .old
+        .message(stream, message.seq, Some(&message.subject))
+        .await?;
+    if same.is_some_and(|it| it.seq == message.seq) {
+        return Ok(true);
+    }
+    match sides.old.message(stream, message.seq, None).await? {
+        Some(_) => Ok(false),
+        None => Err(Failure::passing("a message has gone while it was read")),
     }
 }
 
@@ -254,12 +337,28 @@ impl Batch {
             false => FillRecord::Change(Change::Append(sequence, message)),
         }
         .write(&mut self.records);
+        let parts = [delivery.subject, delivery.headers, delivery.payload];
+        self.digests.push(MessageDigest::of(sequence, time, parts));
+        if sequence > self.last + 1 {
+            self.sightings.note_gap(sequence - 1);
+        }
+        self.sightings.note(sequence, delivery.headers);
         (self.last, self.messages) = (sequence, self.messages + 1);
         Some(())
     }
 }
 
 impl Consumer {
+    async fn on_leader(sides: &Sides, original: &StreamInfo, position: u64) -> Result<Consumer> {
+        for _ in 0..PLACEMENTS_MAX {
+            let own = Consumer::create(sides, original, position).await?;
+            if own.server == original.leader() {
+                return Ok(own);
+            }
+        }
+        Err(Failure::lasting("no consumer runs on the leader"))
+    }
+
     /// It delivers the messages behind `position`.
     async fn create(sides: &Sides, original: &StreamInfo, position: u64) -> Result<Consumer> {
         let (stream, connection) = (original.name(), sides.old.connection().await?);
@@ -295,6 +394,10 @@ impl Consumer {
             inbox,
             pull,
             batch_max: created["config"]["max_batch"].as_u64().unwrap_or(u64::MAX),
+            server: created["cluster"]["leader"]
+                .as_str()
+                .unwrap_or_else(|| original.leader())
+                .to_owned(),
             used_at: Instant::now(),
         })
     }
@@ -308,7 +411,8 @@ impl Consumer {
             delivered: before.delivered,
             end: None,
         });
-        let bytes_max = 2 * BATCH_BYTES.end() + connection.info.max_payload as u64;
+        let bytes_max =
+            BATCH_BYTES.end() + BATCH_BYTES.end() / 2 + connection.info.max_payload as u64;
         let body = json!({ "batch": wanted, "max_bytes": bytes_max, "no_wait": true });
         connection.publish(
             &self.requests[0],

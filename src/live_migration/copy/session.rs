@@ -12,7 +12,7 @@ use trunkline_api::config::{Storage, StreamConfig};
 use trunkline_api::requests::{FillOrder, FillRecord, FillShown, FoundMessages};
 use trunkline_base::subject::is_publishable;
 
-pub(super) struct Session {
+pub(crate) struct Session {
     connection: Rc<Connection>,
     subject: String,
     next_chunk: u64,
@@ -20,7 +20,7 @@ pub(super) struct Session {
     records: Vec<u8>,
     unanswered: VecDeque<PendingReply>,
     /// From the last answer.
-    pub(super) state: FillShown,
+    pub(crate) state: FillShown,
     answered_at: Instant,
 }
 
@@ -31,7 +31,7 @@ const WINDOW: usize = 64;
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 impl Session {
-    pub(super) async fn begin(new: &Side, stream: &str) -> Result<Session> {
+    pub(crate) async fn begin(new: &Side, stream: &str) -> Result<Session> {
         let state: FillShown = new
             .ask(&format!("STREAM.FILL.{stream}"), &Value::Null)
             .await?;
@@ -57,7 +57,7 @@ impl Session {
     }
 
     /// Adds a record, which leaves with the next call that waits.
-    pub(super) fn write(&mut self, record: &FillRecord<'_>) {
+    pub(crate) fn write(&mut self, record: &FillRecord<'_>) {
         record.write(&mut self.records);
     }
 
@@ -76,7 +76,7 @@ impl Session {
     }
 
     /// Waits until all records are durable.
-    pub(super) async fn finish(&mut self) -> Result<()> {
+    pub(crate) async fn finish(&mut self) -> Result<()> {
         self.send(b"").await?;
         while !self.unanswered.is_empty() {
             self.take_answer().await?;
@@ -127,17 +127,23 @@ pub(crate) struct Probe {
 
 pub(crate) const PROBE_NAME: &str = "TRUNKLINE_MIGRATE_PROBE";
 
-/// Creates an empty stream for a moment.
-pub(crate) async fn probe(new: &Side, storage: Storage, replicas: i64) -> Result<Probe> {
-    let config = StreamConfig {
-        name: PROBE_NAME.to_owned(),
+/// A stream of the command's own, which never opens.
+pub(crate) fn own_config(name: &str, storage: Storage, replicas: i64) -> StreamConfig {
+    StreamConfig {
+        name: name.to_owned(),
         storage,
         num_replicas: replicas,
         // An account may demand a limit.
         max_bytes: 1,
         metadata: [(FILLING_KEY.to_owned(), "2000-01-01T00:00:00Z".to_owned())].into(),
         ..StreamConfig::default()
-    };
+    }
+}
+
+/// Creates an empty stream for a moment, with the storage, the replicas and the placement of `like`.
+pub(crate) async fn probe(new: &Side, like: &StreamConfig) -> Result<Probe> {
+    let mut config = own_config(PROBE_NAME, like.storage, like.num_replicas.max(1));
+    config.placement.clone_from(&like.placement);
     let deletion = format!("STREAM.DELETE.{PROBE_NAME}");
     if (new.stream(PROBE_NAME).await?).is_some_and(|it| it.config.known.is_filling()) {
         new.order(&deletion, &Value::Null).await?;

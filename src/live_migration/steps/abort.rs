@@ -1,38 +1,74 @@
 //! Gives the old side its subjects and its consumers back, and deletes the unfinished copies.
 //!
-//! Invariant: the copies go first, so that no other run can open one of a stream that serves again.
+//! Invariant: the record says so first, so that no other run can open the copy of a stream that
+//! serves again.
 
+use super::for_accounts;
 use super::migration::Migration;
-use super::old_side::put_back;
+use super::old_side::{PutBack, put_back};
+use super::record::{Hold, Phase};
 use super::survey::unfinished_copies;
 use super::takeover::take_over;
-use crate::arguments::Choices;
+use crate::arguments::Selection;
 use crate::client::Side;
 use crate::copy::configs;
 use crate::failure::Result;
 use crate::report::{Report, counted};
-use crate::tasks::{all, persist, persist_aloud};
+use crate::tasks::{WIDTH, all, persist, persist_aloud, side_by_side};
 use serde_json::json;
 use std::collections::BTreeSet;
 
-pub(super) async fn run(own: &Migration) -> Result<bool> {
-    let names = chosen(&own.sides.old, &own.choices).await?;
-    let advice = "the old side is not put back. If the new side is out of reach and has not opened, \
-                  leave out --to";
-    let deleted = delete_copies(own, &names).await;
-    let Some(copies) = deleted.map_err(|it| it.at(advice))? else {
-        return Ok(false);
-    };
-    let streams = put_back(&own.sides.old, names.iter()).await?;
-    tell(&own.report, streams, copies);
-    Ok(true)
+/// What an abort finds in one account.
+struct Found {
+    originals: Vec<String>,
+    /// The unfinished copies.
+    copies: Vec<String>,
+    /// The highest epoch of any fence.
+    fenced: u64,
 }
 
-/// Returns their number, or `None` if one is open.
-async fn delete_copies(own: &Migration, originals: &[String]) -> Result<Option<usize>> {
+pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
+    let advice = "the old side is not put back. If the new side is out of reach and has not opened, \
+                  leave out --to";
+    let found = for_accounts(accounts, find)
+        .await
+        .map_err(|it| it.at(advice))?;
+    let Some(found) = found.into_iter().collect::<Option<Vec<Found>>>() else {
+        return Ok(false);
+    };
+    let pairs = || accounts.iter().zip(&found);
+    all(pairs().map(|(own, it)| take_over(own, it.copies.iter().map(String::as_str)))).await?;
+    let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
+    // Without a record, no cut-over is under way.
+    let hold = Hold::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
+    let copies = pairs().flat_map(|(own, it)| it.copies.iter().map(move |name| (own, name)));
+    let each = copies.map(|(own, name)| {
+        persist_aloud(&own.report, "waiting", async move || {
+            own.sides.delete_copy(name).await
+        })
+    });
+    let copies = all(each).await.map_err(|it| it.at(advice))?.len();
+    let each = pairs().map(|(own, it)| {
+        put_back(
+            &own.sides.old,
+            it.originals.iter().map(String::as_str),
+            hold.epoch,
+            &own.report,
+        )
+    });
+    let put_back: PutBack = side_by_side(WIDTH, each).await.into_iter().sum();
+    if put_back.left == 0 {
+        hold.end(true).await?;
+    }
+    Ok(tell(report, put_back, copies))
+}
+
+/// `None` if a copy is open.
+async fn find(own: &Migration) -> Result<Option<Found>> {
+    let (originals, mut fenced) = (chosen(&own.sides.old, &own.selection).await?, 0);
     let (sides, mut copies, mut is_too_late) = (&own.sides, Vec::new(), false);
     let mut names: BTreeSet<_> = unfinished_copies(own).await?.into_iter().collect();
-    names.retain(|name| own.choices.selects(name));
+    names.retain(|name| own.selection.selects(name));
     names.extend(originals.iter().cloned());
     let pairs = names.iter().map(|name| {
         persist_aloud(&own.report, "waiting", async move || {
@@ -40,11 +76,17 @@ async fn delete_copies(own: &Migration, originals: &[String]) -> Result<Option<u
         })
     });
     for (original, copy) in all(pairs).await? {
+        fenced = fenced.max(
+            original
+                .as_ref()
+                .and_then(configs::fence_of)
+                .map_or(0, |it| it.epoch),
+        );
         let Some(copy) = copy else { continue };
         let (name, is_filling) = (copy.name(), copy.config.known.is_filling());
         match original {
             None if !is_filling => {}
-            None if own.choices.streams.contains(name) => copies.push(name.to_owned()),
+            None if own.selection.streams.contains(name) => copies.push(name.to_owned()),
             // It may have the last of its messages, or come from other servers.
             None => {
                 let text = format!(
@@ -64,49 +106,51 @@ async fn delete_copies(own: &Migration, originals: &[String]) -> Result<Option<u
             }
         }
     }
-    if is_too_late {
-        return Ok(None);
-    }
-    take_over(own, copies.iter().map(String::as_str)).await?;
-    let each = copies.iter().map(|name| {
-        persist_aloud(&own.report, "waiting", async move || {
-            sides.delete_copy(name).await
-        })
-    });
-    Ok(Some(all(each).await?.len()))
+    let found = Found {
+        originals,
+        copies,
+        fenced,
+    };
+    Ok((!is_too_late).then_some(found))
 }
 
 /// For a new side that is out of reach. Only the user can know that it has not opened.
-pub(super) async fn without_new_side(
-    old: &Side,
-    choices: &Choices,
+pub(super) async fn without_new_side<'a>(
+    accounts: impl Iterator<Item = (&'a Side, &'a Selection, &'a Report)>,
     report: &Report,
 ) -> Result<bool> {
-    tell(
-        report,
-        put_back(old, chosen(old, choices).await?.iter()).await?,
-        0,
-    );
-    Ok(true)
+    let each = accounts.map(async |(old, selection, report)| {
+        let names = chosen(old, selection)
+            .await
+            .map_err(|it| report.placed(it))?;
+        Ok(put_back(old, names.iter().map(String::as_str), u64::MAX, report).await)
+    });
+    Ok(tell(report, all(each).await?.into_iter().sum(), 0))
 }
 
-async fn chosen(old: &Side, choices: &Choices) -> Result<Vec<String>> {
+async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {
     let names = persist(async || old.stream_names().await).await?;
     Ok(names
         .into_iter()
-        .filter(|name| choices.selects(name))
+        .filter(|name| selection.selects(name))
         .collect())
 }
 
-fn tell(report: &Report, streams: usize, copies: usize) {
+/// Returns whether nothing is left.
+fn tell(report: &Report, put_back: PutBack, copies: usize) -> bool {
+    let state = match put_back.left {
+        0 => "Aborted. The old side serves".to_owned(),
+        left => format!(
+            "Run --abort again for {} named above. The others serve on the old side",
+            counted(left, "stream")
+        ),
+    };
     let text = format!(
-        "Aborted. The old side serves, with {} put back, and {} deleted on the new side",
-        counted(streams, "stream"),
+        "{state}, with {} put back, and {} deleted on the new side",
+        counted(put_back.streams, "stream"),
         counted(copies, "unfinished stream"),
     );
-    report.tell(
-        "done",
-        text,
-        json!({ "put_back": streams, "deleted": copies }),
-    );
+    let fields = json!({ "put_back": put_back.streams, "deleted": copies, "left": put_back.left });
+    report.tell("done", text, fields);
+    put_back.left == 0
 }

@@ -1,156 +1,204 @@
-//! Stops the old streams, finishes their copies, and opens those.
+//! The cut-over of all accounts, as one transaction.
 //!
 //! Invariants
-//! - No copy opens before all are proven equal to their fenced originals.
+//! - No copy opens before all are proven equal to their fenced originals, and the record says so.
 //! - A failure before that is undone, so that the old side serves again. The fence of a stream
 //!   whose copy may be open is never removed.
-//! - Consumers are read before messages. A job that is finished in between is then gone from the
-//!   copy, and not left in it for ever.
 
+use super::closing::{Closer, Closing};
+use super::flows::Flows;
 use super::follow::Follower;
 use super::migration::{Interruption, Migration};
-use super::origins::{self, Finished};
-use super::survey::{Survey, tell_of_clocks};
-use super::{old_side, watch};
-use crate::client::{ConsumerInfo, StreamInfo};
-use crate::copy::{MovedConsumer, Proof, StreamAcks, StreamCopy, configs, is_feed};
+use super::old_side::{self, PutBack};
+use super::record::{Hold, Phase};
+use super::survey::{Survey, is_of_mqtt};
+use super::watch::{self, Watch, Watched};
+use super::{for_accounts, gate, switch};
+use crate::client::REQUESTS_MAX;
+use crate::copy::configs;
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
-use crate::tasks::{all, persist, persist_aloud, wall_nanos};
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use crate::tasks::{WIDTH, all, first, persist, persist_aloud, side_by_side};
+use serde_json::json;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-/// The state of one stream's consumers and sources during the cut-over.
-#[derive(Default)]
-struct Closing {
-    /// As last read.
-    consumers: Vec<ConsumerInfo>,
-    moved: Vec<MovedConsumer>,
-    /// The origins of sources whose positions are not certain.
-    uncertain: Vec<String>,
-}
-
-/// The streams of a cut-over. Both maps have the same keys.
-struct Streams<'a> {
-    copies: &'a mut BTreeMap<String, StreamCopy>,
-    closings: BTreeMap<String, Closing>,
-    report: &'a Report,
-    interruption: &'a Interruption,
-}
 
 /// A round that copies all within this time shows that the lag is small.
 const SHORT_ROUND: Duration = Duration::from_millis(200);
 const ROUNDS_MAX: u32 = 4;
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long the fenced side may take to come to rest: its consumers, and its sources. These hear of
-/// their origins once a second.
-const REST_MAX: Duration = Duration::from_millis(500);
-const DRAIN_MAX: Duration = Duration::from_secs(3);
+/// An undo waits so long for the record, if it can also do without.
+const RECORD_WAIT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<bool> {
-    own.choices
-        .switch
-        .as_deref()
-        .map(watch::check_switch)
-        .transpose()?;
-    let prepared = interruption.unless(prepare(own)).await;
+pub(super) async fn run(
+    accounts: &[Migration],
+    report: &Report,
+    interruption: &Interruption,
+) -> Result<bool> {
+    let choices = &accounts[0].choices;
+    choices.switch.as_deref().map(switch::check).transpose()?;
+    let prepared = interruption.unless(prepare(accounts, report)).await;
     interruption.check()?;
-    let Some(mut follower) = prepared.transpose()?.flatten() else {
+    let Some((mut followers, surveys)) = prepared.transpose()?.flatten() else {
         return Ok(false);
     };
-    follower.listener.is_cutting_over.set(true);
-    own.sides.rate.set(None);
-    let groups = origins::in_order(&follower.copies);
-    let is_fresh = follower
-        .copies
-        .values()
-        .all(|it| configs::fence_of(&it.original).is_none());
-    let (closings, fenced_at) = match close(&mut follower, &groups, interruption).await {
-        Ok(closed) => closed,
-        Err(failure) => return Err(undo(&follower, is_fresh, failure).await),
+    accounts[0].sides.load.rate.set(None);
+    let mut streams = Vec::new();
+    for follower in &mut followers {
+        follower.listener.is_cutting_over.set(true);
+        let copies = std::mem::take(&mut follower.copies).into_values();
+        streams.extend(copies.map(|it| Closing::new(follower.own, it)));
+    }
+    let flows = Flows::find(&mut streams).await;
+    let fences = streams
+        .iter()
+        .filter_map(|it| configs::fence_of(&it.copy.original));
+    let fenced = fences.map(|it| it.epoch).max();
+    let kinds = |own: &Migration| {
+        let place = accounts.iter().position(|it| std::ptr::eq(it, own));
+        surveys[place.expect("it is one of them")].kinds(own)
     };
-    for group in &groups {
-        let each = group.iter().map(async |name| {
-            let open = async || follower.copies[name].open(&own.sides).await;
-            let opened = persist_aloud(&own.report, "the opening waits", open).await;
-            opened.map_err(|it| {
-                it.at(name)
-                    .at("the old side stays fenced; run --cut-over again")
-            })
-        });
-        all(each).await?;
+    let hold = Hold::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
+    // Only then is it certain without the record that no copy is open.
+    let mut is_alone = fenced.is_none() && hold.earlier.is_none_or(|it| it == Phase::Open);
+    let decided = async {
+        let mut closer = Closer {
+            streams: &mut streams,
+            hold: &hold,
+            report,
+            interruption,
+        };
+        let fenced_at = closer.close(&flows).await?;
+        check_gate(accounts, &surveys, &streams, report).await?;
+        interruption.check()?;
+        is_alone = false;
+        persist_aloud(report, "the decision waits", async || {
+            hold.decide_to_open().await
+        })
+        .await?;
+        Ok(fenced_at)
+    };
+    let decided: Result<Instant> = decided.await;
+    let fenced_at = match decided {
+        Ok(fenced_at) => fenced_at,
+        Err(failure) => {
+            let undone = match followers.iter().all(|it| it.moved.is_empty()) {
+                true => "the cut-over is undone, and the old side serves again",
+                false => {
+                    "this run is undone, but the streams that have moved before serve on the new \
+                     side; run --cut-over again"
+                }
+            };
+            return Err(undo(&hold, &streams, is_alone, (failure, undone), report).await);
+        }
+    };
+    for group in &flows.opening {
+        let each = group.iter().map(|place| open(&streams[*place]));
+        let opened: Result<()> = side_by_side(REQUESTS_MAX, each).await.into_iter().collect();
+        opened.map_err(|it| it.at("the old side stays fenced; run --cut-over again"))?;
     }
-    let pause = fenced_at.elapsed();
-    let mut watched: Vec<_> = follower
-        .moved
-        .drain(..)
-        .map(watch::Watched::of_earlier_run)
-        .collect();
-    for (name, closing) in closings {
-        let copy = follower
-            .copies
-            .remove(&name)
-            .expect("each closing has its copy");
-        tell_of_stream(own, &copy, &closing);
-        watched.push(watch::Watched::new(
-            copy.original,
-            copy.state.last_seq,
-            closing.moved,
-        ));
+    let seconds = fenced_at.elapsed().as_secs_f64();
+    streams.iter().for_each(tell_of_stream);
+    let text = format!("The new side is open, {seconds:.3} s after the fence");
+    report.tell("opened", text, json!({ "seconds": seconds }));
+    let mut streams = streams.into_iter().peekable();
+    let watches = followers.into_iter().map(|follower| {
+        let own = follower.own;
+        let moved = std::iter::from_fn(|| streams.next_if(|it| std::ptr::eq(it.own, own)));
+        let moved =
+            moved.map(|it| Watched::new(it.copy.original, it.copy.state.last_seq, Some(it.moved)));
+        Watch::new(
+            own,
+            hold.epoch,
+            moved.chain(follower.moved.into_iter().map(Watched::of_earlier_run)),
+        )
+    });
+    let noted = async {
+        if let Err(failure) = hold.note_open().await {
+            report.warn(failure);
+        }
+        std::future::pending().await
+    };
+    let outcome = first(watch::run(watches.collect(), report, interruption), noted).await;
+    if outcome.is_switched
+        && let Err(failure) = hold.end(true).await
+    {
+        report.warn(failure.at("the record of the move stays"));
     }
-    drop(follower);
-    let text = format!(
-        "The new side is open, {:.3} s after the fence",
-        pause.as_secs_f64()
-    );
-    own.report
-        .tell("opened", text, json!({ "seconds": pause.as_secs_f64() }));
-    watch::run(own, watched, interruption).await
+    Ok(outcome.is_switched && outcome.is_complete)
 }
 
 /// Follows until the lag is small and each copy was compared. `None` if a stream stands in the way.
-async fn prepare(own: &Migration) -> Result<Option<Follower<'_>>> {
-    let Some(mut follower) = Follower::begin(own).await? else {
+async fn prepare<'a>(
+    accounts: &'a [Migration],
+    report: &Report,
+) -> Result<Option<(Vec<Follower<'a>>, Vec<Survey>)>> {
+    let Some(surveys) = gate::pass(accounts, report).await? else {
         return Ok(None);
     };
+    let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
+        Follower::begin(own, survey)
+            .await
+            .map_err(|it| own.report.placed(it))
+    });
+    let mut followers = all(each).await?;
     loop {
-        catch_up(&mut follower).await?;
-        let each = follower
-            .copies
-            .iter_mut()
-            .map(async |(name, copy)| copy.prove(&own.sides).await.map_err(|it| it.at(name)));
+        let each = followers.iter_mut().map(async |it| {
+            get_ready(it)
+                .await
+                .map_err(|failure| it.own.report.placed(failure))
+        });
+        let began = Instant::now();
+        let surveys = all(each).await?;
+        if surveys
+            .iter()
+            .zip(accounts)
+            .filter(|(it, own)| !it.blocked.is_empty() && !it.tell(own))
+            .count()
+            > 0
+        {
+            return Ok(None);
+        }
+        let is_covered = |(follower, survey): (&Follower<'_>, &Survey)| {
+            let is_followed = |name: &str| follower.copies.contains_key(name);
+            survey
+                .movable
+                .iter()
+                .all(|it| is_followed(it.original.name()))
+                && !survey.orphans.iter().any(|name| is_followed(name))
+        };
+        if followers.iter().zip(&surveys).all(is_covered) {
+            let each = accounts
+                .iter()
+                .zip(&surveys)
+                .map(|(own, it)| gate::tell_of_obstacles(own, it, true));
+            let is_clear = !all(each).await?.contains(&false);
+            return Ok(is_clear.then_some((followers, surveys)));
+        }
+        tokio::time::sleep_until(began + Duration::from_millis(500)).await;
+    }
+}
+
+/// Catches up, and compares each copy. Returns a survey from after that.
+async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
+    let own = follower.own;
+    loop {
+        catch_up(follower).await?;
+        let each = follower.copies.iter_mut();
+        let each =
+            each.map(async |(name, copy)| copy.prove(&own.sides).await.map_err(|it| it.at(name)));
         match all(each).await {
             Err(failure) if failure.is_passing => own.report.warn(failure),
             Err(failure) => return Err(failure),
-            Ok(_) => {
-                // Streams and consumers may have come or gone while it was copying.
-                let survey = Survey::take(own).await?;
-                if !survey.blocked.is_empty() {
-                    survey.tell(own);
-                    return Ok(None);
-                }
-                let taken = follower.listener.taken.borrow().clone();
-                if let Some(name) = taken.first() {
-                    return Err(Failure::lasting("another run has taken over").at(name));
-                }
-                let movable = || survey.movable.iter();
-                let answers = movable().filter_map(|it| Some((it.copy.as_ref()?, &it.original)));
-                if !tell_of_clocks(own, answers)
-                    || !origins::tell_of_drained(own, &survey.movable).await
-                {
-                    return Ok(None);
-                }
-                let is_followed = |name: &str| follower.copies.contains_key(name);
-                if movable().all(|it| is_followed(it.original.name()))
-                    && !survey.orphans.iter().any(|name| is_followed(name))
-                {
-                    return Ok(Some(follower));
-                }
-            }
+            Ok(_) => break,
         }
         sleep(Duration::from_millis(500)).await;
+    }
+    // Streams and consumers may have come or gone while it was copying.
+    let survey = Survey::take(own).await?;
+    match follower.listener.taken.borrow().first() {
+        Some(name) => Err(Failure::lasting("another run has taken over").at(name)),
+        None => Ok(survey),
     }
 }
 
@@ -167,260 +215,164 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Pauses, fences and finishes. Returns the time of the first fence too.
-async fn close(
-    follower: &mut Follower<'_>,
-    groups: &[Vec<String>],
-    interruption: &Interruption,
-) -> Result<(BTreeMap<String, Closing>, Instant)> {
-    let (own, copies) = (follower.own, &mut follower.copies);
-    let closings = copies.keys().map(|it| (it.clone(), Closing::default()));
-    let mut streams = Streams {
-        closings: closings.collect(),
-        copies,
-        report: &own.report,
-        interruption,
-    };
-    let text = "Pausing the consumers of the old side";
-    own.report.tell("pausing", text, json!({}));
-    let until = Instant::now() + own.choices.ack_wait;
-    // First all are paused. Then they wait for their acks together.
-    for waits in [false, old_side::can_pause(&own.sides.old)] {
-        let pause = async |copy: &mut StreamCopy, closing: &mut Closing| {
-            let until = if waits { until } else { Instant::now() };
-            let acks = read_consumers(own, copy.name(), closing, until, true).await;
-            acks.map(drop)
-        };
-        streams.for_each(None, pause).await?;
-    }
-    let catch_up = async |copy: &mut StreamCopy, _: &mut Closing| {
-        copy.observe(own.sides.old.stream_with(copy.name(), &Value::Null).await?);
-        let last = copy.original.state.last_seq;
-        copy.copy_to(&own.sides, last, None).await
-    };
-    streams.for_each(None, catch_up).await?;
-    own.report
-        .tell("fencing", "Fencing the old streams", json!({}));
-    let fenced_at = Instant::now();
-    let fenced = streams.for_each(None, async |copy, _| fence(own, copy).await);
-    fenced.await?;
-    let mut finished = Finished::new();
-    for group in groups {
-        let since = Instant::now();
-        let ended = streams.for_each(Some(group), async |copy, closing| {
-            finish(own, copy, closing, &finished, since).await
-        });
-        ended.await?;
-        let end = |name: &String| (name.clone(), streams.copies[name].state.last_seq);
-        finished.extend(group.iter().map(end));
-    }
-    check_origins(own, streams.copies, &finished).await?;
-    interruption.check().map(|()| (streams.closings, fenced_at))
-}
-
-impl Streams<'_> {
-    /// Persists in a step for each stream of a group, or for all.
-    async fn for_each(
-        &mut self,
-        group: Option<&[String]>,
-        step: impl AsyncFn(&mut StreamCopy, &mut Closing) -> Result<()>,
-    ) -> Result<()> {
-        let (report, interruption) = (self.report, self.interruption);
-        let (step, has_failed) = (&step, &std::cell::Cell::new(false));
-        let streams = self.copies.iter_mut().zip(self.closings.values_mut());
-        let streams =
-            streams.filter(|((name, _), _)| group.is_none_or(|it| it.binary_search(name).is_ok()));
-        let each = streams.map(async |((name, copy), closing)| {
-            let result = persist_aloud(
-                report,
-                "the cut-over waits, and Ctrl-C undoes it",
-                async || {
-                    interruption.check()?;
-                    match copy.is_void {
-                        _ if has_failed.get() => Ok(()),
-                        Some(why) => Err(Failure::lasting(why)),
-                        None => step(copy, closing).await,
-                    }
-                },
-            );
-            let result = result.await.inspect_err(|_| has_failed.set(true));
-            result.map_err(|it| it.at(name))
-        });
-        all(each).await.map(drop)
-    }
-}
-
-/// Pauses a stream's consumers, and reads them until they are as at the last reading. With
-/// `awaits_acks` they must have nothing pending, too. Returns the acks from before that reading.
-async fn read_consumers(
-    own: &Migration,
-    stream: &str,
-    closing: &mut Closing,
-    until: Instant,
-    awaits_acks: bool,
-) -> Result<StreamAcks> {
-    let progress = |it: &ConsumerInfo| (it.created, it.delivered, it.ack_floor, it.num_ack_pending);
-    let is_idle = |it: &ConsumerInfo| it.num_ack_pending == 0 || is_feed(&it.config.known);
-    loop {
-        if !closing.consumers.iter().all(is_idle) {
-            own.hear_acks().await;
-            (own.acks.borrow_mut()).prune(stream, &closing.consumers, wall_nanos());
-        }
-        let acks = own.acks.borrow().of(stream).cloned().unwrap_or_default();
-        let now = old_side::pause(&own.sides.old, stream).await?;
-        let before = std::mem::replace(&mut closing.consumers, now);
-        let is_still = before
-            .iter()
-            .map(progress)
-            .eq(closing.consumers.iter().map(progress));
-        if is_still && (!awaits_acks || closing.consumers.iter().all(is_idle)) {
-            return Ok(acks);
-        } else if Instant::now() >= until {
-            let mut known = own.acks.borrow_mut();
-            known.prune(stream, &closing.consumers, wall_nanos());
-            return Ok(known.of(stream).cloned().unwrap_or_default());
-        }
-        sleep(LOOK_EVERY).await;
-    }
-}
-
-/// Leaves the original with no message that a client could still add.
-async fn fence(own: &Migration, copy: &mut StreamCopy) -> Result<()> {
-    let old = &own.sides.old;
-    if configs::takes_publishes(&copy.original) {
-        copy.observe(old_side::fence(old, &copy.original, None).await?);
-    }
-    if configs::fence_of(&copy.original).is_none() {
-        return Ok(());
-    }
-    let last = old_side::await_publishes(old, &copy.original).await;
-    copy.observe(old.stream_with(copy.name(), &Value::Null).await?);
-    match copy.original.state.last_seq >= last? && !configs::takes_publishes(&copy.original) {
-        true => Ok(()),
-        false => Err(Failure::passing("the stream still takes messages")),
-    }
-}
-
-/// Makes a copy equal to its original, with its consumers. `since` is when its origins had ended.
-async fn finish(
-    own: &Migration,
-    copy: &mut StreamCopy,
-    closing: &mut Closing,
-    finished: &Finished,
-    since: Instant,
+/// The last checks before the decision: no stream is new, and the repeats are announced and allowed.
+async fn check_gate(
+    accounts: &[Migration],
+    surveys: &[Survey],
+    streams: &[Closing<'_>],
+    report: &Report,
 ) -> Result<()> {
-    let (sides, name) = (&own.sides, copy.name().to_owned());
-    if configs::takes_publishes(&copy.original) {
-        // An application has declared the stream again.
-        fence(own, copy).await?;
-    }
-    let acks = read_consumers(own, &name, closing, Instant::now() + REST_MAX, false).await?;
-    let (earlier, waited) = loop {
-        let (waited, original) = (
-            since.elapsed(),
-            sides.old.stream_with(&name, &Value::Null).await?,
-        );
-        if origins::has_drained(&original, finished, waited) || waited > DRAIN_MAX {
-            break (original, waited);
-        }
-        sleep(LOOK_EVERY).await;
-    };
-    copy.observe(earlier.clone());
-    let is_mirror = earlier.config.known.mirror.is_some();
-    let origin = origins::local_origins(&earlier).find(|_| is_mirror);
-    match origin.and_then(|it| finished.get(it)) {
-        // An origin with sources of its own may have gone on, and a mirror must not be ahead.
-        Some(end) => {
-            copy.copy_exactly_to(sides, earlier.state.last_seq.min(*end))
-                .await?
-        }
-        None => copy.copy_to(sides, earlier.state.last_seq, None).await?,
-    }
-    let proof = copy.prove(sides).await?;
-    let later: &StreamInfo = &copy.original;
-    // What a mirror or a source has taken meanwhile, its copy will take too.
-    let is_whole = later.state.last_seq == copy.state.last_seq || later.config.known.has_origins();
-    if proof != Proof::Equal || !is_whole || configs::takes_publishes(later) {
-        return Err(Failure::passing("the stream keeps changing"));
-    }
-    let (positions, uncertain) = origins::positions(&earlier, later, finished, waited);
-    closing.uncertain = uncertain;
-    copy.set_sources(sides, positions).await?;
-    closing.moved = copy.add_consumers(sides, &closing.consumers, &acks).await?;
-    Ok(())
-}
-
-/// Fails if a source may be ahead of its origin's copy, in which it would skip messages.
-async fn check_origins(
-    own: &Migration,
-    copies: &BTreeMap<String, StreamCopy>,
-    finished: &Finished,
-) -> Result<()> {
-    let with_sources = copies
-        .values()
-        .filter(|it| !it.original.config.known.sources.is_empty());
-    let origins = with_sources.flat_map(|it| origins::local_origins(&it.original));
-    // A mirror has the same sequences on both sides.
-    let can_go_on = |name: &&str| {
-        copies
-            .get(*name)
-            .is_some_and(|it| !it.original.config.known.sources.is_empty())
-    };
-    let each = origins.filter(can_go_on).map(async |name| {
-        let original =
-            persist(async || own.sides.old.stream_with(name, &Value::Null).await).await?;
-        let text = "another stream sources it, and it still takes messages from its own sources. \
-                    Stop those for the cut-over";
-        match original.state.last_seq > finished[name] {
-            true => Err(Failure::lasting(text).at(name)),
-            false => Ok(()),
-        }
+    let names = for_accounts(accounts, async |own| {
+        persist(async || own.sides.old.stream_names().await).await
     });
-    all(each).await.map(drop)
-}
-
-/// Lets the old side serve again. Unless this run `is_fresh`, an earlier one has set fences, and
-/// may have asked to open copies.
-async fn undo(follower: &Follower<'_>, is_fresh: bool, failure: Failure) -> Failure {
-    let sides = &follower.own.sides;
-    let undone = async {
-        for name in follower.copies.keys().filter(|_| !is_fresh) {
-            if (sides.new.stream(name).await?).is_some_and(|it| !it.config.known.is_filling()) {
-                return Err(Failure::lasting("the stream is open on the new side").at(name));
-            }
+    for ((own, survey), names) in accounts.iter().zip(surveys).zip(names.await?) {
+        let originals = survey
+            .movable
+            .iter()
+            .map(|it| &it.original)
+            .chain(&survey.moved);
+        let known: BTreeSet<&str> = originals.map(|it| it.name()).collect();
+        let is_new = |name: &&String| {
+            own.selection.selects(name) && !is_of_mqtt(name) && !known.contains(name.as_str())
+        };
+        if let Some(name) = names.iter().find(is_new) {
+            let failure = Failure::obstacle("it was created during the cut-over. Run that again");
+            return Err(own.report.placed(failure.at(name)));
         }
-        old_side::put_back(&sides.old, follower.copies.keys()).await
+    }
+    let consumers = || {
+        streams
+            .iter()
+            .flat_map(|stream| stream.moved.iter().map(move |it| (stream, it)))
     };
-    if let Err(other) = undone.await {
-        follower.own.report.warn(other);
-        return failure.at("the old side may be fenced; run --cut-over again, or --abort");
+    let repeats = consumers().map(|it| it.1.differences.repeats).sum();
+    let is_allowed = gate::allows_repeats(accounts[0].choices.max_repeats, repeats, report);
+    for (stream, consumer) in consumers().filter(|it| it.1.differences.repeats > 0) {
+        let tell = if is_allowed {
+            watch::tell_of_repeats
+        } else {
+            gate::tell_of_repeats_ahead
+        };
+        tell(
+            stream.own,
+            stream.copy.name(),
+            &consumer.name,
+            consumer.differences.repeats,
+        );
     }
-    for copy in follower.copies.values().filter(|it| it.is_void.is_some()) {
-        if let Err(other) = sides.delete_copy(copy.name()).await {
-            follower.own.report.warn(other);
-        }
-    }
-    failure.at("the cut-over is undone, and the old side serves again")
+    is_allowed
+        .then_some(())
+        .ok_or_else(|| Failure::obstacle("too many repeats"))
 }
 
-fn tell_of_stream(own: &Migration, copy: &StreamCopy, closing: &Closing) {
-    let (name, state) = (copy.name(), &copy.state);
+async fn open(stream: &Closing<'_>) -> Result<()> {
+    let (own, copy) = (stream.own, &stream.copy);
+    let last = copy.state.last_seq + copy.reserve(stream.takes_from_outside());
+    let open = async || copy.open(&own.sides, last).await;
+    let opened = persist_aloud(&own.report, "the opening waits", open).await;
+    opened.map_err(|it| stream.placed(it))
+}
+
+/// Lets the old side serve again, if the record allows that. If the run `is_alone`, it does without
+/// a new side that is out of reach. `undone` is what it says after a success.
+async fn undo(
+    hold: &Hold<'_>,
+    streams: &[Closing<'_>],
+    is_alone: bool,
+    (failure, undone): (Failure, &str),
+    report: &Report,
+) -> Failure {
+    let decide = async {
+        let forbidden = persist(async || hold.decide_to_undo().await).await?;
+        let is_open = async |it: &Closing<'_>| {
+            let copy = persist(async || it.own.sides.new.stream(it.copy.name()).await).await?;
+            Ok(copy.is_some_and(|it| !it.config.known.is_filling()))
+        };
+        let has_open =
+            forbidden.is_none() && all(streams.iter().map(is_open)).await?.contains(&true);
+        Ok((forbidden, has_open))
+    };
+    let is_late = async {
+        match is_alone {
+            true => sleep(RECORD_WAIT).await,
+            false => std::future::pending().await,
+        }
+        Err(Failure::passing("the new side does not answer"))
+    };
+    let decided: Result<_> = first(decide, is_late).await;
+    let stop = |text: &str| Failure::lasting(format!("{text}: {failure}"));
+    match &decided {
+        Ok((Some(Phase::Opening), _)) => {
+            return stop(
+                "the opening is decided, and the old side stays fenced; unless another run is at it, run --cut-over again",
+            );
+        }
+        Ok((Some(Phase::Open), _) | (None, true)) => {
+            if let Err(other) = hold.end(false).await {
+                report.warn(other);
+            }
+            return stop(
+                "another run has opened the new side, and the old side stays fenced; if any stream does not serve there, run --cut-over again",
+            );
+        }
+        Ok((Some(_), _)) => return stop("a later run has the cut-over, and opens or undoes it"),
+        Err(other) if !is_alone => {
+            report.warn(other);
+            return stop("the old side may be fenced; run --cut-over again, or --abort");
+        }
+        Ok((None, false)) | Err(_) => {}
+    }
+    let each = streams
+        .chunk_by(|one, next| std::ptr::eq(one.own, next.own))
+        .map(|of_account| {
+            let (own, names) = (
+                of_account[0].own,
+                of_account.iter().map(|it| it.copy.name()),
+            );
+            old_side::put_back(&own.sides.old, names, hold.epoch, &own.report)
+        });
+    let put_back: PutBack = side_by_side(WIDTH, each).await.into_iter().sum();
+    if put_back.left > 0 {
+        let left = counted(put_back.left, "stream");
+        return stop(&format!(
+            "the cut-over is undone but for {left}; run --abort, or --cut-over again"
+        ));
+    }
+    let void = streams.iter().filter(|it| it.copy.is_void.is_some());
+    let cleared = async {
+        all(void.map(|it| it.own.sides.delete_copy(it.copy.name()))).await?;
+        hold.end(false).await
+    };
+    if decided.is_ok()
+        && let Err(other) = cleared.await
+    {
+        report.warn(other);
+    }
+    failure.at(undone)
+}
+
+fn tell_of_stream(stream: &Closing<'_>) {
+    let (report, name, state) = (&stream.own.report, stream.copy.name(), &stream.copy.state);
     let text = format!(
         "{name}: moved with {} up to sequence {}, and {}",
         counted(state.messages, "message"),
         count(state.last_seq),
-        counted(closing.moved.len(), "consumer"),
+        counted(stream.moved.len(), "consumer"),
     );
     let fields = json!({
         "stream": name, "messages": state.messages, "last_seq": state.last_seq,
-        "consumers": closing.moved.len(),
+        "consumers": stream.moved.len(),
     });
-    own.report.tell("moved", text, fields);
-    for consumer in &closing.moved {
+    report.tell("moved", text, fields);
+    if let reserved @ 1.. = stream.copy.reserve(stream.takes_from_outside()) {
+        let text = format!(
+            "leaves out the next {}, which the old side may still use",
+            counted(reserved, "sequence")
+        );
+        report.tell_of("note", name, text);
+    }
+    for consumer in &stream.moved {
         let differences = consumer.differences;
-        if differences.repeats > 0 {
-            watch::tell_of_repeats(own, name, &consumer.name, differences.repeats);
-        }
         for (count, what) in [
             (
                 differences.unmatched,
@@ -430,19 +382,19 @@ fn tell_of_stream(own: &Migration, copy: &StreamCopy, closing: &Closing) {
                 differences.superseded,
                 "gets too, although their subjects have later ones",
             ),
+            (
+                differences.fewer,
+                "counted as yet to come, which its stream does not have",
+            ),
         ] {
             if count > 0 {
                 let (messages, consumer) = (counted(count, "message"), &consumer.name);
-                own.report.tell_of(
+                report.tell_of(
                     "note",
                     name,
                     format!("there are {messages} that the consumer {consumer} {what}"),
                 );
             }
         }
-    }
-    for origin in &closing.uncertain {
-        let text = format!("may take messages of {origin} again that it had taken and removed");
-        own.report.tell_of("note", name, text);
     }
 }

@@ -2,16 +2,16 @@
 
 use super::migration::Migration;
 use super::old_side::can_pause;
-use super::origins::tell_of_drained;
 use super::survey::{Movable, Survey, tell_of_clocks};
-use crate::client::{Connection, Delivery};
-use crate::copy::{bytes_a_second, configs, is_feed, moves, probe, uses_consumer};
+use super::{for_accounts, gate};
+use crate::client::{Connection, ConsumerInfo, Delivery};
+use crate::copy::{bytes_a_second, configs, is_feed, own_config, probe, uses_consumer};
 use crate::failure::Result;
-use crate::report::{bytes, counted};
-use crate::tasks::persist;
+use crate::report::{Report, bytes, counted};
+use crate::tasks::{all, persist};
 use serde_json::{Value, json};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_api::config::{PersistMode, Storage, StreamConfig, overlap};
@@ -22,13 +22,44 @@ const SAMPLE_TIME: Duration = Duration::from_secs(2);
 /// The messages of each subject that it takes for that.
 const SAMPLE_MAX: u64 = 100;
 
-pub(super) async fn run(own: &Migration) -> Result<bool> {
-    let mut survey = Survey::take(own).await?;
+pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
+    let mut surveys = for_accounts(accounts, Survey::take).await?;
+    let each = accounts
+        .iter()
+        .zip(&mut surveys)
+        .map(async |(own, survey)| {
+            examine(own, survey)
+                .await
+                .map_err(|it| own.report.placed(it))
+        });
+    let (are_clear, repeats): (Vec<bool>, Vec<u64>) = all(each).await?.into_iter().unzip();
+    let limit = accounts[0].choices.max_repeats;
+    let is_clear = gate::allows_repeats(limit, repeats.into_iter().sum(), report)
+        & !are_clear.contains(&false);
+    let seconds = estimate_seconds(accounts, &surveys).await?;
+    let streams: usize = surveys.iter().map(|it| it.movable.len()).sum();
+    let verdict = match is_clear {
+        true => "Nothing stands in the way",
+        false => "The migration cannot begin yet",
+    };
+    let text = format!(
+        "{verdict}. Copying {} takes about {}",
+        counted(streams, "stream"),
+        GoDuration(Duration::from_secs(seconds)),
+    );
+    let fields = json!({ "streams": streams, "seconds": seconds, "ready": is_clear });
+    report.tell("estimate", text, fields);
+    Ok(is_clear)
+}
+
+/// Returns whether nothing stands in the way of an account, and how many messages would come again.
+async fn examine(own: &Migration, survey: &mut Survey) -> Result<(bool, u64)> {
     let unacknowledged = find_core_publishers(own, &survey.movable).await?;
-    find_overlaps(own, &mut survey).await?;
+    find_overlaps(own, survey).await?;
+    check_placements(own, survey).await;
     for stream in &survey.movable {
         let (name, state) = (stream.original.name(), &stream.original.state);
-        let consumers = stream.consumers.iter().filter(|it| moves(it)).count();
+        let consumers = stream.consumers.iter().filter(|it| it.moves()).count();
         let text = format!(
             "{name}: moves with {}, {} and {}",
             counted(state.messages, "message"),
@@ -47,12 +78,16 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
         own.report
             .tell_of("note", original.name(), "has moved already");
     }
-    let mut is_clear = survey.tell(own) & tell_of_drained(own, &survey.movable).await;
+    let mut is_clear = gate::tell_of_obstacles(own, survey, false).await?;
+    let mut repeats = 0;
+    for stream in &survey.movable {
+        repeats += gate::announce_most_repeats(own, stream);
+    }
     if !can_pause(&own.sides.old)
         && survey
             .movable
             .iter()
-            .any(|it| it.consumers.iter().any(moves))
+            .any(|it| it.consumers.iter().any(ConsumerInfo::moves))
     {
         let text = "The old side cannot pause consumers. Stop the workers before the cut-over, or \
                     some messages are worked on twice";
@@ -69,19 +104,35 @@ pub(super) async fn run(own: &Migration) -> Result<bool> {
         is_clear &= check_room(own, &survey.movable, storage).await?;
     }
     is_clear &= check_clocks(own, &survey.movable).await?;
-    let seconds = estimate_seconds(own, &survey.movable).await?;
-    let verdict = match is_clear {
-        true => "Nothing stands in the way",
-        false => "The migration cannot begin yet",
-    };
-    let text = format!(
-        "{verdict}. Copying {} takes about {}",
-        counted(survey.movable.len(), "stream"),
-        GoDuration(Duration::from_secs(seconds)),
-    );
-    let fields = json!({ "streams": survey.movable.len(), "seconds": seconds, "ready": is_clear });
-    own.report.tell("estimate", text, fields);
-    Ok(is_clear)
+    Ok((is_clear, repeats))
+}
+
+/// Blocks the streams whose placement no servers of the new side match.
+async fn check_placements(own: &Migration, survey: &mut Survey) {
+    let mut tried = BTreeMap::new();
+    for stream in std::mem::take(&mut survey.movable) {
+        let wanted = configs::of_copy(&stream.original, &own.sides);
+        let kind = json!([wanted.placement, wanted.storage, wanted.num_replicas]).to_string();
+        let has_placement = wanted
+            .placement
+            .as_ref()
+            .is_some_and(|it| *it != Default::default());
+        if has_placement && stream.copy.is_none() && !tried.contains_key(&kind) {
+            let probed = persist(async || probe(&own.sides.new, &wanted).await).await;
+            tried.insert(kind.clone(), probed.err());
+        }
+        match tried.get(&kind).and_then(Option::as_ref) {
+            Some(failure) => {
+                let why = format!(
+                    "the new side does not match its placement ({failure}). --no-placement drops that"
+                );
+                survey
+                    .blocked
+                    .push((stream.original.name().to_owned(), why));
+            }
+            None => survey.movable.push(stream),
+        }
+    }
 }
 
 /// What a user must know about a stream that moves.
@@ -112,20 +163,13 @@ fn differences(
             old.num_replicas
         ));
     }
-    match (&old.placement, &new.placement) {
-        (Some(old), None) if *old != Default::default() => {
-            notes.push("loses its placement".to_owned())
-        }
-        (_, Some(new))
-            if !new.tags.is_empty()
-                || !["", &own.sides.new.server.cluster].contains(&&*new.cluster) =>
-        {
-            notes.push(
-                "has a placement that the new side must match, unless you give --no-placement"
-                    .to_owned(),
-            );
-        }
-        _ => {}
+    if new.placement.is_none()
+        && old
+            .placement
+            .as_ref()
+            .is_some_and(|it| *it != Default::default())
+    {
+        notes.push("loses its placement".to_owned());
     }
     if old.persist_mode == PersistMode::Async {
         notes.push(
@@ -133,7 +177,7 @@ fn differences(
         );
     }
     for origin in old.origins() {
-        if origin.external.is_some() || !own.choices.selects(&origin.name) {
+        if origin.external.is_some() || !own.selection.selects(&origin.name) {
             let name = &origin.name;
             notes.push(format!(
                 "reads {name}, which this command does not move. The new side must reach it"
@@ -143,7 +187,7 @@ fn differences(
     for feed in stream
         .consumers
         .iter()
-        .filter(|it| moves(it) && is_feed(&it.config.known))
+        .filter(|it| it.moves() && is_feed(&it.config.known))
     {
         let metadata = &feed.config.known.metadata;
         let reader = ["_nats.mirror.stream", "_nats.src.stream"]
@@ -157,7 +201,7 @@ fn differences(
             ));
         }
     }
-    let ephemeral = stream.consumers.iter().filter(|it| !moves(it)).count();
+    let ephemeral = stream.consumers.iter().filter(|it| !it.moves()).count();
     if ephemeral > 0 {
         let count = counted(ephemeral, "ephemeral consumer");
         notes.push(format!(
@@ -230,6 +274,7 @@ async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
 
 /// Returns whether the new side can have these streams, as far as a client can tell.
 async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
+    let uncopied = streams.iter().filter(|it| it.copy.is_none()).count();
     let streams: Vec<_> = streams
         .iter()
         .filter(|it| it.original.config.known.storage == storage)
@@ -255,7 +300,8 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
         );
         Ok(false)
     };
-    let room = match persist(async || probe(&own.sides.new, storage, replicas).await).await {
+    let like = own_config("", storage, replicas);
+    let room = match persist(async || probe(&own.sides.new, &like).await).await {
         Ok(probe) => probe.room,
         Err(failure) => {
             let replicas = counted(replicas, "replica");
@@ -276,7 +322,8 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
         needs().max().unwrap_or(0),
     );
     let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
-    let new = streams.iter().filter(|it| it.copy.is_none()).count() as u64;
+    // The record of the cut-over is a stream too.
+    let new = uncopied as u64 + 1;
     let streams_max = account["limits"]["max_streams"]
         .as_u64()
         .filter(|max| *max > 0);
@@ -288,7 +335,10 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
     if let Some(max) =
         streams_max.filter(|max| account["streams"].as_u64().unwrap_or(0) + new > *max)
     {
-        return block(format!("allows the account {}", counted(max, "stream")));
+        return block(format!(
+            "allows the account {}, and the move needs one for its record",
+            counted(max, "stream")
+        ));
     } else if largest > room || all > room && own.sides.new.server.cluster.is_empty() {
         return block(format!("has {sizes}"));
     } else if all > room {
@@ -305,7 +355,7 @@ async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
     };
     let wanted = configs::of_copy(first, &own.sides);
     // `check_room` has said why the new side takes no stream.
-    let Ok(probe) = probe(&own.sides.new, wanted.storage, wanted.num_replicas).await else {
+    let Ok(probe) = probe(&own.sides.new, &wanted).await else {
         return Ok(true);
     };
     let original = persist(async || own.sides.old.stream(first.name()).await).await?;
@@ -316,25 +366,18 @@ async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
 }
 
 /// From a short reading of the largest stream, for each of the two ways to read.
-async fn estimate_seconds(own: &Migration, streams: &[Movable]) -> Result<u64> {
+async fn estimate_seconds(accounts: &[Migration], surveys: &[Survey]) -> Result<u64> {
     let mut seconds = 0;
-    for way in streams
-        .iter()
-        .map(|it| uses_consumer(&it.original))
-        .collect::<BTreeSet<_>>()
-    {
-        let alike = || {
-            streams
-                .iter()
-                .filter(|it| uses_consumer(&it.original) == way)
+    for way in [false, true] {
+        let all = accounts.iter().zip(surveys);
+        let all = all.flat_map(|(own, it)| it.movable.iter().map(move |it| (own, it)));
+        let alike = all.filter(|it| uses_consumer(&it.1.original) == way);
+        let Some((own, largest)) = alike.clone().max_by_key(|it| it.1.original.state.bytes) else {
+            continue;
         };
-        let largest = alike()
-            .map(|it| &it.original)
-            .max_by_key(|it| it.state.bytes);
-        let largest = largest.expect("one stream is read in this way");
-        let rate = persist(async || bytes_a_second(&own.sides, largest).await).await?;
+        let rate = persist(async || bytes_a_second(&own.sides, &largest.original).await).await?;
         let copied = |it: &Movable| it.copy.as_ref().map_or(0, |it| it.state.bytes);
-        let left = alike().map(|it| it.original.state.bytes.saturating_sub(copied(it)));
+        let left = alike.map(|(_, it)| it.original.state.bytes.saturating_sub(copied(it)));
         seconds += left.sum::<u64>().div_ceil(rate.max(1));
     }
     Ok(seconds)

@@ -6,11 +6,13 @@
 use super::migration::{Interruption, Migration};
 use super::survey::{Standing, Survey, is_of_mqtt, standing_of};
 use super::takeover::{Listener, take_over};
+use super::{for_accounts, gate, record};
 use crate::client::StreamInfo;
 use crate::copy::StreamCopy;
 use crate::failure::{Failure, Result};
-use crate::report::{Progress, counted};
+use crate::report::{Progress, Report, counted};
 use crate::tasks::{all, first, side_by_side, wall_nanos};
+use futures_util::future::try_join_all;
 use serde_json::json;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,49 +29,74 @@ pub(super) struct Follower<'a> {
     /// These cannot move, or are not this run's any more.
     ignored: BTreeSet<String>,
     pruned_at: Instant,
+    /// By stream and consumer: the repeats that it has announced. And when it has counted them.
+    repeats: BTreeMap<(String, String), u64>,
+    counted_at: Option<Instant>,
 }
 
 /// Streams that have their turn at the same time.
 const WIDTH: usize = 16;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 const PRUNE_EVERY: Duration = Duration::from_secs(10);
+const COUNT_EVERY: Duration = Duration::from_secs(60);
 const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
-pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<bool> {
+pub(super) async fn run(
+    accounts: &[Migration],
+    report: &Report,
+    interruption: &Interruption,
+) -> Result<bool> {
     let follow = async {
-        let Some(mut follower) = Follower::begin(own).await? else {
+        let surveys = for_accounts(accounts, Survey::take).await?;
+        let blocked = accounts
+            .iter()
+            .zip(&surveys)
+            .filter(|(own, it)| !it.tell(own));
+        if blocked.count() > 0 {
             return Ok(false);
-        };
-        if follower.copies.is_empty() && !follower.moved.is_empty() {
-            own.report
-                .tell("done", "The streams have moved already", json!({}));
+        }
+        let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
+            let begun = async {
+                record::remember(own, &survey.kinds(own)).await?;
+                Follower::begin(own, survey).await
+            };
+            begun.await.map_err(|it| own.report.placed(it))
+        });
+        let mut followers = all(each).await?;
+        if followers.iter().all(|it| it.copies.is_empty())
+            && followers.iter().any(|it| !it.moved.is_empty())
+        {
+            report.tell("done", "The streams have moved already", json!({}));
             return Ok(true);
         }
-        let mut has_caught_up = false;
-        while !follower.is_relieved() {
-            match follower.round_with_progress().await {
-                Ok(false) => continue,
-                Ok(true) if has_caught_up => {}
-                Ok(true) => {
-                    has_caught_up = true;
-                    let text = "The copies have caught up, and follow. Run the command with \
-                                --cut-over when you are ready";
-                    own.report.tell("following", text, json!({}));
-                }
-                // The follower keeps running, so that it sees the acks while the new side is full.
-                Err(failure) if failure.is_lack_of_room() => {
-                    own.report.warn(failure.at("waiting for room"));
-                }
-                Err(failure) => return Err(failure),
+        let behind = Cell::new(followers.len());
+        let note_level = || {
+            if behind.replace(behind.get() - 1) == 1 {
+                let text = "The copies have caught up, and follow. Run the command with \
+                            --cut-over when you are ready";
+                report.tell("following", text, json!({}));
             }
-            sleep(ROUND_PAUSE).await;
-        }
-        own.report
-            .tell("done", "Another run has taken over", json!({}));
+        };
+        // An account without streams has nothing that a later run could take over.
+        let (with, without): (Vec<_>, Vec<_>) =
+            followers.iter_mut().partition(|it| !it.copies.is_empty());
+        let (with, without) = if with.is_empty() {
+            (without, with)
+        } else {
+            (with, without)
+        };
+        let [with, without] = [with, without]
+            .map(|all| try_join_all(all.into_iter().map(|it| it.follow(&note_level))));
+        let beside = async {
+            without.await?;
+            std::future::pending().await
+        };
+        first(with, beside).await?;
+        report.tell("done", "Another run has taken over", json!({}));
         Ok(true)
     };
     interruption.unless(follow).await.unwrap_or_else(|| {
-        own.report.tell(
+        report.tell(
             "done",
             "Stopped. The same command goes on from here",
             json!({}),
@@ -79,12 +106,7 @@ pub(super) async fn run(own: &Migration, interruption: &Interruption) -> Result<
 }
 
 impl<'a> Follower<'a> {
-    /// `None` if a stream stands in the way.
-    pub(super) async fn begin(own: &'a Migration) -> Result<Option<Follower<'a>>> {
-        let survey = Survey::take(own).await?;
-        if !survey.tell(own) {
-            return Ok(None);
-        }
+    pub(super) async fn begin(own: &'a Migration, survey: Survey) -> Result<Follower<'a>> {
         let mut follower = Follower {
             own,
             copies: BTreeMap::new(),
@@ -92,6 +114,8 @@ impl<'a> Follower<'a> {
             moved: survey.moved,
             listener: Listener::default(),
             pruned_at: Instant::now(),
+            repeats: BTreeMap::new(),
+            counted_at: None,
         };
         for stream in survey.movable {
             follower.adopt(stream.original);
@@ -99,6 +123,12 @@ impl<'a> Follower<'a> {
         // From now on both runs hear the acks, so none falls between them.
         own.hear_acks().await;
         take_over(own, follower.copies.keys().map(String::as_str)).await?;
+        for (name, copy) in &mut follower.copies {
+            let known = own.verified.borrow().get(name).cloned();
+            if let Some(known) = known.filter(|it| it.holds_for(&copy.original)) {
+                copy.verified = known;
+            }
+        }
         let (streams, count) = (
             follower.copies.len(),
             counted(follower.copies.len(), "stream"),
@@ -108,7 +138,61 @@ impl<'a> Follower<'a> {
             format!("Copying {count}"),
             json!({ "streams": streams }),
         );
-        Ok(Some(follower))
+        Ok(follower)
+    }
+
+    /// Returns when later runs have taken all its streams. It calls `note_level` once.
+    async fn follow(&mut self, note_level: &dyn Fn()) -> Result<()> {
+        let (report, mut has_caught_up) = (&self.own.report, false);
+        while !self.is_relieved() {
+            match self.round_with_progress().await {
+                Ok(false) => continue,
+                Ok(true) => {
+                    self.announce_repeats().await;
+                    if !std::mem::replace(&mut has_caught_up, true) {
+                        note_level();
+                    }
+                }
+                // The follower keeps running, so that it sees the acks while the new side is full.
+                Err(failure) if failure.is_lack_of_room() => {
+                    report.warn(failure.at("waiting for room"))
+                }
+                Err(failure) => return Err(report.placed(failure)),
+            }
+            sleep(ROUND_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Says how many finished messages would come again, whenever that has changed much.
+    async fn announce_repeats(&mut self) {
+        if self.counted_at.is_some_and(|at| at.elapsed() < COUNT_EVERY) {
+            return;
+        }
+        self.counted_at = Some(Instant::now());
+        let own = self.own;
+        let copies = self
+            .copies
+            .values_mut()
+            .filter(|it| it.original.state.consumer_count > 0);
+        let each = copies.map(async |copy| {
+            let consumers = own.sides.old.consumers(copy.name()).await.ok()?;
+            let repeats = gate::count_repeats(own, copy, &consumers).await.ok()?;
+            Some((copy.name().to_owned(), repeats))
+        });
+        for (stream, repeats) in side_by_side(WIDTH, each).await.into_iter().flatten() {
+            for (consumer, count) in repeats {
+                let told = self
+                    .repeats
+                    .entry((stream.clone(), consumer.clone()))
+                    .or_default();
+                if !(told.div_ceil(2)..=*told * 2).contains(&count) {
+                    gate::tell_of_repeats_ahead(own, &stream, &consumer, count);
+                    *told = count;
+                }
+            }
+        }
+        self.repeats.retain(|_, count| *count > 0);
     }
 
     /// Whether later runs have taken all its streams.
@@ -162,7 +246,11 @@ impl<'a> Follower<'a> {
             if taken.borrow().contains(name) {
                 return true;
             }
-            match copy.follow(&own.sides).await {
+            let followed = copy.follow(&own.sides).await;
+            own.verified
+                .borrow_mut()
+                .insert(name.clone(), copy.verified.clone());
+            match followed {
                 Ok(is_level) => return is_level,
                 Err(_) if taken.borrow().contains(name) => {}
                 Err(it) if it.is_passing && copy.is_void.is_some() => own.report.warn(it.at(name)),
@@ -190,11 +278,11 @@ impl<'a> Follower<'a> {
         self.listener.listen(own, self.copies.keys()).await?;
         own.hear_acks().await;
         let mut unseen: BTreeSet<String> = self.copies.keys().cloned().collect();
-        let listed = match own.choices.streams.is_empty() {
+        let listed = match own.selection.streams.is_empty() {
             true => own.sides.old.streams().await?,
             false => Vec::new(),
         };
-        let mut new = own.choices.streams.clone();
+        let mut new = own.selection.streams.clone();
         for original in listed {
             unseen.remove(original.name());
             match self.copies.get_mut(original.name()) {
@@ -227,7 +315,7 @@ impl<'a> Follower<'a> {
     /// Takes in a stream that the old side has got meanwhile.
     async fn consider(&mut self, name: &str) -> Result<()> {
         let is_known = self.copies.contains_key(name) || self.ignored.contains(name);
-        if is_known || !self.own.choices.selects(name) || is_of_mqtt(name) {
+        if is_known || !self.own.selection.selects(name) || is_of_mqtt(name) {
             return Ok(());
         }
         match standing_of(self.own, name).await? {

@@ -1,37 +1,56 @@
-//! What the steps of a run share: its two sides, the user's choices, and the acks that it sees.
+//! What the steps share of one account: its two sides, the user's choices, and the acks that it
+//! sees.
 
-use crate::arguments::Choices;
+use crate::arguments::{Choices, Selection};
 use crate::client::{Connection, Delivery};
-use crate::copy::{Acks, Sides};
+use crate::copy::{Acks, Sides, Verified};
 use crate::failure::{Failure, Result};
 use crate::report::Report;
 use crate::tasks::{first, wall_nanos};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::sleep;
+use trunkline_api::json::Time;
 
 pub(super) struct Migration {
     pub(super) sides: Sides,
-    pub(super) choices: Choices,
-    pub(super) report: Rc<Report>,
+    pub(super) choices: Rc<Choices>,
+    pub(super) selection: Selection,
+    pub(super) report: Report,
+    pub(super) moving: Rc<Moving>,
     pub(super) acks: Rc<RefCell<Acks>>,
+    /// By stream: how far this run, or an earlier one, has compared its copy.
+    pub(super) verified: Rc<RefCell<BTreeMap<String, Verified>>>,
     /// Acks have a connection of their own, so that a flood of them does not hold up the copying.
     ack_listener: tokio::sync::Mutex<Option<crate::client::Subscription>>,
 }
 
-/// The first SIGINT or SIGTERM ends a step in order. The second one ends the process.
+/// The streams of all accounts that the run moves, each by its name and its time of creation.
+pub(super) type Moving = RefCell<BTreeSet<(String, Time)>>;
+
+/// The first SIGINT, SIGTERM or SIGHUP ends a step in order. A second one of the first two ends the
+/// process.
 pub(super) struct Interruption(Arc<AtomicBool>);
 
 impl Migration {
-    pub(super) fn new(sides: Sides, choices: Choices, report: Rc<Report>) -> Migration {
+    pub(super) fn new(
+        sides: Sides,
+        (choices, selection): (Rc<Choices>, Selection),
+        report: Report,
+        moving: Rc<Moving>,
+    ) -> Migration {
         Migration {
             sides,
             choices,
+            selection,
             report,
+            moving,
+            verified: Rc::default(),
             acks: Rc::default(),
             ack_listener: tokio::sync::Mutex::default(),
         }
@@ -71,18 +90,15 @@ impl Migration {
     }
 }
 
-impl Choices {
-    pub(super) fn selects(&self, stream: &str) -> bool {
-        (self.streams.is_empty() || self.streams.contains(stream)) && !self.skipped.contains(stream)
-    }
-}
-
 impl Interruption {
     pub(super) fn listen() -> Result<Interruption> {
         let has_come = Arc::default();
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register_conditional_default(signal, Arc::clone(&has_come))?;
             signal_hook::flag::register(signal, Arc::clone(&has_come))?;
+        }
+        if !ignores_hangups() {
+            signal_hook::flag::register(SIGHUP, Arc::clone(&has_come))?;
         }
         Ok(Interruption(has_come))
     }
@@ -104,4 +120,12 @@ impl Interruption {
         };
         first(async { Some(step.await) }, signal).await
     }
+}
+
+/// Whether it runs under `nohup`.
+fn ignores_hangups() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
+    mask.is_some_and(|it| it & 1 << (SIGHUP - 1) != 0)
 }

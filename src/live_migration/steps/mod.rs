@@ -2,38 +2,48 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `migration` | the streams of a run, and what it listens to |
+//! | `migration` | one account of a run, and what it listens to |
+//! | `record` | what the new side remembers of a move, and who may decide it |
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
 //! | `follow` | copies, and keeps up with the old side |
-//! | `old_side` | pauses, fences, and undoes both |
-//! | `cut_over`, `origins` | finishes and opens the copies; what mirrors and sources need |
-//! | `watch` | reports what reaches the old streams afterwards |
+//! | `gate` | what must hold before a cut-over begins, and `--verify` |
+//! | `cut_over` | closes the old streams, decides, and opens the copies or undoes all |
+//! | `closing`, `old_side` | pauses, fences and finishes the streams; the requests for that |
+//! | `flows`, `origins` | the order of the streams; what mirrors and sources need |
+//! | `switch`, `watch` | the user's command; what reaches the old side afterwards |
 //! | `takeover` | a later run takes streams over from an earlier one |
 //! | `abort` | gives the old side back |
 
 mod abort;
+mod closing;
 mod cut_over;
 mod dry_run;
+mod flows;
 mod follow;
+mod gate;
 mod migration;
 mod old_side;
 mod origins;
+mod record;
 mod survey;
+mod switch;
 mod takeover;
 mod watch;
 
-use crate::arguments::{Arguments, Mode};
-use crate::client::Side;
-use crate::copy::Sides;
-use crate::failure::{Failure, Result};
+use crate::arguments::{Account, Arguments, Mode, Selection};
+use crate::client::{REQUESTS_MAX, Side};
+use crate::copy::{Load, Sides};
+use crate::failure::Result;
 use crate::report::Report;
+use crate::tasks::{WIDTH, all, side_by_side};
 use migration::{Interruption, Migration};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Returns the exit code.
 pub(crate) async fn run(arguments: Arguments, report: Report) -> u8 {
-    let report = Rc::new(report);
     match perform(arguments, &report).await {
         Ok(is_complete) => u8::from(!is_complete),
         Err(failure) => report.fail(&failure),
@@ -41,30 +51,82 @@ pub(crate) async fn run(arguments: Arguments, report: Report) -> u8 {
 }
 
 /// Returns whether nothing stands in the way, and nothing is left behind.
-async fn perform(arguments: Arguments, report: &Rc<Report>) -> Result<bool> {
-    let Arguments { from, to, choices } = arguments;
-    let old = Side::connect("the old side", from).await?;
-    let Some(to) = to else {
-        return abort::without_new_side(&old, &choices, report).await;
-    };
-    let new = Side::connect("the new side", to).await?;
-    if new.server.trunkline.is_empty() {
-        return Err(Failure::lasting(
-            "--to must name Trunkline, and names another server",
-        ));
+async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
+    let (choices, moving) = (Rc::new(arguments.choices), Rc::default());
+    let requests = [(); 2].map(|()| Rc::new(Semaphore::new(REQUESTS_MAX)));
+    let each = arguments.accounts.into_iter().map(async |account| {
+        let Account {
+            name,
+            from,
+            to,
+            mut selection,
+        } = account;
+        let report = report.of_account(name);
+        let sides = async {
+            let old = Side::connect("the old side", from, &requests[0]).await?;
+            let Some(to) = to else {
+                return Ok((old, None));
+            };
+            let new = Side::connect("the new side", to, &requests[1]).await?;
+            survey::check_sides(&old, &new).await?;
+            if !matches!(choices.mode, Mode::DryRun | Mode::Follow) {
+                record::recall(&new, &mut selection, &report).await?;
+            }
+            Ok((old, Some(new)))
+        };
+        let sides: Result<_> = sides.await;
+        let (old, new) = sides.map_err(|it| report.placed(it))?;
+        Ok((old, new, selection, report))
+    });
+    let accounts = all(each).await?;
+    if accounts.iter().any(|it| it.1.is_none()) {
+        let old_sides = accounts
+            .iter()
+            .map(|(old, _, selection, report)| (old, selection, report));
+        return abort::without_new_side(old_sides, report).await;
     }
-    let sides = Sides::new(old, new, choices.keeps_placement, choices.rate);
-    let own = Migration::new(sides, choices, Rc::clone(report));
-    let outcome = match own.choices.mode {
-        Mode::DryRun => dry_run::run(&own).await,
-        Mode::Follow => follow::run(&own, &Interruption::listen()?).await,
-        Mode::CutOver => cut_over::run(&own, &Interruption::listen()?).await,
-        Mode::Abort => abort::run(&own).await,
+    let round_trip = accounts.iter().map(|it| it.0.round_trip).min();
+    let load = Rc::new(Load::new(choices.rate, round_trip.unwrap_or_default()));
+    let migration = |(old, new, selection, report): (Side, Option<Side>, Selection, Report)| {
+        let sides = Sides {
+            old,
+            new: new.expect("each account has one"),
+            drops_placement: selection.drops_placement,
+            load: Rc::clone(&load),
+            copied: Cell::default(),
+        };
+        Migration::new(
+            sides,
+            (Rc::clone(&choices), selection),
+            report,
+            Rc::clone(&moving),
+        )
+    };
+    let accounts: Vec<Migration> = accounts.into_iter().map(migration).collect();
+    let outcome = match choices.mode {
+        Mode::DryRun => dry_run::run(&accounts, report).await,
+        Mode::Follow => follow::run(&accounts, report, &Interruption::listen()?).await,
+        Mode::Verify => gate::verify(&accounts, report).await,
+        Mode::CutOver => cut_over::run(&accounts, report, &Interruption::listen()?).await,
+        Mode::Abort => abort::run(&accounts, report).await,
     };
     // The last acks, answers and deletions of consumers have not left yet.
-    for side in [&own.sides.old, &own.sides.new] {
-        let flushed = async { side.connection().await?.flush().await };
-        let _ = tokio::time::timeout(Duration::from_secs(2), flushed).await;
-    }
+    let sides = accounts
+        .iter()
+        .flat_map(|it| [&it.sides.old, &it.sides.new]);
+    let flushed = sides.map(async |side| side.connection().await?.flush().await);
+    let _ = tokio::time::timeout(Duration::from_secs(2), side_by_side(WIDTH, flushed)).await;
     outcome
+}
+
+/// Does a step for all accounts side by side. A failure names its account.
+async fn for_accounts<'a, T>(
+    accounts: &'a [Migration],
+    step: impl AsyncFn(&'a Migration) -> Result<T>,
+) -> Result<Vec<T>> {
+    let step = &step;
+    all(accounts
+        .iter()
+        .map(async |own| step(own).await.map_err(|it| own.report.placed(it))))
+    .await
 }

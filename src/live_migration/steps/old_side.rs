@@ -1,11 +1,13 @@
 //! The only changes that a migration makes on the old side: pauses and fences, and their undoing.
 
 use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
-use crate::copy::{configs, is_feed, moves};
-use crate::failure::{Result, unless_absent};
-use crate::tasks::{all, persist};
+use crate::copy::{configs, is_feed};
+use crate::failure::{Failure, Result, unless_absent};
+use crate::report::Report;
+use crate::tasks::{WIDTH, persist_for, side_by_side};
 use serde_json::{Value, json};
 use std::time::Duration;
+use tokio::time::Instant;
 use trunkline_api::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 
 /// No user chooses this time, so any run can tell the pauses of a migration from a user's.
@@ -14,6 +16,14 @@ const PAUSED_UNTIL: &str = "2222-02-22T22:22:22Z";
 const BARRIER: &[u8] = b"NATS/1.0\r\nNats-Expected-Last-Sequence: 4611686018427387904\r\n\r\n";
 /// If a stream does not answer the barrier, the messages before it have this time to be stored.
 const QUIET: Duration = Duration::from_millis(500);
+/// An undo waits so long for a stream or a consumer. An election of nats-server takes up to 10 s.
+const UNDO_PATIENCE: Duration = Duration::from_secs(15);
+
+/// A run removes a fence only within this time of reading it. So twice this time after a later run
+/// has put its epoch there, no earlier one removes it any more.
+pub(super) fn lease(old: &Side) -> Duration {
+    Duration::from_secs(1) + 2 * old.round_trip
+}
 
 pub(super) fn can_pause(old: &Side) -> bool {
     is_at_least(&old.server.version, [2, 11])
@@ -27,7 +37,7 @@ fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {
 /// without the pauses of a migration.
 pub(super) async fn pause(old: &Side, stream: &str) -> Result<Vec<ConsumerInfo>> {
     let mut consumers = old.consumers(stream).await?;
-    consumers.retain(moves);
+    consumers.retain(ConsumerInfo::moves);
     let runs = |it: &&ConsumerInfo| can_pause(old) && !it.paused && !is_feed(&it.config.known);
     let until = json!({ "pause_until": PAUSED_UNTIL });
     for consumer in consumers.iter().filter(runs) {
@@ -48,10 +58,11 @@ async fn set_pause(old: &Side, stream: &str, consumer: &ConsumerInfo, body: &Val
 pub(super) async fn fence(
     old: &Side,
     original: &StreamInfo,
+    epoch: u64,
     last_seq: Option<u64>,
 ) -> Result<StreamInfo> {
     let request = format!("STREAM.UPDATE.{}", original.name());
-    old.ask(&request, &configs::fenced(original, last_seq))
+    old.ask(&request, &configs::fenced(original, epoch, last_seq))
         .await
 }
 
@@ -81,33 +92,89 @@ pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result
     Ok(0)
 }
 
-/// Removes the fences and the pauses of these streams. Returns how many had any.
-pub(super) async fn put_back<'a>(
-    old: &Side,
-    streams: impl Iterator<Item = &'a String>,
-) -> Result<usize> {
-    let each = streams.map(async |name| {
-        let put_back = persist(async || put_one_back(old, name).await).await;
-        let put_back = unless_absent(put_back, &STREAM_NOT_FOUND).map_err(|it| it.at(name))?;
-        Ok(usize::from(put_back == Some(true)))
-    });
-    Ok(all(each).await?.into_iter().sum())
+/// What an undo has done.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PutBack {
+    /// The streams that have had a fence or a pause.
+    pub(super) streams: usize,
+    /// Those that may still have one.
+    pub(super) left: usize,
 }
 
-async fn put_one_back(old: &Side, name: &str) -> Result<bool> {
-    let original = old.stream_with(name, &Value::Null).await?;
-    let is_fenced = configs::fence_of(&original).is_some();
-    if is_fenced {
+impl std::iter::Sum for PutBack {
+    fn sum<I: Iterator<Item = PutBack>>(all: I) -> PutBack {
+        all.fold(PutBack::default(), |sum, it| PutBack {
+            streams: sum.streams + it.streams,
+            left: sum.left + it.left,
+        })
+    }
+}
+
+/// Removes the fences and the pauses of these streams, each on its own, and names what is left. It
+/// leaves a stream alone whose fence is of a later cut-over than `epoch`.
+pub(super) async fn put_back<'a>(
+    old: &Side,
+    streams: impl Iterator<Item = &'a str>,
+    epoch: u64,
+    report: &Report,
+) -> PutBack {
+    let each = streams.map(async |name| {
+        let mut has_changed = false;
+        let step = async || put_one_back(old, name, epoch, &mut has_changed).await;
+        let result = unless_absent(persist_for(UNDO_PATIENCE, step).await, &STREAM_NOT_FOUND);
+        if let Err(failure) = &result {
+            report.tell_of("not_undone", name, failure.to_string());
+        }
+        PutBack {
+            streams: has_changed.into(),
+            left: result.is_err().into(),
+        }
+    });
+    side_by_side(WIDTH, each).await.into_iter().sum()
+}
+
+async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool) -> Result<()> {
+    let unfenced = async {
+        let asked_at = Instant::now();
+        let original = old.stream_with(name, &Value::Null).await?;
+        match configs::fence_of(&original) {
+            None => return Ok(()),
+            Some(it) if it.epoch > epoch => {
+                return Err(Failure::obstacle("a later cut-over has it"));
+            }
+            Some(_) if asked_at.elapsed() > lease(old) => {
+                return Err(Failure::passing("the old side answers too slowly"));
+            }
+            Some(_) => *has_changed = true,
+        }
         old.order(
             &format!("STREAM.UPDATE.{name}"),
             &configs::unfenced(&original),
         )
-        .await?;
+        .await
+    };
+    let mut result = unfenced.await.map_err(|it| it.at("may stay fenced"));
+    if result
+        .as_ref()
+        .is_err_and(|it| it.is_obstacle || it.is(&STREAM_NOT_FOUND))
+    {
+        return result;
     }
-    let mut consumers = old.consumers(name).await?;
-    consumers.retain(is_paused_by_us);
-    for consumer in &consumers {
-        set_pause(old, name, consumer, &Value::Null).await?;
+    let listed = old.answering_consumers(name).await;
+    let (consumers, silent) = match listed {
+        Ok(both) => both,
+        Err(failure) => return result.and(Err(failure.at("its consumers may stay paused"))),
+    };
+    let stays = |consumer: &str| format!("its consumer {consumer} may stay paused");
+    for consumer in consumers.iter().filter(|it| is_paused_by_us(it)) {
+        *has_changed = true;
+        let resumed = set_pause(old, name, consumer, &Value::Null).await;
+        result = result.and(resumed.map_err(|it| it.at(stays(&consumer.name))));
     }
-    Ok(is_fenced || !consumers.is_empty())
+    match silent.is_empty() {
+        true => result,
+        false => result.and(Err(
+            Failure::passing("no answer").at(stays(&silent.join(", ")))
+        )),
+    }
 }

@@ -1,14 +1,15 @@
 //! Which streams of the old side can move, have moved, or cannot.
 
 use super::migration::Migration;
-use crate::client::{ConsumerInfo, StreamInfo, is_at_least};
-use crate::copy::{PROBE_NAME, configs, moves};
+use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
+use crate::copy::{PROBE_NAME, configs};
 use crate::failure::{Failure, Result};
 use crate::tasks::{all, persist, persist_aloud};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_api::config::{self, AccountLimits, ServerLimits};
+use trunkline_api::config::filling::RECORD_NAME;
+use trunkline_api::config::{self, AccountLimits, ServerLimits, Storage};
 use trunkline_api::consumer_config::{self as consumers, Surroundings};
 use trunkline_api::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
 use trunkline_configuration::config::duration::GoDuration;
@@ -53,18 +54,17 @@ pub(super) fn is_of_mqtt(stream: &str) -> bool {
 
 impl Survey {
     pub(super) async fn take(own: &Migration) -> Result<Survey> {
-        check_new_side(own).await?;
         let mut names: BTreeSet<String> =
             persist(async || own.sides.old.stream_names().await).await?;
-        names.extend(own.choices.streams.iter().cloned());
+        names.extend(own.selection.streams.iter().cloned());
         names.extend(unfinished_copies(own).await?);
         let mut survey = Survey::default();
-        for name in own.choices.skipped.difference(&names) {
+        for name in own.selection.skipped.difference(&names) {
             own.report.warn(format!(
                 "--skip names {name}, which the old side does not have"
             ));
         }
-        let chosen = names.into_iter().filter(|name| own.choices.selects(name));
+        let chosen = names.into_iter().filter(|name| own.selection.selects(name));
         let (of_mqtt, names): (Vec<_>, Vec<_>) = chosen.partition(|name| is_of_mqtt(name));
         survey.of_mqtt = of_mqtt;
         let each = names
@@ -76,13 +76,37 @@ impl Survey {
                 Standing::Moved(original) => survey.moved.push(*original),
                 Standing::Blocked(why) => survey.blocked.push((name, why)),
                 Standing::Orphan => survey.orphans.push(name),
-                Standing::Absent if own.choices.streams.contains(&name) => {
+                Standing::Absent if own.selection.streams.contains(&name) => {
                     (survey.blocked).push((name, "the old side has no such stream".to_owned()));
                 }
                 Standing::Absent => {}
             }
         }
+        let originals = survey.movable.iter().map(|it| &it.original);
+        let moving = originals.map(|it| (it.name().to_owned(), configs::created(it)));
+        own.moving.borrow_mut().extend(moving);
+        let account = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
+        for stream in std::mem::take(&mut survey.movable) {
+            match beyond_limits(own, &stream, &account) {
+                Some(why) => survey
+                    .blocked
+                    .push((stream.original.name().to_owned(), why)),
+                None => survey.movable.push(stream),
+            }
+        }
         Ok(survey)
+    }
+
+    /// The kinds of stream that the account is likely to allow for a record, the safest first.
+    pub(super) fn kinds(&self, own: &Migration) -> Vec<(Storage, i64)> {
+        let originals = self
+            .movable
+            .iter()
+            .map(|it| &it.original)
+            .chain(&self.moved);
+        let replicas = originals.map(|it| configs::of_copy(it, &own.sides).num_replicas);
+        let replicas = replicas.max().unwrap_or(1).max(1);
+        vec![(Storage::File, replicas), (Storage::Memory, replicas)]
     }
 
     /// Names the streams that do not move. Returns whether none stands in the way.
@@ -101,7 +125,7 @@ impl Survey {
             own.report.tell_of("note", name, text);
         }
         for (name, why) in &self.blocked {
-            let text = match own.choices.streams.is_empty() {
+            let text = match own.selection.streams.is_empty() {
                 true => format!("cannot move: {why}. Leave it out with --skip {name}"),
                 false => format!("cannot move: {why}"),
             };
@@ -124,7 +148,9 @@ pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
         own.sides.new.streams().await
     })
     .await?;
-    streams.retain(|it| it.config.known.is_filling() && it.name() != PROBE_NAME);
+    streams.retain(|it| {
+        it.config.known.is_filling() && ![PROBE_NAME, RECORD_NAME].contains(&it.name())
+    });
     Ok(streams.iter().map(|it| it.name().to_owned()).collect())
 }
 
@@ -149,13 +175,16 @@ pub(super) fn tell_of_clocks<'a>(
 }
 
 /// Fails unless the new side has JetStream for this user, and knows the request that fills.
-async fn check_new_side(own: &Migration) -> Result<()> {
-    let new = &own.sides.new;
-    if !is_at_least(&new.server.trunkline, [0, 5]) {
-        let text = "the new side needs Trunkline 0.5 or later";
+pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
+    if new.server.trunkline.is_empty() {
+        return Err(Failure::lasting(
+            "--to must name Trunkline, and names another server",
+        ));
+    } else if !is_at_least(&new.server.trunkline, [0, 6]) {
+        let text = "the new side needs Trunkline 0.6 or later. For 0.5, use the command of 0.5";
         return Err(Failure::lasting(text));
     }
-    for side in [&own.sides.old, new] {
+    for side in [old, new] {
         // Without JetStream nothing listens, and no wait would change that.
         match side.order("INFO", &Value::Null).await {
             Err(it) if it.has_no_responders() => {
@@ -224,6 +253,31 @@ pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing>
     standing.await.map_err(|failure: Failure| failure.at(name))
 }
 
+/// Why the new side's account would refuse one of the stream's consumers.
+fn beyond_limits(own: &Migration, stream: &Movable, account: &Value) -> Option<String> {
+    let replicas = configs::of_copy(&stream.original, &own.sides)
+        .num_replicas
+        .max(1);
+    let tier = account["tiers"]
+        .get(format!("R{replicas}"))
+        .unwrap_or(account);
+    let limit = |name: &str| tier["limits"][name].as_i64().filter(|it| *it > 0);
+    let moving = || stream.consumers.iter().filter(|it| it.moves());
+    if let Some(max) =
+        limit("max_consumers").filter(|max| moving().count() as u64 > max.unsigned_abs())
+    {
+        return Some(format!(
+            "the new side's account allows a stream {max} consumers"
+        ));
+    }
+    let max = limit("max_ack_pending")?;
+    let beyond = moving().find(|it| it.config.known.max_ack_pending > max)?;
+    Some(format!(
+        "its consumer {} has a max_ack_pending of {}, and the new side's account allows {max}",
+        beyond.name, beyond.config.known.max_ack_pending
+    ))
+}
+
 /// Why any Trunkline would refuse the stream or one of its consumers.
 fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Option<String> {
     if let Some(why) = &original.config.unknown {
@@ -243,7 +297,7 @@ fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Opt
         max_ack_pending: 0,
         max_request_batch: 0,
     };
-    all.iter().filter(|it| moves(it)).find_map(|consumer| {
+    all.iter().filter(|it| it.moves()).find_map(|consumer| {
         let mut config = consumer.config.known.clone();
         config.num_replicas = 0;
         let checked = consumers::fill_in(&mut config, &around, false);

@@ -1,25 +1,33 @@
-//! After the cut-over: switches the clients, and watches the old streams.
+//! After the cut-over: switches the clients, and watches the accounts of the old side.
 //!
-//! An application that declares its stream on the old side removes the fence. The watch puts it
-//! back, and names each message that has come meanwhile. It also passes on the acks that workers
-//! still send to the old side, so that their messages do not come again.
+//! An application that declares its stream on the old side removes the fence, or makes a new
+//! stream. The watch fences both, and names each message that has come meanwhile. It also passes on
+//! the acks that workers still send to the old side, so that their messages do not come again.
 
 use super::migration::{Interruption, Migration};
-use super::old_side;
 use super::origins::drained_origin;
+use super::survey::is_of_mqtt;
+use super::{old_side, switch};
 use crate::client::{StoredMessage, StreamInfo};
 use crate::copy::{MovedConsumer, configs};
-use crate::failure::{Failure, Result};
-use crate::report::counted;
-use crate::tasks::{all, first};
+use crate::failure::Result;
+use crate::report::{Report, counted};
+use crate::tasks::{WIDTH, all, first, side_by_side};
 use serde_json::json;
 use std::cell::Cell;
-use std::collections::BTreeMap;
-use std::process::{Child, Command, Stdio};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use trunkline_api::config::{Retention, Storage};
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_protocols::protocol::headers;
+
+/// One account of the old side.
+pub(super) struct Watch<'a> {
+    own: &'a Migration,
+    epoch: u64,
+    streams: BTreeMap<String, Watched>,
+}
 
 pub(super) struct Watched {
     original: StreamInfo,
@@ -27,75 +35,133 @@ pub(super) struct Watched {
     moved_seq: u64,
     seen_seq: u64,
     consumers: Vec<MovedConsumer>,
+    /// The names of its consumers that have moved or were named. `None` if they are not known.
+    known_consumers: Option<BTreeSet<String>>,
 }
+
+pub(super) struct Outcome {
+    pub(super) is_switched: bool,
+    /// Nothing has reached only the old side.
+    pub(super) is_complete: bool,
+}
+
+/// What has reached only the old side.
+#[derive(Default)]
+struct LeftBehind {
+    messages: Cell<u64>,
+    /// New streams and consumers, and removals.
+    changes: Cell<u64>,
+}
+
+/// By account and stream.
+type Consumers<'a> = Vec<(&'a Migration, BTreeMap<String, Vec<MovedConsumer>>)>;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const ACKS_EVERY: Duration = Duration::from_millis(50);
 /// A server has made a message with one of these, and the new side makes its own.
 const OF_SERVERS: [&str; 3] = ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
 
-impl Watched {
+impl<'a> Watch<'a> {
     pub(super) fn new(
-        original: StreamInfo,
-        moved_seq: u64,
-        consumers: Vec<MovedConsumer>,
-    ) -> Watched {
-        Watched {
-            original,
-            moved_seq,
-            seen_seq: moved_seq,
-            consumers,
+        own: &'a Migration,
+        epoch: u64,
+        all: impl Iterator<Item = Watched>,
+    ) -> Watch<'a> {
+        let streams = all.map(|it| (it.original.name().to_owned(), it)).collect();
+        Watch {
+            own,
+            epoch,
+            streams,
         }
     }
 
-    pub(super) fn of_earlier_run(original: StreamInfo) -> Watched {
-        let noted = configs::fence_of(&original).and_then(|it| it.last_seq);
-        let last = noted.unwrap_or(original.state.last_seq);
-        Watched::new(original, last, Vec::new())
+    async fn look(&mut self, left_behind: &LeftBehind) -> Result<()> {
+        let (own, epoch) = (self.own, self.epoch);
+        let listed = own.sides.old.streams().await?.into_iter();
+        let listed = listed.filter(|it| own.selection.selects(it.name()) && !is_of_mqtt(it.name()));
+        let mut listed: BTreeMap<_, _> = listed.map(|it| (it.name().to_owned(), it)).collect();
+        for (name, original) in &listed {
+            let known = self
+                .streams
+                .get(name)
+                .map(|it| configs::created(&it.original));
+            if known != Some(configs::created(original)) {
+                let text = "was created on the old side after the cut-over, and is fenced now. If \
+                            the new side lacks it, run --cut-over again";
+                left_behind.note_change(own, name, text);
+                let before = original.state.first_seq.saturating_sub(1);
+                self.streams
+                    .insert(name.clone(), Watched::new(original.clone(), before, None));
+            }
+        }
+        let unlisted = self.streams.keys().filter(|it| !listed.contains_key(*it));
+        for name in unlisted.cloned().collect::<Vec<_>>() {
+            // A restart takes streams in memory, and the switch may restart the old servers.
+            let is_in_file = self.streams[&name].original.config.known.storage == Storage::File;
+            if own.sides.old.stream(&name).await?.is_none()
+                && self.streams.remove(&name).is_some()
+                && is_in_file
+            {
+                own.report.tell_of(
+                    "note",
+                    &name,
+                    "was deleted on the old side, and stays on the new one",
+                );
+            }
+        }
+        let each = self.streams.iter_mut().filter_map(|(name, stream)| {
+            let original = listed.remove(name)?;
+            Some(async move {
+                let before = std::mem::replace(&mut stream.original, original);
+                stream.look(own, epoch, left_behind).await?;
+                stream.compare_with(&before, own, left_behind).await
+            })
+        });
+        all(each).await.map(drop)
     }
 }
 
-/// Returns whether the switch has succeeded, and no message was left behind.
+impl LeftBehind {
+    fn note_change(&self, own: &Migration, stream: &str, text: &str) {
+        self.changes.set(self.changes.get() + 1);
+        own.report.tell_of("changed", stream, text);
+    }
+}
+
 pub(super) async fn run(
-    own: &Migration,
-    mut streams: Vec<Watched>,
+    mut watches: Vec<Watch<'_>>,
+    report: &Report,
     interruption: &Interruption,
-) -> Result<bool> {
-    let switch = own.choices.switch.as_deref().map(begin_switch).transpose();
-    let mut consumers: BTreeMap<_, _> = (streams.iter_mut())
-        .map(|it| {
-            (
-                it.original.name().to_owned(),
-                std::mem::take(&mut it.consumers),
-            )
-        })
-        .collect();
-    let text = format!(
-        "Watching the old streams for {}",
-        GoDuration(own.choices.watch)
-    );
-    own.report.tell("watching", text, json!({}));
-    let (left_behind, is_switched, is_seen) = (Cell::new(0), Cell::new(false), Cell::new(true));
+) -> Outcome {
+    let choices = &watches[0].own.choices;
+    let switch = choices.switch.as_deref().map(switch::begin).transpose();
+    let take =
+        |(name, it): (&String, &mut Watched)| (name.clone(), std::mem::take(&mut it.consumers));
+    let consumers = watches
+        .iter_mut()
+        .map(|it| (it.own, it.streams.iter_mut().map(take).collect()));
+    let mut consumers: Consumers<'_> = consumers.collect();
+    let text = format!("Watching the old streams for {}", GoDuration(choices.watch));
+    report.tell("watching", text, json!({}));
+    let (left_behind, is_switched, is_seen) =
+        (LeftBehind::default(), Cell::new(false), Cell::new(true));
     let watch = async {
-        let (mut switch, mut until) = (switch, Instant::now() + own.choices.watch);
+        let (mut switch, mut until) = (switch, Instant::now() + choices.watch);
         loop {
             if !matches!(switch, Ok(None)) {
-                match switch_result(&mut switch) {
-                    Some(Ok(())) => {
-                        own.report
-                            .tell("switched", "The switch has succeeded", json!({}))
-                    }
+                match switch::result(&mut switch) {
+                    Some(Ok(())) => report.tell("switched", "The switch has succeeded", json!({})),
                     Some(Err(failure)) => return Err(failure),
                     None => {}
                 }
-                until = Instant::now() + own.choices.watch;
+                until = Instant::now() + choices.watch;
             }
             let is_last = matches!(switch, Ok(None)) && Instant::now() >= until;
             is_switched.set(matches!(switch, Ok(None)));
-            let looked = look(own, &mut streams, &left_behind).await;
+            let looked = all(watches.iter_mut().map(|it| it.look(&left_behind))).await;
             is_seen.set(looked.is_ok());
             if looked.is_err() {
-                own.report.warn(
+                report.warn(
                     "the old side does not answer, which is right if the switch has stopped it",
                 );
             }
@@ -106,98 +172,115 @@ pub(super) async fn run(
         }
     };
     let watched = interruption
-        .unless(first(watch, pass_acks_on(own, &mut consumers)))
+        .unless(first(watch, pass_acks_on(&mut consumers)))
         .await;
     if let Some(Err(failure)) = &watched {
-        let text = format!("{failure}. The new side is open, so switch the clients by hand");
-        own.report.tell("error", text, json!({}));
+        let text = format!(
+            "{failure}. The new side is open, so switch the clients by hand, and run --cut-over again to watch"
+        );
+        report.tell("error", text, json!({}));
     }
-    if !old_side::can_pause(&own.sides.old) && watched.is_some() && is_seen.get() {
-        tell_of_late_work(own, &consumers).await;
-    }
-    let text = match left_behind.get() {
-        0 if !is_switched.get() => "The streams have moved, but not the clients".to_owned(),
-        0 if is_seen.get() => "The move is complete. The old streams stay fenced".to_owned(),
-        0 => "The move is complete. No message reached the old side while it could be watched"
+    let unpaused = consumers
+        .iter()
+        .filter(|it| !old_side::can_pause(&it.0.sides.old));
+    let unpaused = unpaused.filter(|_| watched.is_some() && is_seen.get());
+    side_by_side(
+        WIDTH,
+        unpaused.map(|(own, streams)| tell_of_late_work(own, streams)),
+    )
+    .await;
+    let (messages, changes) = (left_behind.messages.get(), left_behind.changes.get());
+    let text = match (messages, changes) {
+        (0, 0) if !is_switched.get() => "The streams have moved, but not the clients".to_owned(),
+        (0, 0) if is_seen.get() => "The move is complete. The old streams stay fenced".to_owned(),
+        (0, 0) => "The move is complete. No message reached the old side while it could be watched"
             .to_owned(),
-        count => format!("{} reached only the old side", counted(count, "message")),
+        (0, _) => format!("{} reached only the old side", counted(changes, "change")),
+        _ => format!("{} reached only the old side", counted(messages, "message")),
     };
-    own.report
-        .tell("done", text, json!({ "left_behind": left_behind.get() }));
-    Ok(is_switched.get() && left_behind.get() == 0)
-}
-
-/// Refuses a command whose program is not there, while that still costs nothing.
-pub(super) fn check_switch(command: &str) -> Result<()> {
-    let program = command.split_whitespace().next().unwrap_or_default();
-    let is_plain = program
-        .chars()
-        .all(|it| it.is_alphanumeric() || "./_-".contains(it));
-    let mut shell = Command::new("sh");
-    let test = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
-    shell.args(["-c", test, "sh", if is_plain { program } else { "sh" }]);
-    match shell.stdout(Stdio::null()).status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(Failure::lasting(format!(
-            "--switch: {program:?} is missing, or not executable"
-        ))),
-        Err(error) => Err(Failure::from(error).at("--switch needs sh")),
+    report.tell(
+        "done",
+        text,
+        json!({ "left_behind": messages, "changes": changes }),
+    );
+    Outcome {
+        is_switched: is_switched.get(),
+        is_complete: messages + changes == 0,
     }
-}
-
-/// Its output goes to standard error, which scripts do not parse.
-fn begin_switch(command: &str) -> Result<Child> {
-    let mut shell = Command::new("sh");
-    shell
-        .args(["-c", command])
-        .stdin(Stdio::null())
-        .stdout(std::io::stderr());
-    shell
-        .spawn()
-        .map_err(|error| Failure::from(error).at("The switch has not started: sh"))
-}
-
-/// `None` while it runs.
-fn switch_result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
-    let status = match switch {
-        Ok(child) => child.as_mut()?.try_wait().transpose()?,
-        Err(failure) => return Some(Err(failure.clone())),
-    };
-    *switch = Ok(None);
-    Some(match status {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Failure::lasting(format!(
-            "The switch has failed with {status}"
-        ))),
-        Err(error) => Err(error.into()),
-    })
-}
-
-async fn look(own: &Migration, streams: &mut [Watched], left_behind: &Cell<u64>) -> Result<()> {
-    let listed = own.sides.old.streams().await?.into_iter();
-    let mut listed: BTreeMap<_, _> = listed.map(|it| (it.name().to_owned(), it)).collect();
-    let each = streams.iter_mut().filter_map(|stream| {
-        let original = listed.remove(stream.original.name())?;
-        if configs::created(&original) != configs::created(&stream.original) {
-            let before = original.state.first_seq.saturating_sub(1);
-            (stream.moved_seq, stream.seen_seq) = (before, before);
-        }
-        stream.original = original;
-        Some(stream.look(own, left_behind))
-    });
-    all(each).await.map(drop)
 }
 
 impl Watched {
+    /// `consumers` are those that this run has moved.
+    pub(super) fn new(
+        original: StreamInfo,
+        moved_seq: u64,
+        consumers: Option<Vec<MovedConsumer>>,
+    ) -> Watched {
+        let names = |all: &Vec<MovedConsumer>| all.iter().map(|it| it.name.clone()).collect();
+        Watched {
+            original,
+            moved_seq,
+            seen_seq: moved_seq,
+            known_consumers: consumers.as_ref().map(names),
+            consumers: consumers.unwrap_or_default(),
+        }
+    }
+
+    pub(super) fn of_earlier_run(original: StreamInfo) -> Watched {
+        let noted = configs::fence_of(&original).and_then(|it| it.last_seq);
+        let last = noted.unwrap_or(original.state.last_seq);
+        Watched::new(original, last, None)
+    }
+
+    /// Names the consumers that clients have made, and the messages that they have removed.
+    async fn compare_with(
+        &mut self,
+        before: &StreamInfo,
+        own: &Migration,
+        left_behind: &LeftBehind,
+    ) -> Result<()> {
+        let (name, config, state) = (
+            self.original.name(),
+            &self.original.config.known,
+            &self.original.state,
+        );
+        let removes_by_itself =
+            config.retention != Retention::Limits || config.max_age.0 > 0 || config.allow_msg_ttl;
+        let removed = before.state.messages.saturating_sub(state.messages);
+        if removed > 0 && !removes_by_itself && state.last_seq == before.state.last_seq {
+            let text = format!(
+                "a client has removed {} only on the old side",
+                counted(removed, "message")
+            );
+            left_behind.note_change(own, name, &text);
+        }
+        if let Some(known) = &mut self.known_consumers
+            && state.consumer_count > before.state.consumer_count
+        {
+            let (all, _) = own.sides.old.answering_consumers(name).await?;
+            for new in all
+                .iter()
+                .filter(|it| it.config.known.is_durable() && known.insert(it.name.clone()))
+            {
+                let text = format!(
+                    "a client has created the consumer {} only on the old side",
+                    new.name
+                );
+                left_behind.note_change(own, name, &text);
+            }
+        }
+        Ok(())
+    }
+
     /// Puts the fence back, and names the messages that have come since the last look.
-    async fn look(&mut self, own: &Migration, left_behind: &Cell<u64>) -> Result<()> {
+    async fn look(&mut self, own: &Migration, epoch: u64, left_behind: &LeftBehind) -> Result<()> {
         let (old, original) = (&own.sides.old, &self.original);
         let (name, config) = (original.name(), &original.config.known);
         let is_open = configs::takes_publishes(original);
         if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
-            old_side::fence(old, original, Some(self.moved_seq)).await?;
+            old_side::fence(old, original, epoch, Some(self.moved_seq)).await?;
         }
-        if is_open {
+        if is_open && self.known_consumers.is_some() {
             own.report.tell_of(
                 "note",
                 name,
@@ -208,11 +291,11 @@ impl Watched {
         let is_drained = self.seen_seq < last && drained_origin(own, original).await.is_some();
         while self.seen_seq < last && (is_drained || !config.subjects.is_empty()) {
             let sequence = self.seen_seq + 1;
-            let message = old.message(name, sequence, false).await?;
+            let message = old.message(name, sequence, None).await?;
             self.seen_seq = sequence;
             let makes_messages = config.has_origins() || config.allow_msg_ttl;
             if is_drained || message.as_ref().map_or(!makes_messages, is_of_client) {
-                left_behind.set(left_behind.get() + 1);
+                left_behind.messages.set(left_behind.messages.get() + 1);
                 let subject = message.map(|it| it.subject);
                 let place = (subject.as_ref())
                     .map_or_else(|| "and is gone".to_owned(), |it| format!("on {it}"));
@@ -234,27 +317,33 @@ fn is_of_client(message: &StoredMessage) -> bool {
 }
 
 /// It never ends.
-async fn pass_acks_on<T>(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsumer>>) -> T {
+async fn pass_acks_on<T>(accounts: &mut Consumers<'_>) -> T {
     loop {
-        let has_pending = |all: &Vec<MovedConsumer>| all.iter().any(|it| !it.pending.is_empty());
-        if streams.values().any(has_pending)
-            && let Ok(connection) = own.sides.new.connection().await
-        {
-            let acks = own.acks.borrow();
-            for (stream, consumer) in streams
-                .iter_mut()
-                .flat_map(|(name, all)| all.iter_mut().map(move |it| (name, it)))
-            {
-                let Some(seen) = acks.of(stream).and_then(|it| it.of(&consumer.name)) else {
-                    continue;
-                };
-                for sequence in consumer.pending.extract_if(.., |it| seen.is_done(*it)) {
-                    let subject = format!("$JS.ACK.{stream}.{}.1.{sequence}.1.0.0", consumer.name);
-                    connection.publish(&subject, "", b"", b"+ACK");
-                }
-            }
+        for (own, streams) in &mut *accounts {
+            pass_on(own, streams).await;
         }
         sleep(ACKS_EVERY).await;
+    }
+}
+
+async fn pass_on(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsumer>>) {
+    let has_pending = |all: &Vec<MovedConsumer>| all.iter().any(|it| !it.pending.is_empty());
+    if streams.values().any(has_pending)
+        && let Ok(connection) = own.sides.new.connection().await
+    {
+        let acks = own.acks.borrow();
+        for (stream, consumer) in streams
+            .iter_mut()
+            .flat_map(|(name, all)| all.iter_mut().map(move |it| (name, it)))
+        {
+            let Some(seen) = acks.of(stream).and_then(|it| it.of(&consumer.name)) else {
+                continue;
+            };
+            for sequence in consumer.pending.extract_if(.., |it| seen.is_done(*it)) {
+                let subject = format!("$JS.ACK.{stream}.{}.1.{sequence}.1.0.0", consumer.name);
+                connection.publish(&subject, "", b"", b"+ACK");
+            }
+        }
     }
 }
 

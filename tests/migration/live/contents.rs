@@ -59,7 +59,9 @@ fn all_kinds_of_streams_move(minor: u32) {
         .collect();
     assert_eq!(repeats, [1]);
     let is_certain = |(name, _): &(String, Value)| {
-        !name.starts_with(r#"a/GAPS/"C"/num_"#) && !name.contains(r#""/ack_floor"#)
+        // The old side goes on giving sequences to the messages of schedules.
+        let is_reserved = name.starts_with("a/TIMED/state/") && !name.ends_with("/messages");
+        !name.starts_with(r#"a/GAPS/"C"/num_"#) && !name.contains(r#""/ack_floor"#) && !is_reserved
     };
     let certain = |all: Picture| all.into_iter().filter(is_certain).collect();
     assert_same(&certain(picture(&new)), &certain(expected));

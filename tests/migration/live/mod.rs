@@ -5,8 +5,10 @@ mod bad_days;
 mod consumers;
 mod contents;
 mod filling;
+mod gate;
 mod logins;
 mod steps;
+mod transaction;
 
 use super::{LATEST, nats, trunkline};
 use crate::support::jetstream::{ApiClient, StoringServer};

@@ -100,8 +100,10 @@ fn an_abort_puts_back_what_a_killed_cut_over_has_changed() {
     );
     old.fetch("S", "C", 1, PATIENCE);
     let (from, to) = (pair.old.server().url(), link.address.to_string());
-    let mut run = Run::begin(&from, &to, &["--cut-over", "--ack-wait", "3s"]);
+    let mut run = Run::begin(&from, &to, &["--cut-over", "--ack-wait", "1s"]);
     run.await_event("pausing");
+    link.set_delay(std::time::Duration::from_millis(200));
+    run.await_event("fencing");
     link.hold();
     await_info(&mut old, "S", |it| {
         it["config"]["subjects"] != before["subjects"]

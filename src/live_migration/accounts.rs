@@ -1,0 +1,101 @@
+//! The file of `--accounts`: for each account, its logins and its choice of streams.
+//!
+//! Invariant: no error repeats a value of the file, which may be a secret.
+
+use crate::arguments::{Account, Selection};
+use crate::client::{Endpoint, Settings, read_file};
+use crate::failure::{Failure, Result};
+use serde::de::{Error, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use trunkline_api::config::is_asset_name;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Entry {
+    from: BTreeMap<String, String>,
+    to: BTreeMap<String, String>,
+    stream: BTreeSet<String>,
+    skip: BTreeSet<String>,
+}
+
+/// A plain map would drop an account whose name comes twice.
+#[derive(Default)]
+struct Entries(BTreeMap<String, Entry>);
+
+/// The accounts, by their names. `from` and `to` are what the flags say for all of them.
+pub(crate) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result<Vec<Account>> {
+    let entries: Entries = serde_json::from_str(&read_file(path)?).map_err(|error| {
+        let (line, text) = (error.line(), error.to_string());
+        let why = match text.split(" at line ").next().unwrap_or_default() {
+            why if why.starts_with("unknown field") || why.ends_with("comes twice") => why,
+            why if !error.is_data() => why,
+            _ => r#"each account must be like "NAME": {"from": {"creds": "FILE"}, "to": {…}}"#,
+        };
+        Failure::lasting(format!("{path}:{line}: {why}"))
+    })?;
+    if entries.0.is_empty() {
+        return Err(Failure::lasting(format!("{path} names no account")));
+    }
+    let account = |(name, entry): (String, Entry)| {
+        let at = |failure: Failure| failure.at(format_args!("{path}: {name}"));
+        if !entry
+            .stream
+            .iter()
+            .chain(&entry.skip)
+            .all(|it| is_asset_name(it))
+        {
+            return Err(at(Failure::lasting(
+                "stream and skip must be names of streams",
+            )));
+        }
+        let side = |common: &Settings, own| Endpoint::new(common.with(own)?);
+        let to = match (
+            to,
+            entry.to.contains_key("url") || entry.to.contains_key("context"),
+        ) {
+            (None, false) => None,
+            _ => Some(
+                side(&to.cloned().unwrap_or_default(), &entry.to).map_err(|it| at(it.at("to")))?,
+            ),
+        };
+        Ok(Account {
+            from: side(from, &entry.from).map_err(|it| at(it.at("from")))?,
+            to,
+            selection: Selection {
+                streams: entry.stream,
+                skipped: entry.skip,
+                drops_placement: false,
+            },
+            name: Some(name),
+        })
+    };
+    entries.0.into_iter().map(account).collect()
+}
+
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> std::result::Result<Entries, D::Error> {
+        from.deserialize_map(Entries::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Entries {
+    type Value = Entries;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("accounts")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(
+        mut self,
+        mut map: M,
+    ) -> std::result::Result<Entries, M::Error> {
+        while let Some((name, entry)) = map.next_entry::<String, Entry>()? {
+            if self.0.insert(name.clone(), entry).is_some() {
+                return Err(M::Error::custom(format!("the account {name} comes twice")));
+            }
+        }
+        Ok(self)
+    }
+}

@@ -1,0 +1,218 @@
+//! Compares the content of a copy with what the leader of its original serves.
+//!
+//! Each message that is read gets a digest, and the new side makes digests of what it has stored.
+//! So a message that this run copies is read only once. The others are read again: those of a run
+//! that has ended, and all of them after the original has got another leader.
+//!
+//! Invariant: up to [`Verified::last`], each message that the leader has served is in the copy with
+//! the same sequence, subject, headers and payload, and with no earlier time.
+
+use super::reader::{Batch, Reader};
+use super::sightings::Sightings;
+use super::{Sides, StreamCopy, configs};
+use crate::client::StreamInfo;
+use crate::failure::{Failure, Result};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::Instant;
+use trunkline_api::json::Time;
+use trunkline_api::requests::{DigestRequest, DigestShown, MessageDigest};
+
+/// How far a copy was compared. A run hands it to the next one.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Verified {
+    pub(super) created: Time,
+    pub(super) leader: String,
+    pub(super) last: u64,
+    pub(super) sightings: Sightings,
+}
+
+impl Verified {
+    /// Nothing of this stream is compared yet.
+    pub(super) fn of(original: &StreamInfo) -> Verified {
+        Verified {
+            created: configs::created(original),
+            leader: original.leader().to_owned(),
+            ..Verified::default()
+        }
+    }
+
+    /// Whether it says anything about the stream as it is now.
+    pub(crate) fn holds_for(&self, original: &StreamInfo) -> bool {
+        self.created == configs::created(original) && self.leader == original.leader()
+    }
+
+    pub(crate) fn sightings(&self) -> &Sightings {
+        &self.sightings
+    }
+}
+
+/// The messages of the original from `first` to `last`, as they were read.
+pub(super) struct Range<'a> {
+    pub(super) first: u64,
+    pub(super) last: u64,
+    pub(super) digests: &'a [MessageDigest],
+    /// Later messages may have replaced some of them in the copy.
+    pub(super) may_be_replaced: bool,
+}
+
+/// The sequences that the first look at the end of a copy reads. Each further look takes eight
+/// times as many.
+const FIRST_LOOK: u64 = 8;
+
+impl StreamCopy {
+    /// Whether all of its messages were compared.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.verified.last >= self.state.last_seq
+    }
+
+    /// Reads the messages again that were not compared, or does so for the time of `turn`.
+    pub(crate) async fn verify(&mut self, sides: &Sides, turn: Option<Duration>) -> Result<()> {
+        if self.is_verified() {
+            return Ok(());
+        }
+        let _permit = sides.load.bulk.acquire().await;
+        let (last, began) = (self.state.last_seq, Instant::now());
+        while !self.is_verified() && turn.is_none_or(|turn| began.elapsed() < turn) {
+            let first = self.verified.last + 1;
+            let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
+            if self.compare(sides, first, last, &batch).await?.is_some() {
+                return self.differs();
+            }
+            self.verified.last = batch.last.min(last);
+            self.verified.sightings.add(batch.sightings);
+        }
+        Ok(())
+    }
+
+    /// The first sequence up to `last` at which the copy differs from the original.
+    pub(crate) async fn find_difference(
+        &mut self,
+        sides: &Sides,
+        last: u64,
+    ) -> Result<Option<u64>> {
+        let mut first = 1;
+        while first <= last {
+            let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
+            if let Some(sequence) = self.compare(sides, first, last, &batch).await? {
+                return Ok(Some(sequence));
+            }
+            first = batch.last + 1;
+            self.verified.sightings.add(batch.sightings);
+        }
+        Ok(None)
+    }
+
+    /// Notices an original that has lost its last messages, and has used their sequences again.
+    /// Two histories that share one message also share all before it.
+    pub(super) async fn check_history(&mut self, sides: &Sides) -> Result<()> {
+        let (mut last, mut count) = (self.state.last_seq, 1);
+        let oldest = self.original.state.first_seq.max(1);
+        while last >= oldest {
+            let start = (last + 1).saturating_sub(count).max(oldest);
+            let (mut first, mut has_any) = (start, false);
+            while first <= last {
+                let batch = Reader::default()
+                    .read(sides, &self.original, (first, last), false, false)
+                    .await?;
+                if self.compare(sides, first, last, &batch).await?.is_some() {
+                    return self.void("the stream has used sequences again");
+                }
+                (first, has_any) = (batch.last + 1, has_any || batch.messages > 0);
+            }
+            if has_any {
+                break;
+            }
+            (last, count) = (start - 1, count.saturating_mul(FIRST_LOOK));
+        }
+        Ok(())
+    }
+
+    pub(super) fn differs<T>(&mut self) -> Result<T> {
+        let why = "the copy differs from what the old leader serves";
+        // The copy may have replaced a message that the original has kept.
+        self.is_careful |= self.original.config.known.max_msgs_per_subject > 0;
+        match std::mem::replace(&mut self.has_differed, true) {
+            true => Err(Failure::lasting(format!("{why}, also in a second copy"))),
+            false => self.void(why),
+        }
+    }
+
+    async fn compare(
+        &self,
+        sides: &Sides,
+        first: u64,
+        last: u64,
+        batch: &Batch,
+    ) -> Result<Option<u64>> {
+        let range = Range {
+            first,
+            last: batch.last.min(last),
+            digests: &batch.digests[..batch.digests.partition_point(|it| it.0 <= last)],
+            may_be_replaced: false,
+        };
+        range.first_difference(sides, self.name()).await
+    }
+}
+
+async fn read(
+    reader: &mut Reader,
+    sides: &Sides,
+    original: &StreamInfo,
+    range: (u64, u64),
+) -> Result<Batch> {
+    let batch = reader.read(sides, original, range, true, false).await?;
+    sides.pay(0, batch.records.len() as u64).await;
+    Ok(batch)
+}
+
+impl Range<'_> {
+    /// A message that only the copy has is no difference: the original has removed it.
+    pub(super) async fn first_difference(
+        &self,
+        sides: &Sides,
+        stream: &str,
+    ) -> Result<Option<u64>> {
+        let (mut first, mut rest) = (self.first, self.digests);
+        let mut details = false;
+        while !rest.is_empty() {
+            let request = json!(DigestRequest {
+                first,
+                last: self.last,
+                details
+            });
+            let stored: DigestShown = sides
+                .new
+                .ask(&format!("STREAM.FILL.{stream}"), &request)
+                .await?;
+            if stored.next <= first {
+                return Err(Failure::lasting(
+                    "the new side needs Trunkline 0.6 or later",
+                ));
+            }
+            let (own, later) = rest.split_at(rest.partition_point(|it| it.0 < stored.next));
+            let mut expected = DigestShown::default();
+            own.iter().for_each(|it| expected.add(*it));
+            if (expected.messages, expected.sum) != (stored.messages, stored.sum) {
+                if !std::mem::replace(&mut details, true) {
+                    continue;
+                }
+                for MessageDigest(sequence, time, hash) in own.iter().copied() {
+                    let found = stored.details.binary_search_by_key(&sequence, |it| it.0);
+                    let differs = match found.map(|place| stored.details[place]) {
+                        // In the copy, no message is older than the one before it.
+                        Ok(copy) => copy.2 != hash || copy.1 < time,
+                        Err(_) if self.may_be_replaced => false,
+                        Err(_) => sides.old.message(stream, sequence, None).await?.is_some(),
+                    };
+                    if differs {
+                        return Ok(Some(sequence));
+                    }
+                }
+            }
+            (first, rest) = (stored.next, later);
+        }
+        Ok(None)
+    }
+}

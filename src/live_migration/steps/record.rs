@@ -1,0 +1,372 @@
+//! The record of a move: one message in a stream of the new side. It remembers which streams were
+//! chosen, and decides whether a cut-over opens or is undone.
+//!
+//! ```text
+//! Closing ──► Opening ──► Open        a later run takes any of them over, with a higher epoch
+//!    └──► Undoing
+//! ```
+//!
+//! The stream stays filling, and a session of `STREAM.FILL` ends the previous one. So a run that
+//! reads and writes in one session compares and sets.
+//!
+//! Invariants
+//! - No copy opens unless its cut-over is `Opening`, and nothing leads back from there.
+//! - Of several accounts, the record of the first decides. Those of the others name that account.
+
+use super::for_accounts;
+use super::migration::Migration;
+use crate::arguments::Selection;
+use crate::client::Side;
+use crate::copy::{Session, own_config};
+use crate::failure::{Failure, Result, unless_absent};
+use crate::report::Report;
+use crate::tasks::{persist, persist_aloud, wall_nanos};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::cell::Cell;
+use std::time::Duration;
+use tokio::time::Instant;
+use trunkline_api::config::Storage;
+use trunkline_api::config::filling::RECORD_NAME;
+use trunkline_api::errors::STREAM_NOT_FOUND;
+use trunkline_api::requests::FillRecord;
+use trunkline_base::subject::Subject;
+use trunkline_log::{Change, NewMessage};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    /// Those of the runs that follow only some streams, or drop placements.
+    followed: Vec<Selection>,
+    cut_overs: Vec<CutOver>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct CutOver {
+    epoch: u64,
+    phase: Phase,
+    selection: Selection,
+    /// The account whose record decides. `None` without `--accounts`.
+    decider: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Phase {
+    Closing,
+    Undoing,
+    Opening,
+    Open,
+}
+
+/// A run's hold on the cut-over of its accounts.
+pub(super) struct Hold<'a> {
+    accounts: &'a [Migration],
+    pub(super) epoch: u64,
+    /// That of the cut-over which it has taken over.
+    pub(super) earlier: Option<Phase>,
+    confirmed_at: Cell<Instant>,
+}
+
+/// The stream of a record that is made has the first of these kinds that the account allows.
+pub(super) type Kinds = [(Storage, i64)];
+
+/// What its stream reserves of the account's limit.
+const RECORD_BYTES: i64 = 16 << 10;
+/// A later run needs at least so long before it opens or undoes: it asks this one, and waits.
+const CONFIRMED_FOR: Duration = Duration::from_secs(5);
+const TAKEN_OVER: &str = "a later run has the cut-over now";
+
+/// Gives a run without a choice of streams that of the earlier runs.
+pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Report) -> Result<()> {
+    let record = persist_aloud(report, "waiting", async || read(new).await).await?;
+    let cut_overs = record.cut_overs.iter().map(|it| &it.selection);
+    let all = cut_overs.clone().chain(&record.followed);
+    let given = selection.clone();
+    let is_dropped = all
+        .filter(|it| it.overlaps(&given))
+        .any(|it| it.drops_placement);
+    let earlier: Vec<&Selection> = match record.cut_overs.is_empty() {
+        true => record.followed.iter().collect(),
+        false => cut_overs.collect(),
+    };
+    if given.has_all()
+        && let Some((first, others)) = earlier.split_first()
+    {
+        *selection = others.iter().fold((*first).clone(), |all, it| all.join(it));
+    }
+    selection.drops_placement = given.drops_placement || is_dropped;
+    if *selection != given {
+        let text = format!(
+            "This run has {}, as an earlier one has chosen",
+            selection.flags()
+        );
+        report.tell("note", text, json!({}));
+    }
+    Ok(())
+}
+
+/// Remembers the choice of a run that follows, in place of the earlier ones that it overlaps.
+pub(super) async fn remember(own: &Migration, kinds: &Kinds) -> Result<()> {
+    let selection = &own.selection;
+    let is_usual = *selection == Selection::default();
+    let remember = |record: &mut Record| {
+        record.followed.retain(|it| !it.overlaps(selection));
+        record
+            .followed
+            .extend((!is_usual).then(|| selection.clone()));
+        Ok(())
+    };
+    let kinds = if is_usual { &[] } else { kinds };
+    persist(async || change(&own.sides.new, kinds, remember).await).await
+}
+
+impl<'a> Hold<'a> {
+    /// Takes the cut-over of these accounts, also from a run that hangs. The epoch is above
+    /// `fenced`, the highest one in any fence. `phase` is `Closing`, or `Undoing` for an abort.
+    pub(super) async fn take(
+        accounts: &'a [Migration],
+        kinds: impl Fn(&Migration) -> Vec<(Storage, i64)>,
+        fenced: u64,
+        phase: Phase,
+    ) -> Result<Hold<'a>> {
+        let records = for_accounts(accounts, async |own| {
+            persist(async || read(&own.sides.new).await).await
+        });
+        let records = records.await?;
+        let epochs = records
+            .iter()
+            .flat_map(|it| &it.cut_overs)
+            .map(|it| it.epoch);
+        let epoch = (epochs.fold(fenced, u64::max) + 1).max(wall_nanos() / 1000);
+        let decider = accounts[0].report.account().map(str::to_owned);
+        let (earlier, first) = (Cell::new(None), &accounts[0]);
+        let take = |own: &Migration, record: &mut Record| {
+            let mut phase = phase;
+            for other in record
+                .cut_overs
+                .iter()
+                .filter(|it| it.selection.overlaps(&own.selection))
+            {
+                other.check_taker(epoch, phase, &decider)?;
+                if std::ptr::eq(own, first) && other.epoch != epoch && phase != Phase::Opening {
+                    earlier.set(Some(other.phase));
+                }
+                phase = if other.phase == Phase::Opening {
+                    other.phase
+                } else {
+                    phase
+                };
+            }
+            record
+                .cut_overs
+                .retain(|it| !it.selection.overlaps(&own.selection));
+            record.cut_overs.push(CutOver {
+                epoch,
+                phase,
+                selection: own.selection.clone(),
+                decider: decider.clone(),
+            });
+            Ok(())
+        };
+        // No account is taken unless all can be.
+        for (own, mut record) in accounts.iter().zip(records) {
+            take(own, &mut record).map_err(|it| own.report.placed(it))?;
+        }
+        for group in [&accounts[..1], &accounts[1..]] {
+            let each = for_accounts(group, async |own| {
+                let kinds = kinds(own);
+                let write =
+                    async || change(&own.sides.new, &kinds, |record| take(own, record)).await;
+                persist_aloud(&own.report, "waiting", write).await
+            });
+            each.await?;
+        }
+        Ok(Hold {
+            accounts,
+            epoch,
+            earlier: earlier.get(),
+            confirmed_at: Cell::new(Instant::now()),
+        })
+    }
+
+    /// Whether a later run may have taken it since the last look, while this one hung.
+    pub(super) fn is_old(&self) -> bool {
+        self.confirmed_at.get().elapsed() > CONFIRMED_FOR
+    }
+
+    /// Fails if a later run has taken it.
+    pub(super) async fn confirm(&self) -> Result<()> {
+        let asked_at = Instant::now();
+        let record = read(&self.accounts[0].sides.new).await?;
+        match record.cut_overs.iter().any(|it| it.epoch == self.epoch) {
+            true => self.confirmed_at.set(asked_at),
+            false => return Err(Failure::lasting(TAKEN_OVER)),
+        }
+        Ok(())
+    }
+
+    /// From now on, the cut-over can only be finished.
+    pub(super) async fn decide_to_open(&self) -> Result<()> {
+        let decide = |record: &mut Record| {
+            let own = self.own_in(record).filter(|it| it.phase != Phase::Undoing);
+            own.ok_or_else(|| Failure::lasting(TAKEN_OVER))?.phase = Phase::Opening;
+            Ok(())
+        };
+        let new = &self.accounts[0].sides.new;
+        change(new, &[], decide).await
+    }
+
+    /// Returns the phase of the cut-over that forbids an undo: its own, or that of another run.
+    pub(super) async fn decide_to_undo(&self) -> Result<Option<Phase>> {
+        let first = &self.accounts[0];
+        let decide = |record: &mut Record| {
+            let mut all = record.cut_overs.iter_mut();
+            // Without any, an abort has ended it, and this run may have set fences since.
+            Ok(
+                match all.find(|it| it.selection.overlaps(&first.selection)) {
+                    Some(own) if own.epoch != self.epoch || own.phase == Phase::Opening => {
+                        Some(own.phase)
+                    }
+                    own => {
+                        own.into_iter().for_each(|it| it.phase = Phase::Undoing);
+                        None
+                    }
+                },
+            )
+        };
+        change(&first.sides.new, &[], decide).await
+    }
+
+    /// All copies are open.
+    pub(super) async fn note_open(&self) -> Result<()> {
+        self.change_all(|_, record| {
+            self.own_in(record)
+                .into_iter()
+                .for_each(|it| it.phase = Phase::Open);
+        })
+        .await
+    }
+
+    /// Removes the cut-over from the records. With `is_over`, no run follows its streams any more.
+    pub(super) async fn end(&self, is_over: bool) -> Result<()> {
+        self.change_all(|own, record| {
+            record.cut_overs.retain(|it| it.epoch != self.epoch);
+            record
+                .followed
+                .retain(|it| !is_over || !own.selection.covers(it));
+        })
+        .await
+    }
+
+    /// The record that decides comes last.
+    async fn change_all(&self, step: impl Fn(&Migration, &mut Record)) -> Result<()> {
+        for group in [&self.accounts[1..], &self.accounts[..1]] {
+            let each = for_accounts(group, async |own| {
+                let step = |record: &mut Record| {
+                    step(own, record);
+                    Ok(())
+                };
+                persist(async || change(&own.sides.new, &[], step).await).await
+            });
+            each.await?;
+        }
+        Ok(())
+    }
+
+    fn own_in<'r>(&self, record: &'r mut Record) -> Option<&'r mut CutOver> {
+        record
+            .cut_overs
+            .iter_mut()
+            .find(|it| it.epoch == self.epoch)
+    }
+}
+
+impl CutOver {
+    fn check_taker(&self, epoch: u64, phase: Phase, decider: &Option<String>) -> Result<()> {
+        let text = match &self.decider {
+            _ if self.epoch > epoch => return Err(Failure::lasting(TAKEN_OVER)),
+            _ if self.phase == Phase::Opening && phase == Phase::Undoing => format!(
+                "the cut-over has begun to open the new side. Finish it with --cut-over. To give \
+                 up all that the new side has, delete its streams there, and {RECORD_NAME} too"
+            ),
+            own if own == decider || self.phase == Phase::Open => return Ok(()),
+            Some(first) => format!(
+                "a cut-over of several accounts has not ended. Give --accounts with its file, in \
+                 which {first} is the first by name"
+            ),
+            None => "a cut-over of this account alone has not ended. End it without --accounts"
+                .to_owned(),
+        };
+        Err(Failure::obstacle(text))
+    }
+}
+
+async fn read(new: &Side) -> Result<Record> {
+    let last = new
+        .message_by(RECORD_NAME, &json!({ "last_by_subj": RECORD_NAME }))
+        .await;
+    let Some(message) = unless_absent(last, &STREAM_NOT_FOUND)?.flatten() else {
+        return Ok(Record::default());
+    };
+    serde_json::from_slice(&message.data)
+        .map_err(|_| Failure::lasting(format!("the new side's stream {RECORD_NAME} is no record")))
+}
+
+/// Reads the record and writes what `step` makes of it, unless another run writes in between. That
+/// is a passing failure, and so `step` must bear a repeat. An empty record has no stream.
+async fn change<T>(
+    new: &Side,
+    kinds: &Kinds,
+    step: impl Fn(&mut Record) -> Result<T>,
+) -> Result<T> {
+    let begun = unless_absent(Session::begin(new, RECORD_NAME).await, &STREAM_NOT_FOUND)?;
+    let mut session = match begun {
+        Some(session) => session,
+        None if kinds.is_empty() => return step(&mut Record::default()),
+        None => {
+            create(new, kinds).await?;
+            let begun = unless_absent(Session::begin(new, RECORD_NAME).await, &STREAM_NOT_FOUND)?;
+            begun.ok_or_else(|| Failure::passing("another run has deleted the record"))?
+        }
+    };
+    let mut record = read(new).await?;
+    let result = step(&mut record)?;
+    let (last, payload) = (session.state.last_seq, json!(record).to_string());
+    let message = NewMessage {
+        subject: Subject::new(RECORD_NAME.as_bytes()).expect("it is one"),
+        headers: b"",
+        payload: payload.as_bytes(),
+        time: wall_nanos(),
+    };
+    session.write(&FillRecord::Change(Change::Append(last + 1, message)));
+    session.write(&FillRecord::Change(Change::Remove(0, last)));
+    // A session that another one has ended takes no chunk.
+    session.finish().await?;
+    if record == Record::default() {
+        let deleted = new
+            .order(&format!("STREAM.DELETE.{RECORD_NAME}"), &Value::Null)
+            .await;
+        unless_absent(deleted, &STREAM_NOT_FOUND)?;
+    }
+    Ok(result)
+}
+
+async fn create(new: &Side, kinds: &Kinds) -> Result<()> {
+    let mut result = Ok(());
+    for (storage, replicas) in kinds {
+        let mut config = own_config(RECORD_NAME, *storage, *replicas);
+        config.max_bytes = RECORD_BYTES;
+        result = new
+            .order(&format!("STREAM.CREATE.{RECORD_NAME}"), &json!(config))
+            .await;
+        if !result.as_ref().is_err_and(|it| !it.is_passing) {
+            break;
+        }
+    }
+    result.map_err(|it| {
+        it.at(format_args!(
+            "the record of the move needs the stream {RECORD_NAME}"
+        ))
+    })
+}

@@ -1,0 +1,90 @@
+//! The user's command that sends the clients to the new side.
+
+use crate::failure::{Failure, Result};
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+/// Refuses a command whose program is not there or cannot start, while that still costs nothing.
+pub(super) fn check(command: &str) -> Result<()> {
+    let program = command.split_whitespace().next().unwrap_or_default();
+    let is_plain = program
+        .chars()
+        .all(|it| it.is_alphanumeric() || "./_-".contains(it));
+    let mut shell = Command::new("sh");
+    let test = r#"case $1 in */*) [ -x "$1" ] ;; *) command -v -- "$1" ;; esac"#;
+    shell.args(["-c", test, "sh", if is_plain { program } else { "sh" }]);
+    match shell.stdout(Stdio::null()).status() {
+        Ok(status) if status.success() => command.split_whitespace().try_for_each(check_script),
+        Ok(_) => Err(Failure::lasting(format!(
+            "--switch: {program:?} is missing, or not executable"
+        ))),
+        Err(error) => Err(Failure::from(error).at("--switch needs sh")),
+    }
+}
+
+/// `word` may name a script, in the present directory or on the `PATH`.
+fn check_script(word: &str) -> Result<()> {
+    let (word, paths) = (
+        word.trim_matches(['"', '\'']),
+        std::env::var_os("PATH").unwrap_or_default(),
+    );
+    let places = std::iter::once(PathBuf::new()).chain(std::env::split_paths(&paths));
+    let mut head = Vec::new();
+    let path = places.map(|it| it.join(word)).find(|it| it.is_file());
+    if path.is_none_or(|it| {
+        File::open(it)
+            .and_then(|it| it.take(4096).read_to_end(&mut head))
+            .is_err()
+    }) {
+        return Ok(());
+    }
+    let line = head.split(|it| *it == b'\n').next().unwrap_or_default();
+    let interpreter = line.strip_prefix(b"#!").map(String::from_utf8_lossy);
+    let interpreter = interpreter
+        .as_ref()
+        .and_then(|it| it.split_whitespace().next());
+    let is_script = interpreter.is_some() || word.ends_with(".sh");
+    let why = match interpreter {
+        _ if is_script && line.ends_with(b"\r") => {
+            "has the line ends of Windows (CRLF). Save it with LF"
+        }
+        _ if is_script && line.starts_with(b"\xef\xbb\xbf") => {
+            "begins with a byte order mark. Save it without one"
+        }
+        Some(program) if !Path::new(program).exists() => {
+            "names an interpreter in its first line that is missing"
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::lasting(format!("--switch: {word:?} {why}")))
+}
+
+/// Its output goes to standard error, which scripts do not parse.
+pub(super) fn begin(command: &str) -> Result<Child> {
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stdout(std::io::stderr());
+    shell
+        .spawn()
+        .map_err(|error| Failure::from(error).at("The switch has not started: sh"))
+}
+
+/// `None` while it runs.
+pub(super) fn result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
+    let status = match switch {
+        Ok(child) => child.as_mut()?.try_wait().transpose()?,
+        Err(failure) => return Some(Err(failure.clone())),
+    };
+    *switch = Ok(None);
+    Some(match status {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(Failure::lasting(format!(
+            "The switch has failed with {status}"
+        ))),
+        Err(error) => Err(error.into()),
+    })
+}
