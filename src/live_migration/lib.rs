@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `failure`, `report`, `tasks` | errors; what the user sees; retries and concurrency |
 //! | `client` | connections, logins and the JetStream API of one side |
-//! | `arguments`, `accounts` | the command line; the file of several accounts |
+//! | `arguments` | the command line, and the file of several accounts |
 //! | `copy` | one stream: reads it, writes it, proves the two equal, and moves its consumers |
 //! | `steps` | the steps above, for all streams |
 //!
@@ -25,7 +25,6 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
-mod accounts;
 mod arguments;
 mod client;
 mod copy;

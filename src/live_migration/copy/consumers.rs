@@ -14,6 +14,7 @@ use crate::tasks::wall_nanos;
 use serde_json::Value;
 use trunkline_api::config::{Retention, set_required_level};
 use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use trunkline_api::json::Time;
 use trunkline_api::progress::{BackupProgress, PortablePending, PortableProgress, SequencePair};
 use trunkline_api::requests::{FillOrder, FillRecord};
 
@@ -21,6 +22,7 @@ use trunkline_api::requests::{FillOrder, FillRecord};
 #[derive(Debug)]
 pub(crate) struct MovedConsumer {
     pub(crate) name: String,
+    pub(crate) created: Time,
     /// Its pending messages whose ack was not seen. An earlier ack may be of an earlier delivery.
     pub(crate) pending: Vec<u64>,
     /// The last message that the original had delivered.
@@ -93,6 +95,7 @@ impl StreamCopy {
             })));
             all.push(MovedConsumer {
                 name: consumer.name.clone(),
+                created: consumer.created,
                 ack_pending: progress.pending.len() as u64,
                 pending: progress.pending.into_keys().filter(is_unseen).collect(),
                 delivered: consumer.delivered.stream_seq,
@@ -167,7 +170,8 @@ pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInf
         .min(original.state.messages);
     let is_exact = pending == 0
         || config.ack_policy != AckPolicy::Explicit
-        || original.config.known.retention == Retention::WorkQueue;
+        // A job that has used up its deliveries stays in its queue.
+        || original.config.known.retention == Retention::WorkQueue && config.max_deliver <= 0;
     if is_exact {
         0
     } else {

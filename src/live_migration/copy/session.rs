@@ -140,7 +140,7 @@ pub(crate) fn own_config(name: &str, storage: Storage, replicas: i64) -> StreamC
     }
 }
 
-/// Creates an empty stream for a moment, with the storage, the replicas and the placement of `like`.
+/// Creates an empty stream for a moment, with the storage, replicas and placement of `like`.
 pub(crate) async fn probe(new: &Side, like: &StreamConfig) -> Result<Probe> {
     let mut config = own_config(PROBE_NAME, like.storage, like.num_replicas.max(1));
     config.placement.clone_from(&like.placement);

@@ -27,13 +27,15 @@ struct Found {
     fenced: u64,
 }
 
+const ADVICE: &str = "the old side is not put back. If the new side is out of reach and has not \
+                      opened, leave out --to";
+
 pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
-    let advice = "the old side is not put back. If the new side is out of reach and has not opened, \
-                  leave out --to";
-    let found = for_accounts(accounts, find)
-        .await
-        .map_err(|it| it.at(advice))?;
-    let Some(found) = found.into_iter().collect::<Option<Vec<Found>>>() else {
+    let find_all = async || -> Result<Option<Vec<Found>>> {
+        let found = for_accounts(accounts, find).await;
+        Ok(found.map_err(|it| it.at(ADVICE))?.into_iter().collect())
+    };
+    let Some(found) = find_all().await? else {
         return Ok(false);
     };
     let pairs = || accounts.iter().zip(&found);
@@ -41,13 +43,19 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
     // Without a record, no cut-over is under way.
     let hold = Hold::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
+    // A cut-over may have opened before this run had the record.
+    let Some(found) = find_all().await? else {
+        hold.end(false).await?;
+        return Ok(false);
+    };
+    let pairs = || accounts.iter().zip(&found);
     let copies = pairs().flat_map(|(own, it)| it.copies.iter().map(move |name| (own, name)));
     let each = copies.map(|(own, name)| {
         persist_aloud(&own.report, "waiting", async move || {
             own.sides.delete_copy(name).await
         })
     });
-    let copies = all(each).await.map_err(|it| it.at(advice))?.len();
+    let copies = all(each).await.map_err(|it| it.at(ADVICE))?.len();
     let each = pairs().map(|(own, it)| {
         put_back(
             &own.sides.old,
@@ -97,7 +105,6 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
             }
             Some(original) if copy.created != configs::created(&original) => {}
             Some(_) if is_filling => copies.push(name.to_owned()),
-            Some(original) if configs::takes_publishes(&original) => {}
             Some(_) => {
                 let text = "is open on the new side, and may have new messages there. Finish with \
                             --cut-over, leave it out with --skip, or delete it there to give those up";

@@ -250,7 +250,7 @@ impl<'a> Closing<'a> {
     }
 
     /// Pauses its consumers, and reads them until they are as at the last reading. With
-    /// `awaits_acks` they must have nothing pending, too. Returns the acks from before that reading.
+    /// `awaits_acks` they must have nothing pending, too. Returns the acks seen before that.
     async fn read_consumers(&mut self, until: Instant, awaits_acks: bool) -> Result<StreamAcks> {
         let (own, stream) = (self.own, self.copy.name());
         let progress =

@@ -19,8 +19,8 @@ use crate::copy::configs;
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
 use crate::tasks::{WIDTH, all, first, persist, persist_aloud, side_by_side};
-use serde_json::json;
-use std::collections::BTreeSet;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -215,7 +215,8 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The last checks before the decision: no stream is new, and the repeats are announced and allowed.
+/// The last checks before the decision: no stream or consumer is new, each fence has held, and the
+/// repeats are announced and allowed.
 async fn check_gate(
     accounts: &[Migration],
     surveys: &[Survey],
@@ -240,6 +241,8 @@ async fn check_gate(
             return Err(own.report.placed(failure.at(name)));
         }
     }
+    let of_accounts = streams.chunk_by(|one, next| std::ptr::eq(one.own, next.own));
+    all(of_accounts.map(check_fences)).await?;
     let consumers = || {
         streams
             .iter()
@@ -263,6 +266,44 @@ async fn check_gate(
     is_allowed
         .then_some(())
         .ok_or_else(|| Failure::obstacle("too many repeats"))
+}
+
+/// Fails if a client has declared a stream of this account again, or has made a consumer.
+async fn check_fences(streams: &[Closing<'_>]) -> Result<()> {
+    let old = &streams[0].own.sides.old;
+    let listed = persist(async || old.streams().await).await?;
+    let listed: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
+    let check = async |stream: &Closing<'_>| {
+        let name = stream.copy.name();
+        let now = match listed.get(name) {
+            Some(info) => (*info).clone(),
+            None => old.stream_with(name, &Value::Null).await?,
+        };
+        if configs::takes_publishes(&now) {
+            let text = "an application has declared it again during the cut-over. Run that again";
+            return Err(Failure::obstacle(text));
+        }
+        if now.state.consumer_count > stream.moved.len() {
+            let (all, _) = old.answering_consumers(name).await?;
+            let has_moved = |name: &str| stream.moved.iter().any(|it| it.name == name);
+            let mut durable = all
+                .iter()
+                .filter(|it| it.moves() && it.config.known.is_durable());
+            if let Some(new) = durable.find(|it| !has_moved(&it.name)) {
+                let text = "was created during the cut-over. Run that again";
+                return Err(Failure::obstacle(format!(
+                    "its consumer {} {text}",
+                    new.name
+                )));
+            }
+        }
+        Ok(())
+    };
+    let each = streams.iter().map(async |stream| {
+        let checked = persist(async || check(stream).await).await;
+        checked.map_err(|it| stream.placed(it))
+    });
+    all(each).await.map(drop)
 }
 
 async fn open(stream: &Closing<'_>) -> Result<()> {

@@ -46,7 +46,7 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     is_clear &= !equal.contains(&false);
     let text = match is_clear {
         true => format!(
-            "Nothing stands in the way. Equal to their originals: {}",
+            "Nothing stands in the way. Copies with each message of their originals: {}",
             counted(equal.len(), "stream")
         ),
         false => "The cut-over cannot begin yet".to_owned(),

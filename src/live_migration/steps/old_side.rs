@@ -163,18 +163,20 @@ async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool
     let listed = old.answering_consumers(name).await;
     let (consumers, silent) = match listed {
         Ok(both) => both,
-        Err(failure) => return result.and(Err(failure.at("its consumers may stay paused"))),
+        Err(failure) => {
+            return result.and_then(|()| Err(failure.at("its consumers may stay paused")));
+        }
     };
     let stays = |consumer: &str| format!("its consumer {consumer} may stay paused");
     for consumer in consumers.iter().filter(|it| is_paused_by_us(it)) {
         *has_changed = true;
         let resumed = set_pause(old, name, consumer, &Value::Null).await;
-        result = result.and(resumed.map_err(|it| it.at(stays(&consumer.name))));
+        result = result.and_then(|()| resumed.map_err(|it| it.at(stays(&consumer.name))));
     }
     match silent.is_empty() {
         true => result,
-        false => result.and(Err(
-            Failure::passing("no answer").at(stays(&silent.join(", ")))
-        )),
+        false => {
+            result.and_then(|()| Err(Failure::passing("no answer").at(stays(&silent.join(", ")))))
+        }
     }
 }

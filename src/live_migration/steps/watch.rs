@@ -12,13 +12,14 @@ use crate::client::{StoredMessage, StreamInfo};
 use crate::copy::{MovedConsumer, configs};
 use crate::failure::Result;
 use crate::report::{Report, counted};
-use crate::tasks::{WIDTH, all, first, side_by_side};
+use crate::tasks::{WIDTH, all, first, side_by_side, wall_nanos};
 use serde_json::json;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_api::config::{Retention, Storage};
+use trunkline_api::json::Time;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_protocols::protocol::headers;
 
@@ -27,6 +28,8 @@ pub(super) struct Watch<'a> {
     own: &'a Migration,
     epoch: u64,
     streams: BTreeMap<String, Watched>,
+    /// When it has last listed the consumers of all streams.
+    listed_at: Option<Instant>,
 }
 
 pub(super) struct Watched {
@@ -35,8 +38,12 @@ pub(super) struct Watched {
     moved_seq: u64,
     seen_seq: u64,
     consumers: Vec<MovedConsumer>,
-    /// The names of its consumers that have moved or were named. `None` if they are not known.
-    known_consumers: Option<BTreeSet<String>>,
+    /// Its consumers that have moved or were named. `None` if they are not known.
+    known_consumers: Option<BTreeSet<(String, Time)>>,
+    /// The new side has had it when the watch began.
+    has_moved: bool,
+    /// It takes publishes, and the watch has said why it stays so.
+    is_given_up: bool,
 }
 
 pub(super) struct Outcome {
@@ -57,6 +64,7 @@ struct LeftBehind {
 type Consumers<'a> = Vec<(&'a Migration, BTreeMap<String, Vec<MovedConsumer>>)>;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CONSUMERS_EVERY: Duration = Duration::from_secs(5);
 const ACKS_EVERY: Duration = Duration::from_millis(50);
 /// A server has made a message with one of these, and the new side makes its own.
 const OF_SERVERS: [&str; 3] = ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
@@ -72,11 +80,13 @@ impl<'a> Watch<'a> {
             own,
             epoch,
             streams,
+            listed_at: None,
         }
     }
 
-    async fn look(&mut self, left_behind: &LeftBehind) -> Result<()> {
+    async fn look(&mut self, left_behind: &LeftBehind, is_last: bool) -> Result<()> {
         let (own, epoch) = (self.own, self.epoch);
+        let is_due = is_last || (self.listed_at).is_none_or(|it| it.elapsed() > CONSUMERS_EVERY);
         let listed = own.sides.old.streams().await?.into_iter();
         let listed = listed.filter(|it| own.selection.selects(it.name()) && !is_of_mqtt(it.name()));
         let mut listed: BTreeMap<_, _> = listed.map(|it| (it.name().to_owned(), it)).collect();
@@ -90,8 +100,9 @@ impl<'a> Watch<'a> {
                             the new side lacks it, run --cut-over again";
                 left_behind.note_change(own, name, text);
                 let before = original.state.first_seq.saturating_sub(1);
-                self.streams
-                    .insert(name.clone(), Watched::new(original.clone(), before, None));
+                let mut stream = Watched::new(original.clone(), before, None);
+                stream.has_moved = false;
+                self.streams.insert(name.clone(), stream);
             }
         }
         let unlisted = self.streams.keys().filter(|it| !listed.contains_key(*it));
@@ -114,10 +125,12 @@ impl<'a> Watch<'a> {
             Some(async move {
                 let before = std::mem::replace(&mut stream.original, original);
                 stream.look(own, epoch, left_behind).await?;
-                stream.compare_with(&before, own, left_behind).await
+                stream.compare_with(&before, is_due, own, left_behind).await
             })
         });
-        all(each).await.map(drop)
+        all(each).await?;
+        self.listed_at = is_due.then(Instant::now).or(self.listed_at);
+        Ok(())
     }
 }
 
@@ -158,7 +171,7 @@ pub(super) async fn run(
             }
             let is_last = matches!(switch, Ok(None)) && Instant::now() >= until;
             is_switched.set(matches!(switch, Ok(None)));
-            let looked = all(watches.iter_mut().map(|it| it.look(&left_behind))).await;
+            let looked = all(watches.iter_mut().map(|it| it.look(&left_behind, is_last))).await;
             is_seen.set(looked.is_ok());
             if looked.is_err() {
                 report.warn(
@@ -216,13 +229,16 @@ impl Watched {
         moved_seq: u64,
         consumers: Option<Vec<MovedConsumer>>,
     ) -> Watched {
-        let names = |all: &Vec<MovedConsumer>| all.iter().map(|it| it.name.clone()).collect();
+        let names =
+            |all: &Vec<MovedConsumer>| all.iter().map(|it| (it.name.clone(), it.created)).collect();
         Watched {
             original,
             moved_seq,
             seen_seq: moved_seq,
             known_consumers: consumers.as_ref().map(names),
             consumers: consumers.unwrap_or_default(),
+            has_moved: true,
+            is_given_up: false,
         }
     }
 
@@ -232,10 +248,12 @@ impl Watched {
         Watched::new(original, last, None)
     }
 
-    /// Names the consumers that clients have made, and the messages that they have removed.
+    /// Names the consumers that clients have made, and the messages that they have removed. Unless
+    /// it `is_due`, it lists the consumers only if there are more of them.
     async fn compare_with(
         &mut self,
         before: &StreamInfo,
+        is_due: bool,
         own: &Migration,
         left_behind: &LeftBehind,
     ) -> Result<()> {
@@ -244,8 +262,19 @@ impl Watched {
             &self.original.config.known,
             &self.original.state,
         );
-        let removes_by_itself =
-            config.retention != Retention::Limits || config.max_age.0 > 0 || config.allow_msg_ttl;
+        // The clocks of the old side and of this machine may differ.
+        let now = self
+            .original
+            .ts
+            .nanos()
+            .max(wall_nanos().try_into().unwrap_or(i64::MAX));
+        let expiry = before
+            .state
+            .first_ts
+            .nanos()
+            .saturating_add(config.max_age.0);
+        let may_expire = config.max_age.0 > 0 && expiry <= now || config.allow_msg_ttl;
+        let removes_by_itself = config.retention != Retention::Limits || may_expire;
         let removed = before.state.messages.saturating_sub(state.messages);
         if removed > 0 && !removes_by_itself && state.last_seq == before.state.last_seq {
             let text = format!(
@@ -255,12 +284,18 @@ impl Watched {
             left_behind.note_change(own, name, &text);
         }
         if let Some(known) = &mut self.known_consumers
-            && state.consumer_count > before.state.consumer_count
+            && state.consumer_count
+                > if is_due {
+                    0
+                } else {
+                    before.state.consumer_count
+                }
         {
             let (all, _) = own.sides.old.answering_consumers(name).await?;
             for new in all
                 .iter()
-                .filter(|it| it.config.known.is_durable() && known.insert(it.name.clone()))
+                .filter(|it| it.moves() && it.config.known.is_durable())
+                .filter(|it| known.insert((it.name.clone(), it.created)))
             {
                 let text = format!(
                     "a client has created the consumer {} only on the old side",
@@ -277,8 +312,26 @@ impl Watched {
         let (old, original) = (&own.sides.old, &self.original);
         let (name, config) = (original.name(), &original.config.known);
         let is_open = configs::takes_publishes(original);
+        if self.is_given_up {
+            return Ok(());
+        } else if is_open && self.has_moved && is_given_up(own, name).await {
+            self.is_given_up = true;
+            let text = "is gone from the new side, so it serves on the old side again";
+            left_behind.note_change(own, name, text);
+            return Ok(());
+        }
         if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
-            old_side::fence(old, original, epoch, Some(self.moved_seq)).await?;
+            match old_side::fence(old, original, epoch, Some(self.moved_seq)).await {
+                Err(failure) if is_open && !failure.is_passing => {
+                    self.is_given_up = true;
+                    let text = format!(
+                        "takes publishes on the old side, and refuses the fence: {failure}"
+                    );
+                    left_behind.note_change(own, name, &text);
+                    return Ok(());
+                }
+                fenced => drop(fenced?),
+            }
         }
         if is_open && self.known_consumers.is_some() {
             own.report.tell_of(
@@ -308,6 +361,12 @@ impl Watched {
         self.seen_seq = self.seen_seq.max(last);
         Ok(())
     }
+}
+
+/// Whether the user has deleted a stream on the new side, so that an abort can put it back.
+async fn is_given_up(own: &Migration, name: &str) -> bool {
+    let copy = own.sides.new.stream(name).await;
+    copy.is_ok_and(|it| it.is_none_or(|it| it.config.known.is_filling()))
 }
 
 fn is_of_client(message: &StoredMessage) -> bool {

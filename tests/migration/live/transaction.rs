@@ -133,8 +133,11 @@ fn organisation(minor: u32, folder: &Folder) -> (Pair, String) {
     let both = |user| json!({"from": login(user), "to": login(user)});
     let path = folder.path().join("accounts.json");
     let text = format!("\u{feff}{:#}", json!({"A": both("a"), "B": both("b")}));
-    std::fs::write(&path, text.replace('\n', "\r\n")).unwrap();
-    (Pair { old, new }, path.to_str().unwrap().to_owned())
+    std::fs::write(&path, text.replace('\n', "\r\n")).expect("the folder exists");
+    (
+        Pair { old, new },
+        path.to_str().expect("a plain path").to_owned(),
+    )
 }
 
 #[test]
@@ -247,4 +250,69 @@ fn the_watch_names_a_bucket_that_only_the_old_side_has() {
     events.assert_says("changed", "KV_late: was created on the old side");
     assert_eq!(events.named("left_behind").len(), usize::from(is_stored));
     assert!(!serves(&mut old, "$KV.late.key"));
+}
+
+#[test]
+fn an_abort_that_a_cut_over_has_overtaken_leaves_the_fences() {
+    let (pair, mut old) = with_pending();
+    // The abort waits for the answer of a follower that hangs.
+    let follower = pair.follow();
+    follower.signal("-STOP");
+    let abort = pair.begin(&["--abort"]);
+    std::thread::sleep(Duration::from_secs(1));
+    abort.signal("-STOP");
+    drop(follower);
+    pair.cut_over();
+    abort.signal("-CONT");
+    abort
+        .end(1)
+        .assert_says("blocked", "is open on the new side");
+    assert!(!serves(&mut old, "S"));
+
+    old.must("STREAM.UPDATE.S", r#"{"name":"S"}"#);
+    pair.begin(&["--abort"]).end(1);
+}
+
+#[test]
+fn a_fence_that_goes_before_the_decision_undoes_the_cut_over() {
+    let (pair, mut old) = Pair::start();
+    let config = json!({"name": "S", "republish": {"src": "S", "dest": "elsewhere"}});
+    add(&mut old, "S", config.clone());
+    let mut run = pair.begin(&["--cut-over"]);
+    run.await_event("fencing");
+    std::thread::sleep(Duration::from_millis(130));
+    old.must("STREAM.UPDATE.S", &config.to_string());
+    let is_stored = serves(&mut old, "S");
+    while run.next().is_some() {}
+    let is_named = run.seen.iter().any(|it| it["event"] == "left_behind");
+    let is_moved = pair.new.client().state("S")["messages"] == 1;
+    assert!(!is_stored || is_named || is_moved || serves(&mut old, "S"));
+}
+
+#[test]
+fn the_watch_names_a_consumer_that_is_made_anew_and_a_purge() {
+    let (pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({"max_age": 86_400_000_000_000_u64}));
+    old.add_consumer("S", "C", r#""ack_policy":"explicit""#);
+    store(&mut old, "S", &[], "job");
+    let mut run = pair.begin(&["--cut-over", "--watch", "3s"]);
+    run.await_event("watching");
+    old.must("CONSUMER.DELETE.S.C", "");
+    old.add_consumer("S", "C", r#""ack_policy":"explicit""#);
+    old.must("STREAM.PURGE.S", "");
+    let events = run.end(1);
+    events.assert_says("changed", "created the consumer C");
+    events.assert_says("changed", "removed 1 message");
+}
+
+#[test]
+fn the_watch_leaves_a_stream_alone_that_an_abort_has_put_back() {
+    let (pair, mut old) = with_pending();
+    let mut run = pair.begin(&["--cut-over", "--ack-wait", "100ms", "--watch", "4s"]);
+    run.await_event("watching");
+    pair.new.client().must("STREAM.DELETE.S", "");
+    pair.begin(&["--abort"]).end(0);
+    run.end(1)
+        .assert_says("changed", "serves on the old side again");
+    assert!(serves(&mut old, "S"));
 }

@@ -1,6 +1,7 @@
 //! The command line of a live migration.
 
-use crate::accounts;
+mod accounts;
+
 use crate::client::{Endpoint, Settings};
 use crate::failure::{Failure, Result};
 use clap::error::{ContextKind, ErrorKind};

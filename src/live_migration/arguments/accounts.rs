@@ -2,7 +2,7 @@
 //!
 //! Invariant: no error repeats a value of the file, which may be a secret.
 
-use crate::arguments::{Account, Selection};
+use super::{Account, Selection};
 use crate::client::{Endpoint, Settings, read_file};
 use crate::failure::{Failure, Result};
 use serde::de::{Error, MapAccess, Visitor};
@@ -25,7 +25,7 @@ struct Entry {
 struct Entries(BTreeMap<String, Entry>);
 
 /// The accounts, by their names. `from` and `to` are what the flags say for all of them.
-pub(crate) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result<Vec<Account>> {
+pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result<Vec<Account>> {
     let entries: Entries = serde_json::from_str(&read_file(path)?).map_err(|error| {
         let (line, text) = (error.line(), error.to_string());
         let why = match text.split(" at line ").next().unwrap_or_default() {
