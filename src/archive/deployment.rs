@@ -374,7 +374,7 @@ impl Deployment {
 
 type Take<'a, T> = dyn FnMut(usize, Result<T, Error>) -> Result<(), Error> + 'a;
 
-/// Notes a missing, damaged or refused object among `faults`, so that the work can go on without it.
+/// Notes a missing, damaged or refused object among `faults`, so that the work can go on.
 pub(crate) fn tolerate<T>(
     result: Result<T, Error>,
     faults: &mut BTreeSet<String>,

@@ -212,8 +212,8 @@ impl Survey {
         })
     }
 
-    /// Looks at all streams. With `reads_points` it reads the manifest and the deltas of each. Without
-    /// it, a checkpoint stands for them if their objects are there.
+    /// Looks at all streams. With `reads_points` it reads the manifest and the deltas of each.
+    /// Without it, a checkpoint stands for them if their objects are there.
     pub fn all_streams(
         &self,
         reader: &mut Reader<'_>,

@@ -77,7 +77,7 @@ impl<'a> Reader<'a> {
                     break;
                 }
             } else if let Some(mut point) = self.follow(name, at, at)? {
-                // A delta has whole messages and whole states, so it is of use without its manifest.
+                // A delta has whole messages and states, so it is of use without its manifest.
                 for later in unreadable.iter().rev() {
                     point.broken_after.get_or_insert(point.time);
                     self.apply_deltas(&mut point, later, at, at)?;

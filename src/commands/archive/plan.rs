@@ -165,7 +165,11 @@ impl Plan {
             return;
         };
         let root = root_of(all, origin);
-        let last = self.raised.get(root).copied().unwrap_or(all[root].last);
+        let last = self
+            .raised
+            .get(root)
+            .copied()
+            .unwrap_or_else(|| all[root].last);
         let (account, name, origin) = (&key.0, &key.1, &source.name);
         if taken > last && is_mirror {
             show_line(format_args!(

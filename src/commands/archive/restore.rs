@@ -217,7 +217,8 @@ impl Restorer<'_> {
                 )?),
             };
             let created = u64::try_from(stream.created.nanos()).unwrap_or(0);
-            let sure = then.map_or(created.max(plan.began), |it| survey.confirmed_until(it));
+            let sure =
+                then.map_or_else(|| created.max(plan.began), |it| survey.confirmed_until(it));
             one.standing = Standing::Whole(until.min(sure));
         }
         if let Some(positions) = plan.lowered.get(&key) {

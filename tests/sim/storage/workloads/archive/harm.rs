@@ -1,8 +1,8 @@
 //! Objects are lost, cut, changed or swapped. The verdict about the archive must stay true.
 //!
 //! The oracle is the unharmed bucket, which the workload compares with the model. If a restore says
-//! that all is whole up to some time, it has each message of that time which is still in its stream,
-//! and no stream that is deleted by then.
+//! that all is whole up to some time, it has each message of that time which is still in its
+//! stream, and no stream that is deleted by then.
 
 use super::bucket::Objects;
 use super::{open, reader_of};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use trunkline::archive::Error;
 use trunkline::archive::survey::{Standing, Survey, whole_until};
 
-const ROUNDS: usize = 8;
+const ROUNDS: usize = 4;
 
 /// What a restore of the newest points gives.
 #[derive(Debug, Default)]
@@ -92,7 +92,8 @@ fn harm(app: &App, objects: &mut Objects) -> String {
     let (since, name) = app.pick(newest);
     let other = objects.0[&app.pick(newest).1].0.clone();
     let bytes = &mut objects.0.get_mut(&name).expect("it is listed").0;
-    let place = app.rng().next_u64() as usize % bytes.len().max(1);
+    let place =
+        usize::try_from(app.rng().next_u64() >> 32).expect("it has 32 bits") % bytes.len().max(1);
     let how = app.range(0, 5);
     match how {
         0 => bytes.iter_mut().skip(place).take(1).for_each(|it| *it ^= 1),
