@@ -89,10 +89,16 @@ pub(super) fn undelete(
         let Standing::Deleted(time) = one.standing else {
             continue;
         };
-        if time <= acks_at || reader.point(&one.manifests, acks_at)?.is_none() {
+        if time <= acks_at {
             continue;
         }
-        let stream = definition(&point_of(reader, one, time - 1)?)?;
+        let Some(point) = reader.point(&one.manifests, time - 1)? else {
+            continue;
+        };
+        let stream = definition(&point)?;
+        if stream.created > Time::since_epoch(acks_at) {
+            continue;
+        }
         let is_queue = stream.config.retention != Retention::Limits;
         if stream.config.storage == Storage::Memory || !is_queue && stream.consumers.is_empty() {
             continue;
