@@ -56,15 +56,8 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
         })
     });
     let copies = all(each).await.map_err(|it| it.at(ADVICE))?.len();
-    let each = pairs().map(|(own, it)| {
-        put_back(
-            &own.sides.old,
-            it.originals.iter().map(String::as_str),
-            hold.epoch,
-            &own.report,
-        )
-    });
-    let put_back: PutBack = side_by_side(WIDTH, each).await.into_iter().sum();
+    let sides = pairs().map(|(own, it)| (&own.sides.old, it.originals.clone(), &own.report));
+    let put_back = put_all_back(sides.collect(), hold.epoch).await;
     if put_back.left == 0 {
         hold.end(true).await?;
     }
@@ -130,9 +123,34 @@ pub(super) async fn without_new_side<'a>(
         let names = chosen(old, selection)
             .await
             .map_err(|it| report.placed(it))?;
-        Ok(put_back(old, names.iter().map(String::as_str), u64::MAX, report).await)
+        Ok((old, names, report))
     });
-    Ok(tell(report, all(each).await?.into_iter().sum(), 0))
+    let put_back = put_all_back(all(each).await?, u64::MAX).await;
+    Ok(tell(report, put_back, 0))
+}
+
+/// Streams that republish come last, because a fenced stream would miss their messages.
+async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) -> PutBack {
+    let each = accounts.iter().map(async |(old, ..)| {
+        let listed = old.streams().await.unwrap_or_default();
+        let own = listed
+            .iter()
+            .filter(|it| it.config.known.republish.is_some());
+        own.map(|it| it.name().to_owned()).collect()
+    });
+    let republishers: Vec<BTreeSet<String>> = side_by_side(WIDTH, each).await;
+    let mut results = Vec::new();
+    for is_late in [false, true] {
+        let each = accounts
+            .iter()
+            .zip(&republishers)
+            .map(|((old, names, report), late)| {
+                let names = names.iter().filter(move |it| late.contains(*it) == is_late);
+                put_back(old, names.map(String::as_str), epoch, report)
+            });
+        results.extend(side_by_side(WIDTH, each).await);
+    }
+    results.into_iter().sum()
 }
 
 async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {

@@ -18,7 +18,7 @@ use crate::client::REQUESTS_MAX;
 use crate::copy::configs;
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
-use crate::tasks::{WIDTH, all, first, persist, persist_aloud, side_by_side};
+use crate::tasks::{all, first, persist, persist_aloud, side_by_side};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,7 +89,14 @@ pub(super) async fn run(
                      side; run --cut-over again"
                 }
             };
-            return Err(undo(&hold, &streams, is_alone, (failure, undone), report).await);
+            return Err(undo(
+                &hold,
+                (&streams, &flows),
+                is_alone,
+                (failure, undone),
+                report,
+            )
+            .await);
         }
     };
     for group in &flows.opening {
@@ -318,7 +325,7 @@ async fn open(stream: &Closing<'_>) -> Result<()> {
 /// a new side that is out of reach. `undone` is what it says after a success.
 async fn undo(
     hold: &Hold<'_>,
-    streams: &[Closing<'_>],
+    (streams, flows): (&[Closing<'_>], &Flows),
     is_alone: bool,
     (failure, undone): (Failure, &str),
     report: &Report,
@@ -363,16 +370,21 @@ async fn undo(
         }
         Ok((None, false)) | Err(_) => {}
     }
-    let each = streams
-        .chunk_by(|one, next| std::ptr::eq(one.own, next.own))
-        .map(|of_account| {
-            let (own, names) = (
-                of_account[0].own,
-                of_account.iter().map(|it| it.copy.name()),
-            );
-            old_side::put_back(&own.sides.old, names, hold.epoch, &own.report)
+    // A message that is republished into a fenced stream is lost, on the old side too.
+    let mut results = Vec::new();
+    for group in &flows.opening {
+        let each = group.iter().map(|place| {
+            let (own, name) = (streams[*place].own, streams[*place].copy.name());
+            old_side::put_back(
+                &own.sides.old,
+                std::iter::once(name),
+                hold.epoch,
+                &own.report,
+            )
         });
-    let put_back: PutBack = side_by_side(WIDTH, each).await.into_iter().sum();
+        results.extend(side_by_side(REQUESTS_MAX, each).await);
+    }
+    let put_back: PutBack = results.into_iter().sum();
     if put_back.left > 0 {
         let left = counted(put_back.left, "stream");
         return stop(&format!(
