@@ -31,6 +31,10 @@ FAULTS = ["kill", "hang up", "freeze", "freeze and abort", "old server", "new se
 PATIENCE_S = 180
 
 
+class SpoiledRound(Exception):
+    """nats-server loses a stream if it is killed while it saves an update, such as a fence."""
+
+
 class Side:
     def __init__(self, name: str, program: str, folder: Path, accounts: list[str]) -> None:
         self.port, self.wires = free_port(), dict[str, Wire]()
@@ -157,6 +161,8 @@ class Run:
             before = {it for all_ in self.stored.values() for it in all_}
             side.server.kill()
             await side.start()
+            if "checksums do not match" in side.server.log():
+                raise SpoiledRound
             if side is self.old:
                 self.may_lose |= set(sorted(before, key=int)[-100:])
                 self.may_lose |= {it for all_ in self.stored.values() for it in all_} - before
@@ -241,6 +247,8 @@ class Run:
         try:
             await asyncio.gather(self.old.start(), self.new.start())
             await (self.measure(options.streams) if options.streams else self.move_with_faults(options.faults))
+        except SpoiledRound:
+            self.counts["streams that nats-server has lost, so the round has ended unchecked"] += 1
         except (Failure, TimeoutError) as failure:
             self.faults.append(repr(failure))
         finally:
