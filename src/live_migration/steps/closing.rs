@@ -109,6 +109,12 @@ impl<'a> Closer<'a, '_> {
                 fenced_at
             };
             tokio::time::sleep_until(since + REPUBLISHED_WITHIN).await;
+            // After an abort this group serves again, and must be able to republish.
+            let confirm = async || {
+                self.interruption.check()?;
+                hold.confirm().await
+            };
+            persist_aloud(self.report, "the cut-over waits", confirm).await?;
         }
         let mut others = flows.others.concat();
         others.sort_unstable();
