@@ -28,7 +28,7 @@ pub trait Host {
     fn all_streams(&self) -> Option<Vec<u64>>;
 }
 
-/// What a server has at one moment.
+/// The streams and the catalog of a server at one moment.
 #[derive(Debug)]
 pub struct Census {
     /// The time of day just before the streams were listed.

@@ -334,7 +334,7 @@ impl Survey {
             && (!reads_points
                 || tolerate(deployment.get(&end.path()), &mut reader.faults)?.is_some())
         {
-            // What is lost of a deleted stream is no fault of the others.
+            // A lost object of a deleted stream does not count as a fault.
             let faults = std::mem::take(&mut reader.faults);
             let last = &points[points.len().saturating_sub(1)..];
             let at = last

@@ -27,7 +27,7 @@ pub(super) struct Recorder {
     /// The store's last checkpoint in the bucket.
     last: CheckpointName,
     attempts: u64,
-    /// What this writer has stored last, and when. `None` before its first checkpoint.
+    /// The records of this writer's last checkpoint, and its time. `None` before the first one.
     stored: Option<(Encoded, Now)>,
     base: Option<Base>,
     failed_since: Option<u64>,

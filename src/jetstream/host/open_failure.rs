@@ -17,7 +17,7 @@ pub(super) struct Failure {
     pub(super) salvage: Salvage,
 }
 
-/// What a replica without its configuration can still give the other replicas.
+/// The messages that a replica without its configuration can still give the other replicas.
 #[derive(Debug)]
 pub(super) enum Salvage {
     /// The start has not kept the log, so the next attempt tells.

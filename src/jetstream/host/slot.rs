@@ -207,7 +207,7 @@ impl StreamSlot {
         }
     }
 
-    /// What the last attempt to open the files has left, while no other attempt is under way.
+    /// The salvage of the last attempt to open the files, while no other attempt is under way.
     pub(super) fn salvage(&mut self) -> Option<&mut Salvage> {
         match &mut self.state {
             State::Failed(closed) => match &mut closed.cause {

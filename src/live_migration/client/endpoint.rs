@@ -92,7 +92,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// The same with the fields that one account has of its own.
+    /// These settings, with the fields that one account has of its own.
     pub(crate) fn with(&self, fields: &BTreeMap<String, String>) -> Result<Settings> {
         let mut own = match fields.get("context") {
             Some(name) => Settings::of_context(name)?,

@@ -1,5 +1,5 @@
-//! Finds secrets that look like a variable in quotes, such as `key: "$ARCHIVE_KEY"`. The language
-//! takes these as they stand, so the secret is a text that anyone can guess.
+//! Finds secrets that look like a variable in quotes, such as `key: "$ARCHIVE_KEY"`. The parser
+//! replaces no variable in quotes, so the secret is the variable's name, which is easy to guess.
 //!
 //! *Control path.* Pure. This is only a note, because stores and archives are encrypted with such
 //! texts. No note repeats the text, which may be a real password.
