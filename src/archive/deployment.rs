@@ -170,20 +170,28 @@ impl Deployment {
         store: u64,
         enough: usize,
     ) -> Result<Vec<CheckpointName>, Error> {
+        let parse = |name: &str| CheckpointName::parse(store, name).map(|it| (it, it.writer));
+        self.newest(&names::checkpoints_of(store), enough, parse)
+    }
+
+    /// The objects of a folder that count, the oldest first: all, or at least the `enough` newest.
+    /// `parse` also gives the writer of each.
+    fn newest<N: Ord>(
+        &self,
+        folder: &str,
+        enough: usize,
+        parse: impl Fn(&str) -> Option<(N, u64)>,
+    ) -> Result<Vec<N>, Error> {
         let enough = match self.discarded.is_empty() {
             true => enough,
             false => usize::MAX,
         };
-        let folder = self.whole_name(&names::checkpoints_of(store));
-        let listed = self.bucket.list(&folder, enough)?;
-        let all = listed
-            .iter()
-            .filter_map(|it| CheckpointName::parse(store, &it.name));
-        let mut all: Vec<_> = all
-            .filter(|it| !self.discarded.contains(&it.writer))
-            .collect();
-        all.sort_cold();
-        Ok(all)
+        let listed = self.bucket.list(&self.whole_name(folder), enough)?;
+        let all = listed.iter().filter_map(|it| parse(&it.name));
+        let kept = all.filter(|(_, writer)| !self.discarded.contains(writer));
+        let mut names: Vec<N> = kept.map(|(name, _)| name).collect();
+        names.sort_cold();
+        Ok(names)
     }
 
     pub(crate) fn checkpoint(&self, name: &CheckpointName) -> Result<Checkpoint, Error> {
@@ -202,26 +210,12 @@ impl Deployment {
     }
 
     pub(crate) fn newest_manifest(&self, stream: u64) -> Result<Option<ManifestName>, Error> {
-        let enough = if self.discarded.is_empty() {
-            1
-        } else {
-            usize::MAX
-        };
-        Ok(self.newest_manifests(stream, enough)?.pop())
+        Ok(self.newest_manifests(stream, 1)?.pop())
     }
 
     fn newest_manifests(&self, stream: u64, enough: usize) -> Result<Vec<ManifestName>, Error> {
-        let listed = self
-            .bucket
-            .list(&self.whole_name(&names::manifests_of(stream)), enough)?;
-        let all = listed
-            .iter()
-            .filter_map(|it| ManifestName::parse(stream, &it.name));
-        let mut all: Vec<_> = all
-            .filter(|it| !self.discarded.contains(&it.writer))
-            .collect();
-        all.sort_cold();
-        Ok(all)
+        let parse = |name: &str| ManifestName::parse(stream, name).map(|it| (it, it.writer));
+        self.newest(&names::manifests_of(stream), enough, parse)
     }
 
     pub(crate) fn segments(&self, stream: u64) -> Result<BTreeSet<SegmentName>, Error> {
@@ -306,7 +300,7 @@ impl Deployment {
         self.fetch_each(paths, &|path| self.get(path), take)
     }
 
-    /// The same for any download.
+    /// Runs any download for each item, several at once.
     pub(crate) fn fetch_each<I: Sync, T: Send>(
         &self,
         items: &[I],

@@ -41,7 +41,7 @@ impl Downloads {
 
     pub(super) fn remove(&self) {
         self.has_given_up.store(true, Ordering::Relaxed);
-        // What stays is only in the way.
+        // A folder that cannot be removed costs room, and does no other harm.
         let _ = fs::remove_dir_all(&self.path);
     }
 
