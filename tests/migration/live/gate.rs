@@ -21,13 +21,14 @@ fn the_copy_has_the_payloads_of_the_leader() {
     let (mut stray, mut old) = (other.client(), ApiClient::join(cluster[0].server(), ""));
     add(&mut stray, "S", json!({}));
     add(&mut old, "S", json!({"num_replicas": 3}));
-    for _ in 0..3000 {
-        stray.send("S", "", &[], b"wrong");
-        old.send("S", "", &[], b"right");
-    }
-    await_count(&mut stray, "S", 3000);
-    let leader = await_count(&mut old, "S", 3000)["cluster"]["leader"].take();
+    // A cluster of nats-servers drops publishes while it is still opening its routes.
+    let leader = await_count(&mut old, "S", 0)["cluster"]["leader"].take();
     let leader = cluster.named(&leader).unwrap();
+    let mut old = ApiClient::join(cluster[leader].server(), "");
+    for _ in 0..1000 {
+        store(&mut stray, "S", &[], "wrong");
+        store(&mut old, "S", &[], "right");
+    }
     other.stop("INT");
     for place in (0..3).filter(|it| *it != leader) {
         cluster[place].stop("INT");
