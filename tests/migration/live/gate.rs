@@ -138,6 +138,23 @@ fn repeats_are_announced_and_can_be_refused() {
 }
 
 #[test]
+fn a_job_that_has_used_up_its_deliveries_is_announced_as_a_repeat() {
+    let (pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({"retention": "workqueue"}));
+    let fields = r#""ack_policy":"explicit","ack_wait":3600000000000,"max_deliver":1"#;
+    old.add_consumer("S", "C", fields);
+    flood(&mut old, 3, |_| "S".to_owned());
+    let jobs = old.fetch("S", "C", 3, PATIENCE);
+    old.ack(&jobs[1], "-NAK");
+    eventually("the last delivery", || {
+        old.fetch("S", "C", 1, Duration::from_millis(50));
+        require(old.consumer("S", "C")["num_ack_pending"] == 2, "")
+    });
+    let events = pair.begin(&["--dry-run"]).end(0);
+    assert_eq!(events.named("repeats_ahead")[0]["messages"], 1);
+}
+
+#[test]
 fn a_job_that_a_worker_has_again_after_a_delayed_nak_stays_with_it() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "S", json!({}));
