@@ -25,6 +25,17 @@ pub(crate) struct Fence {
     /// That of the cut-over that answers for it. Release 0.5 has written none.
     #[serde(default)]
     pub(crate) epoch: u64,
+    /// Fences are removed in this order, so that no stream republishes into a fenced one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    turn: Option<usize>,
+}
+
+/// What a new fence says besides its epoch.
+#[derive(Clone, Copy)]
+pub(crate) enum FenceNote {
+    Turn(usize),
+    /// The last sequence that has moved.
+    Moved(u64),
 }
 
 pub(crate) fn fence_subject(stream: &str) -> String {
@@ -53,13 +64,27 @@ pub(crate) fn own_subjects(original: &StreamInfo) -> Vec<String> {
     fence_of(original).map_or_else(|| original.config.known.subjects.clone(), |it| it.subjects)
 }
 
+/// When its fence is removed. If the fence does not say, a stream that republishes comes last.
+pub(crate) fn turn_of(original: &StreamInfo) -> usize {
+    match fence_of(original).and_then(|it| it.turn) {
+        Some(turn) => turn,
+        None if original.config.known.republish.is_some() => usize::MAX,
+        None => 0,
+    }
+}
+
 /// The update that fences a stream.
-pub(crate) fn fenced(original: &StreamInfo, epoch: u64, last_seq: Option<u64>) -> Value {
+pub(crate) fn fenced(original: &StreamInfo, epoch: u64, note: FenceNote) -> Value {
+    let (turn, last_seq) = match note {
+        FenceNote::Turn(turn) => (Some(turn), None),
+        FenceNote::Moved(last) => (fence_of(original).and_then(|it| it.turn), Some(last)),
+    };
     let fence = Fence {
         subjects: own_subjects(original),
         created: created(original),
         last_seq,
         epoch,
+        turn,
     };
     let mut config = original.config.raw.clone();
     config["subjects"] = json!([fence_subject(original.name())]);
@@ -112,17 +137,24 @@ mod tests {
         let config =
             json!({"name": "S", "subjects": ["a", "b.>"], "later": 1, "metadata": {"k": "v"}});
         let open = stream(&config, "2026-01-01T00:00:00.5Z");
-        let closed = stream(&fenced(&open, 1, None), "2026-06-06T00:00:00Z");
-        let twice = stream(&fenced(&closed, 2, Some(7)), "2026-06-06T00:00:00Z");
+        let closed = stream(
+            &fenced(&open, 1, FenceNote::Turn(3)),
+            "2026-06-06T00:00:00Z",
+        );
+        let twice = stream(
+            &fenced(&closed, 2, FenceNote::Moved(7)),
+            "2026-06-06T00:00:00Z",
+        );
         assert!(takes_publishes(&open) && !takes_publishes(&twice));
         assert_eq!(fence_of(&twice).unwrap().last_seq, Some(7));
+        assert_eq!((turn_of(&open), turn_of(&twice)), (0, 3));
         assert_eq!((created(&twice), unfenced(&twice)), (open.created, config));
     }
 
     #[test]
     fn other_subjects_end_a_fence() {
         let open = stream(&json!({"name": "S", "subjects": ["a"]}), "");
-        let mut edited = fenced(&open, 1, None);
+        let mut edited = fenced(&open, 1, FenceNote::Turn(0));
         edited["subjects"] = json!(["c"]);
         let edited = stream(&edited, "");
         assert!(takes_publishes(&edited));

@@ -5,7 +5,7 @@
 
 use super::for_accounts;
 use super::migration::Migration;
-use super::old_side::{PutBack, put_back};
+use super::old_side::{Original, PutBack, put_back};
 use super::record::{Hold, Phase};
 use super::survey::unfinished_copies;
 use super::takeover::take_over;
@@ -16,7 +16,7 @@ use crate::failure::Result;
 use crate::report::{Report, counted};
 use crate::tasks::{WIDTH, all, persist, persist_aloud, side_by_side};
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What an abort finds in one account.
 struct Found {
@@ -129,28 +129,32 @@ pub(super) async fn without_new_side<'a>(
     Ok(tell(report, put_back, 0))
 }
 
-/// Streams that republish come last, because a fenced stream would miss their messages.
+/// Also names the fences of an unfinished cut-over in streams that were not chosen.
 async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) -> PutBack {
-    let each = accounts.iter().map(async |(old, ..)| {
+    let each = accounts.iter().map(async |(old, names, report)| {
+        // An undo goes on without the streams that do not answer.
         let listed = old.streams().await.unwrap_or_default();
-        let own = listed
-            .iter()
-            .filter(|it| it.config.known.republish.is_some());
-        own.map(|it| it.name().to_owned()).collect()
+        let mut unchosen: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
+        let originals = names.iter().map(|name| Original {
+            old,
+            name,
+            turn: unchosen.remove(name.as_str()).map_or(0, configs::turn_of),
+            report,
+        });
+        let originals: Vec<_> = originals.collect();
+        for (name, stream) in unchosen {
+            if configs::fence_of(stream).is_some_and(|it| it.last_seq.is_none()) {
+                report.tell_of(
+                    "note",
+                    name,
+                    "stays fenced, because this run has not chosen it",
+                );
+            }
+        }
+        originals
     });
-    let republishers: Vec<BTreeSet<String>> = side_by_side(WIDTH, each).await;
-    let mut results = Vec::new();
-    for is_late in [false, true] {
-        let each = accounts
-            .iter()
-            .zip(&republishers)
-            .map(|((old, names, report), late)| {
-                let names = names.iter().filter(move |it| late.contains(*it) == is_late);
-                put_back(old, names.map(String::as_str), epoch, report)
-            });
-        results.extend(side_by_side(WIDTH, each).await);
-    }
-    results.into_iter().sum()
+    let originals = side_by_side(WIDTH, each).await.into_iter().flatten();
+    put_back(originals.collect(), epoch).await
 }
 
 async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {

@@ -28,6 +28,8 @@ pub(super) struct Closing<'a> {
     pub(super) copy: StreamCopy,
     /// The places of its origins among the streams of the cut-over.
     pub(super) origins: BTreeMap<OriginId, usize>,
+    /// The number of its group in [`Flows::opening`].
+    pub(super) turn: usize,
     /// For its other origins whose end it needs: the last sequence, and since when that is known.
     outside: BTreeMap<OriginId, (u64, Instant)>,
     /// As last read.
@@ -224,6 +226,7 @@ impl<'a> Closing<'a> {
             own,
             copy,
             origins: BTreeMap::new(),
+            turn: 0,
             outside: BTreeMap::new(),
             consumers: Vec::new(),
             moved: Vec::new(),
@@ -293,7 +296,8 @@ impl<'a> Closing<'a> {
             hold.confirm().await?;
         }
         if is_foreign || configs::takes_publishes(&copy.original) {
-            copy.observe(old_side::fence(old, &copy.original, hold.epoch, None).await?);
+            let note = configs::FenceNote::Turn(self.turn);
+            copy.observe(old_side::fence(old, &copy.original, hold.epoch, note).await?);
         }
         if configs::fence_of(&copy.original).is_none() {
             return Ok(());

@@ -9,7 +9,7 @@ use super::closing::{Closer, Closing};
 use super::flows::Flows;
 use super::follow::Follower;
 use super::migration::{Interruption, Migration};
-use super::old_side::{self, PutBack};
+use super::old_side::{self, Original};
 use super::record::{Hold, Phase};
 use super::survey::{Survey, is_of_mqtt};
 use super::watch::{self, Watch, Watched};
@@ -89,14 +89,7 @@ pub(super) async fn run(
                      side; run --cut-over again"
                 }
             };
-            return Err(undo(
-                &hold,
-                (&streams, &flows),
-                is_alone,
-                (failure, undone),
-                report,
-            )
-            .await);
+            return Err(undo(&hold, &streams, is_alone, (failure, undone), report).await);
         }
     };
     for group in &flows.opening {
@@ -325,7 +318,7 @@ async fn open(stream: &Closing<'_>) -> Result<()> {
 /// a new side that is out of reach. `undone` is what it says after a success.
 async fn undo(
     hold: &Hold<'_>,
-    (streams, flows): (&[Closing<'_>], &Flows),
+    streams: &[Closing<'_>],
     is_alone: bool,
     (failure, undone): (Failure, &str),
     report: &Report,
@@ -370,21 +363,20 @@ async fn undo(
         }
         Ok((None, false)) | Err(_) => {}
     }
-    // A message that is republished into a fenced stream is lost, on the old side too.
-    let mut results = Vec::new();
-    for group in &flows.opening {
-        let each = group.iter().map(|place| {
-            let (own, name) = (streams[*place].own, streams[*place].copy.name());
-            old_side::put_back(
-                &own.sides.old,
-                std::iter::once(name),
-                hold.epoch,
-                &own.report,
-            )
-        });
-        results.extend(side_by_side(REQUESTS_MAX, each).await);
+    let originals = streams.iter().map(|it| Original {
+        old: &it.own.sides.old,
+        name: it.copy.name(),
+        turn: it.turn,
+        report: &it.own.report,
+    });
+    let put_back = old_side::put_back(originals.collect(), hold.epoch).await;
+    let republishes = |it: &Closing<'_>| it.copy.original.config.known.republish.is_some();
+    if hold.is_lost() && put_back.streams > 0 && streams.iter().any(republishes) {
+        // The old side has no update that compares and sets, so a run can hang just before one.
+        let text = "This run had fences or pauses left behind the abort. A stream lacks the \
+                    messages that were republished into it while it was fenced";
+        report.tell("note", text, json!({}));
     }
-    let put_back: PutBack = results.into_iter().sum();
     if put_back.left > 0 {
         let left = counted(put_back.left, "stream");
         return stop(&format!(
@@ -401,7 +393,13 @@ async fn undo(
     {
         report.warn(other);
     }
-    failure.at(undone)
+    match put_back.gone {
+        0 => failure.at(undone),
+        gone => stop(&format!(
+            "the cut-over is undone, but the old side lacks {} named above",
+            counted(gone, "stream")
+        )),
+    }
 }
 
 fn tell_of_stream(stream: &Closing<'_>) {

@@ -24,7 +24,7 @@ pub(super) struct Flows {
 }
 
 impl Flows {
-    /// Also tells each stream which of its origins are among the streams.
+    /// Also tells each stream its turn, and which of its origins are among the streams.
     pub(super) async fn find(streams: &mut [Closing<'_>]) -> Flows {
         let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (place, it) in streams.iter().enumerate() {
@@ -108,6 +108,9 @@ impl Flows {
         }
         for (stream, origins) in streams.iter_mut().zip(origins) {
             stream.origins = origins;
+        }
+        for (turn, group) in opening.iter().enumerate() {
+            group.iter().for_each(|place| streams[*place].turn = turn);
         }
         Flows { opening, ..flows }
     }

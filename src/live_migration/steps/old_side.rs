@@ -1,10 +1,10 @@
 //! The only changes that a migration makes on the old side: pauses and fences, and their undoing.
 
-use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
+use crate::client::{ConsumerInfo, REQUESTS_MAX, Side, StreamInfo, is_at_least};
 use crate::copy::{configs, is_feed};
 use crate::failure::{Failure, Result, unless_absent};
 use crate::report::Report;
-use crate::tasks::{WIDTH, persist_for, side_by_side};
+use crate::tasks::{persist_for, side_by_side};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -59,10 +59,10 @@ pub(super) async fn fence(
     old: &Side,
     original: &StreamInfo,
     epoch: u64,
-    last_seq: Option<u64>,
+    note: configs::FenceNote,
 ) -> Result<StreamInfo> {
     let request = format!("STREAM.UPDATE.{}", original.name());
-    old.ask(&request, &configs::fenced(original, epoch, last_seq))
+    old.ask(&request, &configs::fenced(original, epoch, note))
         .await
 }
 
@@ -92,45 +92,56 @@ pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result
     Ok(0)
 }
 
+/// A stream of the old side that an undo puts back.
+pub(super) struct Original<'a> {
+    pub(super) old: &'a Side,
+    pub(super) name: &'a str,
+    /// See [`configs::turn_of`].
+    pub(super) turn: usize,
+    pub(super) report: &'a Report,
+}
+
 /// What an undo has done.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(super) struct PutBack {
     /// The streams that have had a fence or a pause.
     pub(super) streams: usize,
     /// Those that may still have one.
     pub(super) left: usize,
-}
-
-impl std::iter::Sum for PutBack {
-    fn sum<I: Iterator<Item = PutBack>>(all: I) -> PutBack {
-        all.fold(PutBack::default(), |sum, it| PutBack {
-            streams: sum.streams + it.streams,
-            left: sum.left + it.left,
-        })
-    }
+    /// Those that the old side no longer has.
+    pub(super) gone: usize,
 }
 
 /// Removes the fences and the pauses of these streams, each on its own, and names what is left. It
 /// leaves a stream alone whose fence is of a later cut-over than `epoch`.
-pub(super) async fn put_back<'a>(
-    old: &Side,
-    streams: impl Iterator<Item = &'a str>,
-    epoch: u64,
-    report: &Report,
-) -> PutBack {
-    let each = streams.map(async |name| {
-        let mut has_changed = false;
-        let step = async || put_one_back(old, name, epoch, &mut has_changed).await;
-        let result = unless_absent(persist_for(UNDO_PATIENCE, step).await, &STREAM_NOT_FOUND);
-        if let Err(failure) = &result {
-            report.tell_of("not_undone", name, failure.to_string());
+pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> PutBack {
+    originals.sort_by_key(|it| it.turn);
+    let mut total = PutBack::default();
+    for group in originals.chunk_by(|one, next| one.turn == next.turn) {
+        let each = group.iter().map(async |it| {
+            let mut has_changed = false;
+            let step = async || put_one_back(it.old, it.name, epoch, &mut has_changed).await;
+            let result = persist_for(UNDO_PATIENCE, step).await;
+            (it, has_changed, unless_absent(result, &STREAM_NOT_FOUND))
+        });
+        for (it, has_changed, result) in side_by_side(REQUESTS_MAX, each).await {
+            total.streams += usize::from(has_changed);
+            match result {
+                Ok(Some(())) => {}
+                Ok(None) => {
+                    let text = "the old side no longer has it";
+                    it.report.tell_of("not_undone", it.name, text);
+                    total.gone += 1;
+                }
+                Err(failure) => {
+                    it.report
+                        .tell_of("not_undone", it.name, failure.to_string());
+                    total.left += 1;
+                }
+            }
         }
-        PutBack {
-            streams: has_changed.into(),
-            left: result.is_err().into(),
-        }
-    });
-    side_by_side(WIDTH, each).await.into_iter().sum()
+    }
+    total
 }
 
 async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool) -> Result<()> {

@@ -66,6 +66,7 @@ pub(super) struct Hold<'a> {
     /// That of the cut-over which it has taken over.
     pub(super) earlier: Option<Phase>,
     confirmed_at: Cell<Instant>,
+    is_lost: Cell<bool>,
 }
 
 /// The stream of a record that is made has the first of these kinds that the account allows.
@@ -187,12 +188,18 @@ impl<'a> Hold<'a> {
             epoch,
             earlier: earlier.get(),
             confirmed_at: Cell::new(Instant::now()),
+            is_lost: Cell::new(false),
         })
     }
 
     /// Whether a later run may have taken it since the last look, while this one hung.
     pub(super) fn is_old(&self) -> bool {
         self.confirmed_at.get().elapsed() > CONFIRMED_FOR
+    }
+
+    /// Whether [`Hold::decide_to_undo`] has found that an abort has ended the cut-over.
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost.get()
     }
 
     /// Fails if a later run has taken it.
@@ -229,6 +236,7 @@ impl<'a> Hold<'a> {
                         Some(own.phase)
                     }
                     own => {
+                        self.is_lost.set(own.is_none());
                         own.into_iter().for_each(|it| it.phase = Phase::Undoing);
                         None
                     }

@@ -321,7 +321,14 @@ impl Watched {
             return Ok(());
         }
         if is_open || configs::fence_of(original).is_some_and(|it| it.last_seq.is_none()) {
-            match old_side::fence(old, original, epoch, Some(self.moved_seq)).await {
+            match old_side::fence(
+                old,
+                original,
+                epoch,
+                configs::FenceNote::Moved(self.moved_seq),
+            )
+            .await
+            {
                 Err(failure) if is_open && !failure.is_passing => {
                     self.is_given_up = true;
                     let text = format!(

@@ -238,6 +238,82 @@ fn a_stream_gets_all_that_another_one_republishes() {
     assert_eq!(new.state("AUDIT")["messages"], orders);
 }
 
+/// `A` republishes into `B`, that into `C`, and that into `D`. Returns a client that hears of their
+/// updates.
+fn add_chain(pair: &Pair) -> ApiClient {
+    let mut old = pair.old.client();
+    add(&mut old, "D", json!({}));
+    for (name, next) in [("C", "D"), ("B", "C"), ("A", "B")] {
+        add(
+            &mut old,
+            name,
+            json!({"republish": {"src": name, "dest": next}}),
+        );
+    }
+    old.listen("$JS.EVENT.ADVISORY.STREAM.UPDATED.*");
+    old
+}
+
+/// The streams of the chain that were updated since the last call, in that order.
+fn updated(listener: &mut ApiClient) -> String {
+    let all = std::iter::from_fn(|| listener.next_within(Duration::from_millis(500)));
+    let names = all.map(|it| it.json()["stream"].as_str().unwrap().to_owned());
+    names.filter(|it| it != "S").collect()
+}
+
+#[test]
+fn an_undo_removes_the_fences_against_the_flow() {
+    let (pair, mut old) = with_pending();
+    let mut listener = add_chain(&pair);
+    let mut run = pair.begin(&["--cut-over", "--ack-wait", "2s"]);
+    run.await_event("pausing");
+    add(&mut old, "LATE", json!({}));
+    run.end(1);
+    assert_eq!(updated(&mut listener), "ABCDDCBA");
+}
+
+#[test]
+fn an_abort_removes_the_fences_against_the_flow() {
+    let (pair, _) = Pair::start();
+    let mut listener = add_chain(&pair);
+    pair.cut_over();
+    for name in ["A", "B", "C", "D"] {
+        pair.new.client().must(&format!("STREAM.DELETE.{name}"), "");
+    }
+    updated(&mut listener);
+    pair.begin(&["--abort"]).end(0);
+    assert_eq!(updated(&mut listener), "DCBA");
+}
+
+#[test]
+fn a_cut_over_that_wakes_up_behind_an_abort_fences_no_further_stream() {
+    let (pair, _) = Pair::start();
+    let mut listener = add_chain(&pair);
+    let run = pair.begin(&["--cut-over"]);
+    assert_eq!(listener.next().json()["stream"], "A");
+    run.signal("-STOP");
+    let events = pair.begin(&["--abort", "--stream", "D"]).end(0);
+    events.assert_says("note", "A: stays fenced");
+    pair.begin(&["--abort", "--stream", "A,B,C,D"]).end(0);
+    updated(&mut listener);
+    run.signal("-CONT");
+    run.end(2);
+    assert_eq!(updated(&mut listener), "");
+}
+
+#[test]
+fn an_undo_says_that_the_old_side_has_lost_a_stream() {
+    let (pair, mut old) = with_pending();
+    add(&mut old, "LOST", json!({}));
+    let mut run = pair.begin(&["--cut-over", "--ack-wait", "2s"]);
+    run.await_event("pausing");
+    old.must("STREAM.DELETE.LOST", "");
+    let events = run.end(2);
+    events.assert_says("not_undone", "LOST: the old side no longer has it");
+    events.assert_says("error", "the old side lacks 1 stream");
+    assert!(serves(&mut old, "S"));
+}
+
 #[test]
 fn the_watch_names_a_bucket_that_only_the_old_side_has() {
     let (pair, mut old) = Pair::start();
