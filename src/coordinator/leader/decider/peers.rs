@@ -43,21 +43,19 @@ impl Decider<'_> {
             if peer.is_empty() {
                 return Err(errors::BAD_REQUEST);
             }
-            let is_given_up =
-                answer.ends_with("remove_peer_response") && self.is_stranded(stream, network);
-            // A stream without a leader may wait for a replica that it no longer wants.
-            let servers = if is_given_up {
-                &stream.active
-            } else {
-                &stream.wanted
-            };
-            let peer = self
-                .round
-                .context
-                .known_peers
-                .find(&peer)
-                .filter(|it| servers.contains(it));
+            let is_removal = answer.ends_with("remove_peer_response");
+            let is_given_up = is_removal && self.is_stranded(stream, network);
+            let peer = self.round.context.known_peers.find(&peer);
             let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
+            // A stream without a leader may wait for a replica that it no longer wants.
+            let is_awaited =
+                is_removal && stream.active.contains(&peer) && !self.round.is_led(stream, network);
+            match (stream.wanted.contains(&peer), is_awaited) {
+                (false, false) => return Err(errors::CLUSTER_PEER_NOT_MEMBER),
+                // Its replicas have yet to say that they find no leader.
+                (false, true) if !is_given_up => return Ok(Outcome::Later),
+                _ => {}
+            }
             let moved = match stream.wanted.contains(&peer) {
                 true => self.round.placer().without(stream, &stream.config, peer),
                 false => Ok(stream.clone()),
