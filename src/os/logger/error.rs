@@ -1,5 +1,6 @@
 //! Why the log could not be started, with the texts of nats-server.
 
+use crate::ownership;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
@@ -20,9 +21,10 @@ impl fmt::Display for LogStartError {
             LogStartError::Open(path, error) => {
                 write!(
                     f,
-                    "error opening file: open {}: {}",
+                    "error opening file: open {}: {}{}",
                     path.display(),
-                    go_error(error)
+                    go_error(error),
+                    ownership::advice(path, error)
                 )
             }
             LogStartError::Thread(error) => {

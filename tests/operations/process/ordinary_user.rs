@@ -50,6 +50,25 @@ fn with_too_little_locked_memory() {
     assert!(text.contains("[FTL]") && text.contains("memlock"), "{text}");
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_log_file_that_cannot_be_written_names_the_user() {
+    let program = Program::for_ordinary_user();
+    let broker = output(program.command(8192).args([
+        "--log",
+        "/trunkline.log",
+        "-a",
+        "127.0.0.1",
+        "-p",
+        "-1",
+    ]));
+    let text = String::from_utf8_lossy(&broker.stderr).into_owned();
+    assert!(
+        text.contains(&format!("runs as user {}", program.user)),
+        "{text}"
+    );
+}
+
 /// For any limit, the doctor predicts the result of a start. If a start just fits, the next one
 /// does too, although the kernel frees locked memory only a while after the end of a process.
 #[test]
