@@ -306,7 +306,13 @@ fn streams_have_the_limits_of_their_tier(launch: Launch) {
     store(
         &folder,
         &account,
-        &account_token(&realm, &account, json!({"limits": limits})),
+        &token(
+            &realm.operator,
+            &account,
+            "account",
+            json!({"limits": limits}),
+            json!({"name": "shop"}),
+        ),
     );
     let launch = launch.flags(["-js", "-sd", &streams.path().to_string_lossy()]);
     let server = start_on_directory(launch, &realm, &folder, "type: full");
@@ -318,6 +324,14 @@ fn streams_have_the_limits_of_their_tier(launch: Launch) {
     assert_eq!(info["limits"]["max_storage"], 0);
     assert_eq!(info["tiers"]["R1"]["limits"]["max_storage"], 100_000);
     assert_eq!(info["tiers"]["R1"]["streams"], 1);
+    let page = http::get(server.monitor(), "/jsz?accounts=1")
+        .expect("an answer")
+        .json();
+    let shown = &page["account_details"][0];
+    assert!(
+        shown["id"] == account.public_key() && shown["name"] == "shop",
+        "{shown}"
+    );
 }
 
 fn bad_files_and_answers_refuse_their_own_logins(shards: u32) {

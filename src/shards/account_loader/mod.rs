@@ -11,7 +11,7 @@
 //! - No client gets into an account before all shards have that account.
 //! - A fetch that has begun before an update or a deletion does not undo it.
 //! - Any stranger can name an account. So loads and waiters have limits, and an account that was
-//!   not found is not fetched again in the same second.
+//!   not found is not fetched again in the same second. A resolver that has failed has not said so.
 //!
 //! | file | what |
 //! |---|---|
@@ -361,7 +361,7 @@ impl<W> AccountLoader<W> {
                 {
                     keys.extend(exporters(token))
                 }
-                _ if self.misses.contains_key(&key) => {}
+                _ if self.misses.get(&key).is_some_and(|why| !is_failure(why)) => {}
                 _ => {
                     load.fetches += 1;
                     self.fetch(key, wanted);
@@ -403,6 +403,11 @@ impl<W> AccountLoader<W> {
                 .map(|waiter| (waiter, outcome.clone())),
         );
     }
+}
+
+/// Whether a URL resolver has given no verdict on an account.
+fn is_failure(why: &str) -> bool {
+    why.starts_with(account_errors::NOT_FETCHED) && !why.ends_with("404 Not Found")
 }
 
 fn exporters(token: &TrustedAccount) -> Vec<String> {

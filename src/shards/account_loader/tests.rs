@@ -241,6 +241,19 @@ fn a_missing_exporter_is_fetched_again_later() {
 }
 
 #[test]
+fn a_resolver_that_has_failed_is_asked_again_at_once() {
+    for (status, fetches) in [("503 Service Unavailable", 1), ("404 Not Found", 0)] {
+        let mut world = World::new();
+        world.loader.want(&key(0), 0);
+        let fetch = world.loader.take_fetches().remove(0);
+        let why = format!("{} <url>: {status}", account_errors::NOT_FETCHED);
+        world.loader.fetched(&fetch, Err(why));
+        world.loader.want(&key(0), 1);
+        assert_eq!(world.loader.take_fetches().len(), fetches, "{status}");
+    }
+}
+
+#[test]
 fn logins_beyond_the_limits_are_refused_at_once() {
     let keys: Vec<String> = (0..=LOADS_MAX).map(key).collect();
     for (accounts, limit) in [(1, WAITERS_MAX), (keys.len(), LOADS_MAX)] {
