@@ -298,3 +298,17 @@ fn windows_of_publishes_and_acks_get_their_answers() {
     node.reload(&(config(r#"publish: ">""#) + &remote));
     assert_eq!(ann.store("t.1", b"")["seq"], 1);
 }
+
+#[test]
+fn a_narrowed_manager_can_delete_the_streams_that_it_has_given_other_subjects() {
+    let grants = r#"streams { MY: { manage: "my.>" }, S: read }"#;
+    let (_node, mut admin, mut ann) = start(&config(grants));
+    let transform = r#""subjects":["my.a"],"subject_transform":{"src":"my.a","dest":"my.b"}"#;
+    for fields in [r#""sources":[{"name":"S"}]"#, transform] {
+        ann.add_stream("MY", fields);
+        ann.must("STREAM.DELETE.MY", "");
+        admin.add_stream("MY", fields);
+        assert_refused(&ann.api("STREAM.DELETE.MY", ""));
+        admin.must("STREAM.DELETE.MY", "");
+    }
+}

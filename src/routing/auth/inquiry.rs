@@ -59,6 +59,8 @@ pub struct StreamFacts {
     pub has_other_subjects: bool,
     /// An ack removes its message.
     pub is_work_queue: bool,
+    /// The user with grants that has given it those other subjects.
+    pub owner: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -138,6 +138,7 @@ pub fn finding_in(topic: &Topic, bytes: &[u8]) -> Finding {
         subjects: texts(&config["subjects"]).collect(),
         has_other_subjects: others.iter().any(|key| !config[*key].is_null()),
         is_work_queue: config["retention"] == "workqueue",
+        owner: config["metadata"][OWNER_KEY].as_str().map(str::to_owned),
     })
 }
 

@@ -109,11 +109,17 @@ impl<'a> Judge<'a> {
         Ok(Ruling::Route)
     }
 
-    /// A narrowed grant manages a whole stream if that has no other subjects.
+    /// A narrowed grant manages a whole stream if that has no other subjects, or only those that
+    /// this user has given it.
     pub(super) fn check_manages_all(&self, stream: &str) -> Judged<()> {
         let scope = self.scope(stream, &[Manage]);
         let is_within = |it: &StreamFacts| {
-            !it.has_other_subjects && scope.covers_all(it.subjects.iter().map(String::as_str))
+            let has_own = scope.covers_all(it.subjects.iter().map(String::as_str));
+            let is_owner = it.owner.as_ref() == Some(&self.grants.user);
+            match it.has_other_subjects {
+                true => is_owner && (has_own || it.subjects.is_empty()),
+                false => has_own,
+            }
         };
         let manages =
             scope.is_whole || !scope.is_empty() && self.stream(stream)?.is_none_or(is_within);
@@ -173,7 +179,11 @@ impl<'a> Judge<'a> {
         }
         // Unless the user manages its origin, a source lasts only as long as the user's grant.
         let manages = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_whole;
-        if config.sources.iter().all(manages) || !self.has_local_jetstream() {
+        // A narrowed grant reaches a stream with other subjects only as that of its owner.
+        let has_other_subjects = has_origin || config.subject_transform.is_some();
+        let needs_owner = !config.sources.iter().all(manages)
+            || has_other_subjects && !self.scope(stream, &[Manage]).is_whole;
+        if !needs_owner || !self.has_local_jetstream() {
             return Ok(Ruling::Route);
         }
         config

@@ -55,6 +55,7 @@ fn answer(topic: &Topic) -> Finding {
             name: name.to_owned(),
             subjects: vec![format!("{}.>", name.to_lowercase())],
             has_other_subjects: false,
+            owner: None,
             is_work_queue: name == "W",
         })
     };
