@@ -9,11 +9,12 @@
 
 use super::StreamStep;
 use super::event::{ConnectionKind, TraceStep};
-use super::request::with_hop;
+use super::request::{hop_behind, with_hop};
 use crate::account::Accounts;
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::{Lanes, Report, Ticket};
 use crate::links::Family;
+use crate::links::LinkKind;
 use crate::router::{Copy, Miss, Onward, OpenLink, StreamTicket, Watch};
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, ShardId, Slot};
@@ -104,11 +105,11 @@ enum Entry {
         miss: Option<Miss>,
     },
     Stream(Box<StreamStep>),
-    /// The number of the link is its hop: the shards cannot count links together.
     Link {
         slot: Slot,
-        /// Whether the other server reports on the message.
-        is_followed: bool,
+        /// If the other server reports on the message. The shards cannot count links together, so
+        /// it has the number of the link.
+        hop: Option<String>,
     },
 }
 
@@ -173,13 +174,12 @@ impl Watch for &mut Journal {
 
     fn reach_link(&mut self, link: &OpenLink, headers: &[u8]) -> Onward {
         let can_follow = link.has_traces && link.has_headers;
-        let headers = can_follow
-            .then(|| with_hop(headers, link.number.0))
-            .flatten();
-        let (slot, is_followed) = (link.id.slot, headers.is_some());
-        self.hops += u32::from(is_followed);
-        if self.take_room(STEP_BYTES) {
-            self.entries.push(Entry::Link { slot, is_followed });
+        let hop = hop_behind(headers, link.number.0, link.kind == LinkKind::Spoke);
+        let headers = can_follow.then(|| with_hop(headers, &hop)).flatten();
+        let (slot, hop) = (link.id.slot, headers.is_some().then_some(hop));
+        self.hops += u32::from(hop.is_some());
+        if self.take_room(STEP_BYTES + hop.as_ref().map_or(0, String::len)) {
+            self.entries.push(Entry::Link { slot, hop });
         }
         match headers {
             Some(headers) => Onward::With(headers),
@@ -423,24 +423,24 @@ impl Journal {
                 };
                 step.write(steps);
             }
-            Entry::Link { slot, is_followed } => {
-                self.write_link(&connection(*slot), *is_followed, ts, steps);
+            Entry::Link { slot, hop } => {
+                self.write_link(&connection(*slot), hop.as_deref(), ts, steps);
             }
         }
     }
 
-    fn write_link(&self, link: &Connection, is_followed: bool, ts: &str, steps: &mut Vec<u8>) {
-        let (hop, error) = match is_followed {
-            true => (link.number.to_string(), ""),
-            false if self.ticket.only => (String::new(), NOT_SENT),
-            false => (String::new(), NOT_FOLLOWED),
+    fn write_link(&self, link: &Connection, hop: Option<&str>, ts: &str, steps: &mut Vec<u8>) {
+        let error = match hop {
+            Some(_) => "",
+            None if self.ticket.only => NOT_SENT,
+            None => NOT_FOLLOWED,
         };
         let step = TraceStep::Egress {
             ts,
             kind: link.kind(),
             cid: link.number,
             name: &link.name,
-            hop: &hop,
+            hop: hop.unwrap_or_default(),
             account: "",
             pattern: "",
             queue: "",

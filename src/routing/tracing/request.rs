@@ -31,6 +31,7 @@ pub struct TraceRequest {
 
 const ONLY: &str = "Nats-Trace-Only";
 const HOP: &str = "Nats-Trace-Hop";
+const HOP_BYTES_MAX: usize = 128;
 const ORIGIN_ACCOUNT: &str = "Nats-Trace-Origin-Account";
 const CONTEXT: &[u8] = b"traceparent";
 const FIRST_LINE: &[u8] = b"NATS/1.0\r\n";
@@ -99,11 +100,27 @@ pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
         || subject.starts_with(b"$NRG.") && (!is_system || is_for_replication(subject))
 }
 
+/// The name of a hop, which is unique in its trace: that of the hop before it, a dot, and the
+/// number of its link. A leaf node may have the number of a route, so its own begins with a zero.
+pub(super) fn hop_behind(block: &[u8], number: u64, is_accepted_leaf: bool) -> String {
+    let mut all = entries(block.strip_prefix(FIRST_LINE).unwrap_or_default());
+    let before = all
+        .find(|(name, _)| *name == HOP.as_bytes())
+        .map(|(_, value)| value);
+    let is_hop =
+        |it: &&[u8]| it.len() <= HOP_BYTES_MAX && it.iter().all(|it| b".0123456789".contains(it));
+    let before = before
+        .filter(is_hop)
+        .map(|it| format!("{}.", String::from_utf8_lossy(it)));
+    let zero = if is_accepted_leaf { "0" } else { "" };
+    format!("{}{zero}{number}", before.unwrap_or_default())
+}
+
 /// The headers for the server behind the link `hop`. `None` if they ask it for no trace.
 ///
 /// The new header is the first one, and no line is removed. Otherwise, the other server could find
 /// another destination in malformed headers than the one that this server has checked.
-pub(super) fn with_hop(block: &[u8], hop: u64) -> Option<Vec<u8>> {
+pub(super) fn with_hop(block: &[u8], hop: &str) -> Option<Vec<u8>> {
     let rest = block.strip_prefix(FIRST_LINE)?;
     let destination = entries(rest).find(|(name, _)| *name == DESTINATION.as_bytes());
     let is_disabled = destination.is_some_and(|(_, value)| value == DISABLED.as_bytes());
