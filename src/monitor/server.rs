@@ -39,6 +39,7 @@ use trunkline_net::connection_permits::{
 };
 use trunkline_net::tasks;
 use trunkline_os::logger::Logger;
+use trunkline_protocols::wire::handshake::{PLAIN_REFUSAL, PLAIN_REQUESTS};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
 const CONNECTIONS_MAX: usize = 256;
@@ -49,10 +50,6 @@ const HEAD_WITHIN: Duration = Duration::from_secs(10);
 const BACK_OFF: Duration = Duration::from_millis(250);
 /// The type of the first TLS record on a connection.
 const TLS_HANDSHAKE: u8 = 22;
-/// The first bytes of plain HTTP requests that nats-server recognises (Go's `net/http`).
-const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
-const PLAIN_REFUSAL: &[u8] =
-    b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 /// What the thread gets when the shards run.
 pub(super) struct Started {

@@ -36,6 +36,11 @@ use websocket::Upgrade;
 pub const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
+/// The first bytes of plain HTTP requests that nats-server recognises (Go's `net/http`).
+pub const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
+/// The answer to those on a port with TLS.
+pub const PLAIN_REFUSAL: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 /// What the first `INFO` of a connection says beside the usual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -425,11 +430,20 @@ impl Handshake {
         let Phase::Tls(handshake) = &mut self.phase else {
             return Next::Wait;
         };
+        let is_plain = self.listener_policy.websocket.is_some()
+            && PLAIN_REQUESTS.iter().any(|it| self.kept.starts_with(*it));
+        let sent = outgoing.len();
         match handshake.advance(&mut self.kept, outgoing) {
             Ok(Progress::Waiting) if now >= self.deadline => self.refuse(Refusal::TlsTimeout),
             Ok(Progress::Waiting) => Next::Wait,
             Ok(Progress::Finished) => self.finish(outgoing),
-            Err(failure) => self.refuse(Refusal::Tls(failure)),
+            Err(failure) => {
+                if is_plain {
+                    outgoing.truncate(sent);
+                    outgoing.extend_from_slice(PLAIN_REFUSAL);
+                }
+                self.refuse(Refusal::Tls(failure))
+            }
         }
     }
 
