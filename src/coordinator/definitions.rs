@@ -11,7 +11,7 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use trunkline_base::limits::SURVEYED_CONSUMERS;
-use trunkline_jetstream::consumer::config::DEAD_LETTER_KEY;
+use trunkline_jetstream::consumer::config::{DEAD_LETTER_KEY, asked_letter_subject};
 use trunkline_log::Log;
 
 /// The catalog derives these sets from the states that hold definitions.
@@ -78,8 +78,8 @@ pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Op
     let found = page.filter_map(|(state, saved)| {
         memchr::memmem::find(&saved.value, DEAD_LETTER_KEY.as_bytes())?;
         let (digits, _) = std::str::from_utf8(&state[1..]).ok()?.split_once('.')?;
-        let mut definition: WithMetadata = serde_json::from_slice(&saved.value).ok()?;
-        let subject = definition.config.metadata.remove(DEAD_LETTER_KEY)?;
+        let definition: WithMetadata = serde_json::from_slice(&saved.value).ok()?;
+        let subject = asked_letter_subject(&definition.config.metadata)?.to_owned();
         Some((u64::from_str_radix(digits, 16).ok()?, subject))
     });
     let found = found.collect();

@@ -3,6 +3,7 @@
 
 use super::{AckPolicy, ConsumerConfig};
 use crate::config::StreamConfig;
+use crate::config::extensions::Metadata;
 use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
 use trunkline_base::subject::{self, Pattern};
 
@@ -11,9 +12,15 @@ pub use crate::config::extensions::DEAD_LETTER_KEY;
 /// Bytes of the subject, so that its messages fit any control line.
 const SUBJECT_BYTES_MAX: usize = 1024;
 
+/// The subject that the metadata names, unchecked. `false` turns dead letters off.
+pub fn asked_letter_subject(metadata: &Metadata) -> Option<&str> {
+    let subject = metadata.get(DEAD_LETTER_KEY)?;
+    (subject != "false").then_some(subject)
+}
+
 /// `None` without one, or with one that an earlier release has stored unchecked.
 pub fn dead_letter_subject(config: &ConsumerConfig) -> Option<&str> {
-    let subject = config.metadata.get(DEAD_LETTER_KEY)?;
+    let subject = asked_letter_subject(&config.metadata)?;
     fault_of(subject, config).is_none().then_some(subject)
 }
 
@@ -32,7 +39,7 @@ fn fault_of(subject: &str, config: &ConsumerConfig) -> Option<&'static str> {
 }
 
 pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
-    let Some(to) = config.metadata.get(DEAD_LETTER_KEY) else {
+    let Some(to) = asked_letter_subject(&config.metadata) else {
         return Ok(());
     };
     let matches = |pattern: &str| subject::matches(pattern.as_bytes(), to.as_bytes());

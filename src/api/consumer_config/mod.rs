@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 pub use checks::sampling;
 pub use checks::{check, check_work_queue};
-pub use dead_letters::{DEAD_LETTER_KEY, dead_letter_subject};
+pub use dead_letters::{DEAD_LETTER_KEY, asked_letter_subject, dead_letter_subject};
 pub use defaults::fill_in;
 pub use key_order::{KeyRule, ORDER_KEY, key_order_refusal};
 pub use redelivery::Redelivery;

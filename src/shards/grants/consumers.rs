@@ -12,7 +12,9 @@ use trunkline_configuration::model::Grants;
 use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
 use trunkline_jetstream::api::{Action, Call, ConsumerRequest, Kind};
 use trunkline_jetstream::config::is_asset_name;
-use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DEAD_LETTER_KEY};
+use trunkline_jetstream::consumer::config::{
+    AckPolicy, ConsumerConfig, DEAD_LETTER_KEY, asked_letter_subject,
+};
 use trunkline_jetstream::errors::{BAD_REQUEST, CONSUMER_DOES_NOT_EXIST, INVALID_JSON};
 use trunkline_jetstream::json::{self, UnknownFields};
 use trunkline_jetstream::owners::OWNER_KEY;
@@ -194,7 +196,7 @@ impl<'a> Judge<'a> {
         if !config.is_worker() {
             return Err(refuse("only mirrors and sources set direct or sourcing"));
         }
-        let letters = config.metadata.get(DEAD_LETTER_KEY);
+        let letters = asked_letter_subject(&config.metadata);
         if config.is_push() || letters.is_some() {
             let rights = [Read, Consume];
             let may_read = self.scope(stream, &rights).covers_all(config.filters());
@@ -213,7 +215,7 @@ impl<'a> Judge<'a> {
     /// The stream's server cannot see this user lose its grant. The user would go on reading the
     /// stream in the dead letters, so these must go where it cannot read them.
     fn check_unwatched_letters(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
-        let Some(to) = config.metadata.get(DEAD_LETTER_KEY) else {
+        let Some(to) = asked_letter_subject(&config.metadata) else {
             return Ok(());
         };
         let may_read = |it: String| !self.scope(&it, &[Read, Consume]).is_empty();
