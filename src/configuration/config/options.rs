@@ -7,6 +7,7 @@ use super::duration::GoDuration;
 use super::jetstream::TEMPORARY_DIRECTORY;
 use super::leafnodes::Leafnodes;
 use super::table::{LAME_DUCK_DURATION_MIN, Options};
+use super::tls::HandshakeFirst;
 use super::tls::Tls;
 use crate::model::{
     Access, Auth, CertifiedWays, ConnectionType, Credentials, Trust, User, is_default_user,
@@ -273,6 +274,15 @@ impl Options {
             ));
         }
         let websocket = self.websocket.as_ref();
+        if (self.tls.as_ref()).is_some_and(|tls| tls.handshake_first == HandshakeFirst::Always) {
+            let text =
+                "Clients that are not using \"TLS Handshake First\" option will fail to connect";
+            warnings.push(text.to_owned());
+        }
+        if websocket.is_some_and(|own| own.tls.is_none()) {
+            warnings
+                .push("Websocket not configured with TLS. DO NOT USE IN PRODUCTION!".to_owned());
+        }
         if self.trust().is_some() && websocket.is_some_and(|own| own.auth.is_some()) {
             warnings.push(
                 "The user or token of the websocket block has no effect with operators".to_owned(),

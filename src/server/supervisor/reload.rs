@@ -231,17 +231,18 @@ impl Broker<'_> {
         let warnings = configured.warnings.iter().map(Fault::headline);
         let of_memory = options.memory_warning();
         let of_memory = of_memory.filter(|_| options.jetstream != old.jetstream);
-        let notes = options
-            .config_file
-            .iter()
-            .flat_map(|file| file.notes.clone());
+        // The notes on the file come at each reading, and other warnings when their cause is new.
+        let (known, file) = (old.warnings(), options.config_file.as_ref());
+        let is_note = |text: &String| file.is_some_and(|it| it.notes.contains(text));
+        let of_options = options.warnings().into_iter();
+        let of_options = of_options.filter(|text| is_note(text) || !known.contains(text));
         Ok(Prepared {
             resolver: options.trust().map(TokenSource::new).transpose()?,
             reload,
             tls,
             log,
             lines,
-            warnings: warnings.chain(notes).chain(of_memory).collect(),
+            warnings: warnings.chain(of_options).chain(of_memory).collect(),
         })
     }
 

@@ -373,19 +373,12 @@ impl<'a> Broker<'a> {
     /// Logs what clients need to connect.
     fn log_requirements(&self, options: &Options) {
         if let Some(tls) = &options.tls {
-            self.info("TLS required for client connections");
-            if tls.handshake_first == HandshakeFirst::Always {
-                let text = "Clients that are not using \"TLS Handshake First\" option will fail to connect";
-                self.log(Level::Warn, text);
-            }
-        }
-        if options
-            .websocket
-            .as_ref()
-            .is_some_and(|websocket| websocket.tls.is_none())
-        {
-            let text = "Websocket not configured with TLS. DO NOT USE IN PRODUCTION!";
-            self.log(Level::Warn, text);
+            let is_optional =
+                options.allow_non_tls && tls.handshake_first != HandshakeFirst::Always;
+            self.info(match is_optional {
+                true => "TLS available for client connections",
+                false => "TLS required for client connections",
+            });
         }
         if options.proxy_protocol {
             self.info("PROXY protocol enabled for client connections");

@@ -74,6 +74,8 @@ pub struct Membership {
     replica_links: ReplicaLinks,
     links_made: u64,
     causes: Causes,
+    /// Whether the log has said that only some servers have a gateway, and that still holds.
+    has_told_of_gateways: bool,
     effects: Vec<Effect>,
 }
 
@@ -119,6 +121,7 @@ impl Membership {
             replica_links: ReplicaLinks::default(),
             links_made: 0,
             causes: Causes::default(),
+            has_told_of_gateways: false,
             effects: Vec::new(),
         }
     }
@@ -300,6 +303,29 @@ impl Membership {
     fn plan(&mut self, now: Now) {
         let remotes = &self.remotes;
         self.dials.plan(|server| presence(remotes.get(server)), now);
+        self.review_gateways();
+    }
+
+    /// Warns when the servers begin to differ in whether they have a gateway.
+    fn review_gateways(&mut self) {
+        let lacks = |info: &RouteInfo| info.gateway_url.is_empty();
+        let own = &self.setup.own;
+        let mut infos = self.remotes.values().map(|it| &it.info);
+        let other = infos.find(|it| lacks(it) != lacks(own));
+        let was_told = std::mem::replace(&mut self.has_told_of_gateways, other.is_some());
+        if let Some(other) = other.filter(|_| !was_told) {
+            let (with, without) = if lacks(own) {
+                (other, own)
+            } else {
+                (own, other)
+            };
+            let text = format!(
+                "Server {:.100?} has a gateway block, and {:.100?} of the same cluster has none, so \
+                 its clients exchange no messages with other clusters. Give all servers the block",
+                with.server_name, without.server_name
+            );
+            self.log(Level::Warn, text);
+        }
     }
 
     fn order(&mut self, link: Link, order: LinkOrder) {
