@@ -108,12 +108,15 @@ impl<'a> RouteEntry<'a> {
     fn new(context: &MonitorContext, record: &'a RouteRecord) -> RouteEntry<'a> {
         let (facts, now) = (&record.facts, context.server_state.clock.now());
         let ShardId(shard) = facts.link.shard;
+        // As in nats-server, a configured route counts as dialled if the other side was first.
+        let configured = &context.server_state.mesh.configured_ids;
+        let is_configured = facts.is_configured || configured.contains(&facts.server_id);
         RouteEntry {
             rid: facts.link.number.0,
             remote_id: &facts.server_id,
             remote_name: &facts.server_name,
-            did_solicit: facts.is_dialled,
-            is_configured: facts.is_configured,
+            did_solicit: facts.is_dialled || is_configured,
+            is_configured,
             ip: facts.address.ip(),
             port: facts.address.port(),
             start: Time(context.time_of_day(record.started_at)),

@@ -14,6 +14,8 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 pub struct MeshStatus {
     /// Of the servers with a link.
     pub server_ids: BTreeSet<String>,
+    /// Of the servers to which configured routes lead, whichever side has dialled.
+    pub configured_ids: BTreeSet<String>,
     pub links: usize,
     /// Links that these remotes lack.
     pub links_missing: usize,
@@ -82,6 +84,10 @@ impl Membership {
                 && links().all(|one| one.is_synced),
             links: links().count(),
             server_ids: self.remotes.keys().cloned().collect(),
+            configured_ids: (self.remotes.keys())
+                .filter(|id| self.dials.is_configured(id))
+                .cloned()
+                .collect(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
             route_faults: unreachable
                 .clone()
