@@ -123,7 +123,6 @@ fn route_info(
     let port = port.unwrap_or_else(|| address.port());
     let url = advertised.map(|_| format!("nats-route://{}/", host_port(host, port)));
     let websocket = options.websocket.as_ref();
-    let websocket = websocket.and_then(|websocket| websocket.advertise.as_ref());
     let permissions = cluster.permissions.as_ref();
     RouteInfo {
         host: host.to_owned(),
@@ -134,8 +133,14 @@ fn route_info(
         ip: url.unwrap_or_default(),
         cluster: topology.cluster.clone(),
         cluster_dynamic: topology.is_dynamic,
-        connect_urls: urls(options.client_advertise.as_ref(), ports.clients),
-        ws_connect_urls: urls(websocket, ports.websocket),
+        connect_urls: urls(
+            options.client_advertise.as_ref(),
+            &options.host,
+            ports.clients,
+        ),
+        ws_connect_urls: websocket.map_or_else(Vec::new, |it| {
+            urls(it.advertise.as_ref(), &it.host, ports.websocket)
+        }),
         leafnode_urls: leaf_urls(options, ports),
         compression: cluster.compression.name().to_owned(),
         import: permissions.and_then(|both| Rules::of(&both.publish)),
@@ -150,14 +155,18 @@ fn route_info(
 
 /// Where clients reach a listener, as `host:port`. Clients on other machines cannot use a loopback
 /// address, so a listener on all addresses leaves these out.
-fn urls(advertised: Option<&HostPort>, listening: Option<SocketAddr>) -> Vec<String> {
+fn urls(advertised: Option<&HostPort>, host: &str, listening: Option<SocketAddr>) -> Vec<String> {
     let Some(listening) = listening else {
         return Vec::new();
     };
     if let Some(HostPort { host, port }) = advertised {
         return vec![host_port(host, port.unwrap_or(listening.port()))];
     }
-    let is_useful = |one: &SocketAddr| !listening.ip().is_unspecified() || !one.ip().is_loopback();
+    if !listening.ip().is_unspecified() {
+        // With the address in place of a name, a client would discover its own server.
+        return vec![host_port(listening_host(host), listening.port())];
+    }
+    let is_useful = |one: &SocketAddr| !one.ip().is_loopback();
     let useful = addresses(listening).filter(is_useful);
     useful.map(|address| address.to_string()).collect()
 }
