@@ -150,8 +150,9 @@ impl Route {
             &settings.info.domain,
             settings.options.default_js_domains.get(account),
         );
-        let own_api =
-            (settings.info.jetstream && !domain.is_empty()).then(|| format!("$JS.{domain}.API."));
+        // An account with this domain as its default has no JetStream here.
+        let answers_here = settings.info.jetstream && !domain.is_empty() && default != Some(domain);
+        let own_api = answers_here.then(|| format!("$JS.{domain}.API."));
         let system_api = self.system_api(settings);
         let leafnodes = settings.options.leafnodes.iter();
         let remotes = leafnodes
