@@ -520,7 +520,7 @@ fn new_config(name: &str, terms: &MemberOptions, start: Start) -> ConsumerConfig
         Start::By(policy) => config.deliver_policy = policy,
         Start::Time(time) => {
             config.deliver_policy = DeliverPolicy::ByStartTime;
-            config.opt_start_time = Some(time);
+            config.opt_start_time = Some(time.into());
         }
         Start::Wanted(sequence) | Start::Sequence(sequence) => {
             config.deliver_policy = DeliverPolicy::ByStartSequence;

@@ -3,7 +3,7 @@
 use super::names::{is_asset_name, is_valid, overlap};
 use super::{StreamConfig, SubjectTransform};
 use crate::errors::{self, ApiError, STREAM_INVALID_CONFIG};
-use crate::json::{Nanos, Time, is_default};
+use crate::json::{Nanos, WrittenTime, is_default};
 use crate::patterns;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ pub struct StreamSource {
     #[serde(skip_serializing_if = "is_default")]
     pub opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub opt_start_time: Option<Time>,
+    pub opt_start_time: Option<WrittenTime>,
     #[serde(skip_serializing_if = "is_default")]
     pub filter_subject: String,
     /// Their sources are filters too.

@@ -11,7 +11,7 @@ mod redelivery;
 mod update;
 
 use crate::config::{AccountLimits, StreamConfig};
-use crate::json::{Nanos, Time, is_default};
+use crate::json::{Nanos, WrittenTime, is_default};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ pub struct ConsumerConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub opt_start_time: Option<Time>,
+    pub opt_start_time: Option<WrittenTime>,
     pub ack_policy: AckPolicy,
     #[serde(skip_serializing_if = "is_default")]
     pub ack_wait: Nanos,
@@ -88,7 +88,7 @@ pub struct ConsumerConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub metadata: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_default")]
-    pub pause_until: Option<Time>,
+    pub pause_until: Option<WrittenTime>,
     #[serde(skip_serializing_if = "is_default")]
     pub priority_groups: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]

@@ -15,7 +15,7 @@ use trunkline_base::json_errors;
 
 pub use read::{UnknownFields, read};
 pub use stamp::write_time;
-pub use values::{Nanos, Time, base64, is_default, read_time};
+pub use values::{Nanos, Time, WrittenTime, base64, is_default, read_time};
 
 /// The JSON of an answer.
 pub fn write(value: &impl Serialize) -> Vec<u8> {

@@ -13,21 +13,28 @@ use std::time::Duration;
 /// Reads a time in RFC 3339. A timestamp ends a day before the year 9999 does: later times are cut
 /// to that limit.
 pub fn read_time(text: &str) -> Option<Timestamp> {
-    let time = read_utc(text)?;
+    let time = read_written(text)?.time.0;
     Some(Offset::UTC.to_timestamp(time).unwrap_or(Timestamp::MAX))
 }
 
 /// RFC 3339 has no years with a sign, at whose limits jiff may panic. A time before the year 0 in
 /// UTC would be written with one, and could not be read again.
-fn read_utc(text: &str) -> Option<DateTime> {
+fn read_written(text: &str) -> Option<WrittenTime> {
     if text.starts_with(['+', '-']) {
         return None;
     }
     let pieces = Pieces::parse(text).ok()?;
     let local = pieces.date().to_datetime(pieces.time()?);
-    let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
-    let time = local.checked_sub(offset).ok()?;
-    (time.year() >= 0).then_some(time)
+    let seconds = pieces.to_numeric_offset()?.seconds();
+    let time = local
+        .checked_sub(SignedDuration::from_secs(seconds.into()))
+        .ok()?;
+    // RFC 3339 has only whole minutes.
+    let minutes = if seconds % 60 == 0 { seconds / 60 } else { 0 };
+    (time.year() >= 0).then_some(WrittenTime {
+        time: Time(time),
+        offset_minutes: i16::try_from(minutes).ok()?,
+    })
 }
 
 /// A duration in nanoseconds: Go's `time.Duration`. A request may contain a negative one.
@@ -108,10 +115,56 @@ impl Serialize for Time {
 
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Time, D::Error> {
+        WrittenTime::deserialize(deserializer).map(|it| it.time)
+    }
+}
+
+/// A time in a configuration. It comes back with the offset from UTC that it was written with,
+/// because tools compare the texts. The offset does not count when two of them are compared.
+#[derive(Clone, Copy, Debug, Default, Eq)]
+pub struct WrittenTime {
+    pub time: Time,
+    offset_minutes: i16,
+}
+
+impl From<Time> for WrittenTime {
+    fn from(time: Time) -> WrittenTime {
+        WrittenTime {
+            time,
+            offset_minutes: 0,
+        }
+    }
+}
+
+impl PartialEq for WrittenTime {
+    fn eq(&self, other: &WrittenTime) -> bool {
+        self.time == other.time
+    }
+}
+
+impl Serialize for WrittenTime {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let offset = SignedDuration::from_mins(self.offset_minutes.into());
+        let local = match self.time.0.checked_add(offset) {
+            Ok(local) if !offset.is_zero() => local,
+            _ => return self.time.serialize(serializer),
+        };
+        let sign = if offset.is_negative() { '-' } else { '+' };
+        let minutes = self.offset_minutes.unsigned_abs();
+        serializer.collect_str(&format_args!(
+            "{local}{sign}{:02}:{:02}",
+            minutes / 60,
+            minutes % 60
+        ))
+    }
+}
+
+impl<'de> Deserialize<'de> for WrittenTime {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<WrittenTime, D::Error> {
         struct InText;
 
         impl<'de> Visitor<'de> for InText {
-            type Value = Time;
+            type Value = WrittenTime;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a time in RFC 3339")
@@ -120,15 +173,15 @@ impl<'de> Deserialize<'de> for Time {
             fn visit_newtype_struct<D: Deserializer<'de>>(
                 self,
                 deserializer: D,
-            ) -> Result<Time, D::Error> {
+            ) -> Result<WrittenTime, D::Error> {
                 deserializer.deserialize_str(self)
             }
 
-            fn visit_str<E: Error>(self, text: &str) -> Result<Time, E> {
+            fn visit_str<E: Error>(self, text: &str) -> Result<WrittenTime, E> {
                 if text.is_empty() {
-                    return Ok(Time::default());
+                    return Ok(WrittenTime::default());
                 }
-                read_utc(text).map(Time).ok_or_else(|| {
+                read_written(text).ok_or_else(|| {
                     let layout = "2006-01-02T15:04:05Z07:00";
                     E::custom(format!(
                         "parsing time {text:?} as {layout:?}: cannot parse {text:?} as \"2006\""

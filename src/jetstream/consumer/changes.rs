@@ -9,7 +9,6 @@ use super::{Action, Consumer, Moment, Side, filter_of, say};
 use crate::advisory::Event;
 use crate::advisory::REMOVED_UNACKED;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
-use crate::json::Time;
 use trunkline_api::ledger::Cause;
 use trunkline_base::clock::Now;
 use trunkline_log::{Leading, Log, Sequence};
@@ -213,7 +212,7 @@ impl Consumer {
     }
 
     fn end_of_pause(&self, time: Moment) -> Option<Now> {
-        let date = u64::try_from(self.config.pause_until?.nanos()).unwrap_or(0);
+        let date = u64::try_from(self.config.pause_until?.time.nanos()).unwrap_or(0);
         Some(time.when(date))
     }
 
@@ -236,7 +235,7 @@ impl Consumer {
         log: &Log,
     ) -> Result<Option<Sequence>, ApiError> {
         let refuse = |text: &str| Err(CONSUMER_INVALID_RESET.with(text));
-        let start_time = self.config.opt_start_time.map_or(0, Time::nanos);
+        let start_time = self.config.opt_start_time.map_or(0, |it| it.time.nanos());
         let Some(from) = from else {
             return Ok(Some(self.progress.floor().stream_sequence + 1));
         };

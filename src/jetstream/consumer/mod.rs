@@ -291,7 +291,7 @@ impl Consumer {
             policy => policy,
         };
         let start = match config.opt_start_time {
-            Some(start) => u64::try_from(start.nanos()).unwrap_or(0),
+            Some(start) => u64::try_from(start.time.nanos()).unwrap_or(0),
             None => config.opt_start_seq,
         };
         let cursor = Cursor::new(filter_of(&config), policy, start, log);

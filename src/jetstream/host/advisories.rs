@@ -65,7 +65,7 @@ impl StreamView<'_> {
                 stream: &stream,
                 name: &name,
                 event: &event,
-                pause_until: pause_until.unwrap_or_default(),
+                pause_until: pause_until.unwrap_or_default().time,
             };
             self.context.responder.tell(&advisory, clients);
         }

@@ -30,7 +30,7 @@ pub(super) fn can_pause(old: &Side) -> bool {
 }
 
 fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {
-    (consumer.config.known.pause_until).is_some_and(|it| it.to_string() == PAUSED_UNTIL)
+    (consumer.config.known.pause_until).is_some_and(|it| it.time.to_string() == PAUSED_UNTIL)
 }
 
 /// Pauses the consumers that move, unless their user has. Returns them as they were before, and

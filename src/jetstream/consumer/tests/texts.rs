@@ -349,7 +349,7 @@ fn a_replay_keeps_the_pauses() {
 #[test]
 fn a_pause_stops_deliveries_only() {
     let mut client =
-        Client::new(|config| config.pause_until = Some(Time::from_nanos(1_000_000_000)));
+        Client::new(|config| config.pause_until = Some(Time::from_nanos(1_000_000_000).into()));
     assert!(client.pull("r", "1").is_empty());
     let counts = client.consumer.counts(moment(400));
     assert_eq!(counts.pause_remaining, Some(Duration::from_millis(600)));

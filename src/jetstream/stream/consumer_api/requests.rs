@@ -341,7 +341,7 @@ impl<'a> ConsumerRequests<'a> {
             .ok_or(errors::CONSUMER_NOT_FOUND)?;
         let mut config = consumer.config().clone();
         let until = wanted.pause_until;
-        config.pause_until = (!until.is_zero()).then_some(until);
+        config.pause_until = (!until.is_zero()).then(|| until.into());
         let level = required_level(&config);
         set_required_level(&mut config.metadata, level);
         self.definitions().update_consumer(name, config);
@@ -408,7 +408,9 @@ fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), A
 
 /// The level of nats-server's API that a consumer needs.
 fn required_level(config: &ConsumerConfig) -> u32 {
-    let has_pause = config.pause_until.is_some_and(|until| !until.is_zero());
+    let has_pause = config
+        .pause_until
+        .is_some_and(|until| !until.time.is_zero());
     let has_priorities = config.priority_policy != PriorityPolicy::None
         || config.priority_timeout != Nanos::ZERO
         || !config.priority_groups.is_empty();

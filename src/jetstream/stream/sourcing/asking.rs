@@ -142,8 +142,8 @@ impl Feed {
         let count = passed.saturating_sub(position.max(source.opt_start_seq.saturating_sub(1)));
         let has_met_origin =
             self.has_reached_end || self.is_mirror && stream.ledger.expects_first();
-        let has_begun =
-            position > 0 || has_met_origin && self.since.or(source.opt_start_time).is_none();
+        let has_begun = position > 0
+            || has_met_origin && self.since.is_none() && source.opt_start_time.is_none();
         if !has_begun || count == 0 || !wants_all {
             return false;
         }
@@ -191,7 +191,7 @@ impl Feed {
         if position > 0 || source.opt_start_seq > 0 && self.since.is_none() {
             config.deliver_policy = DeliverPolicy::ByStartSequence;
             config.opt_start_seq = source.opt_start_seq.max(position.saturating_add(1));
-        } else if let Some(start) = self.since.or(source.opt_start_time) {
+        } else if let Some(start) = self.since.map(Into::into).or(source.opt_start_time) {
             (config.deliver_policy, config.opt_start_time) =
                 (DeliverPolicy::ByStartTime, Some(start));
         }

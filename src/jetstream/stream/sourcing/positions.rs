@@ -153,7 +153,7 @@ impl Positions {
         let last = (state.last_time > 0).then(|| Time::since_epoch(state.last_time));
         feed.since = match feed.source.opt_start_time {
             _ if feed.source.opt_start_seq > 0 => None,
-            Some(start) => last.filter(|last| start < *last),
+            Some(start) => last.filter(|last| start.time < *last),
             None => last.filter(|_| state.first > 1),
         };
         self.change(id, feed);
