@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::Members;
+use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::BEAT_EVERY;
 use trunkline_jetstream::cluster::messages::StreamUsage;
 
@@ -51,6 +52,9 @@ pub(super) struct Beat {
     pub(super) plain_servers: usize,
     /// These figures of the streams that it leads have changed since its last beat.
     pub(super) figures: Vec<StreamUsage>,
+    /// Its counts of requests to the API that have changed, by account. From 0.6 on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) requests: Vec<(String, ApiCounts)>,
     /// The streams whose lead it hands over because an operator has asked.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) stepdowns: Vec<u64>,

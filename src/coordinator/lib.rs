@@ -22,6 +22,7 @@
 //! | `left_out` | why the cluster does not run a stream whose files are here |
 //! | `found` | the streams that the start has found; offers them for adoption |
 //! | `hosts` | the hosts here, and the choice of a shard for a stream |
+//! | `request_counts` | the requests to the API that each server has counted |
 //! | `usage`, `sums` | what the streams of accounts hold |
 //! | `balancer` | spreads the leaders of streams |
 //! | `assignments` | tells the hosts here which replicas to run |
@@ -64,6 +65,7 @@ mod offline_consumers;
 mod operator_request;
 mod outbox;
 mod removals;
+mod request_counts;
 mod requests;
 mod rooms;
 mod setup;
@@ -319,6 +321,8 @@ impl Coordinator {
             let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
             self.usage
                 .handle_figures(peer, figures, catalog, self.membership.has_been_current());
+            let counts = std::mem::take(&mut beat.requests);
+            self.usage.requests.handle_beat(peer, counts);
             for number in std::mem::take(&mut beat.stepdowns) {
                 self.balancer
                     .handle_stepdown(number, catalog, self.context.time.now);
@@ -386,6 +390,10 @@ impl Coordinator {
                 {
                     self.balancer.handle_new_lead(figures.number);
                 }
+            }
+            HostEvent::Requests(account, further) => {
+                let me = context.known_peers.me;
+                self.usage.requests.add_own(me, account, further);
             }
             HostEvent::Resized => context.report_room_soon(),
             HostEvent::StepsDown(number) => {

@@ -7,10 +7,11 @@ use super::definitions;
 use super::leader::Leader;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects};
+use trunkline_jetstream::api::ApiCounts;
+use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, LetterSubjects};
 use trunkline_jetstream::cluster::{Phase, messages, subjects};
-use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::config::extensions::{ARCHIVE_KEY, switch};
+use trunkline_jetstream::config::{Storage, StreamConfig};
 use trunkline_log::tap::{Catalog, CatalogStream};
 
 /// A fork is repaired within moments, and an operator must still learn of it.
@@ -51,6 +52,7 @@ impl Coordinator {
             declined: found.declined(),
             plain_servers: context.setup.routed.plain_servers,
             figures: self.usage.take_unreported(),
+            requests: self.usage.requests.take_unreported(context.known_peers.me),
             stepdowns: self.balancer.take_untold_stepdowns(),
             takes_definitions: true,
             spreads_sessions: true,
@@ -92,6 +94,17 @@ impl Coordinator {
         LetterSubjects {
             subjects: subjects.collect(),
             next,
+        }
+    }
+
+    /// What an account uses in the whole cluster. This server has counted `requests`.
+    pub fn account_usage(&self, account: &str, requests: ApiCounts) -> AccountUsage {
+        let sums = self.usage.sums_of(account);
+        let bytes = |storage| sums.map_or(0, |it| it.bytes_of_all_replicas(storage));
+        AccountUsage {
+            memory: bytes(Storage::Memory),
+            storage: bytes(Storage::File),
+            requests: (self.usage.requests).sum(account, self.context.known_peers.me, requests),
         }
     }
 

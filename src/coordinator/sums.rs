@@ -6,6 +6,8 @@
 use super::outbox::HostId;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_jetstream::cluster::messages::BytesByTier;
+use trunkline_jetstream::cluster::storage_index;
+use trunkline_jetstream::config::Storage;
 
 #[derive(Debug, Default)]
 pub(super) struct Sums {
@@ -21,6 +23,8 @@ pub(super) struct Part {
     /// Its place in [`BytesByTier`].
     pub(super) place: (usize, usize),
     pub(super) sum: Sum,
+    /// Those of its consumers that count in each tier below its own, from R1 on.
+    pub(super) in_lower_tiers: [u32; 4],
     /// The host here that leads it.
     pub(super) host: Option<HostId>,
 }
@@ -100,6 +104,10 @@ impl Sums {
         sum.reserved += sign * part.sum.reserved;
         sum.streams += sign * part.sum.streams;
         sum.consumers += sign * part.sum.consumers;
+        for (lower, count) in (1..).zip(part.in_lower_tiers) {
+            own.all[tier][kind].consumers -= sign * i128::from(count);
+            own.all[lower][kind].consumers += sign * i128::from(count);
+        }
         if let Some(host) = part.host {
             own.led.entry(host).or_default()[tier][kind] += sign * part.sum.bytes;
         }
@@ -110,6 +118,15 @@ impl Sums {
 }
 
 impl AccountSums {
+    pub(super) fn bytes_of_all_replicas(&self, storage: Storage) -> u64 {
+        let tiers = (0..).zip(&self.all);
+        clamped(
+            tiers
+                .map(|(replicas, it)| replicas * it[storage_index(storage)].bytes)
+                .sum(),
+        )
+    }
+
     /// The bytes of the streams that this host does not lead.
     pub(super) fn beside(&self, host: HostId) -> BytesByTier {
         let own = self.led.get(&host).copied().unwrap_or_default();
@@ -136,6 +153,7 @@ mod tests {
                 streams: 1,
                 ..Sum::default()
             },
+            in_lower_tiers: [0; 4],
             host: None,
         })
     }

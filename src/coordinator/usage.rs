@@ -8,6 +8,7 @@
 use super::catalog::Catalog;
 use super::context::Context;
 use super::outbox::{HostId, Outbox};
+use super::request_counts::RequestCounts;
 use super::sums::{AccountSums, Part, Sum, Sums};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub(super) struct Usage {
     /// The hosts of each account, with what they were told. `None` if a host has changed that.
     hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
     sums: Sums,
+    pub(super) requests: RequestCounts,
     /// The streams whose parts of the sums may be outdated.
     uncounted: BTreeSet<u64>,
     /// Accounts whose hosts may have to be told again.
@@ -100,6 +102,7 @@ impl Usage {
     /// A server has come up, which knows no figures.
     pub(super) fn report_all_again(&mut self) {
         self.must_report_all = true;
+        self.requests.report_all_again();
     }
 
     /// The figures for the next beat.
@@ -241,6 +244,7 @@ impl Usage {
                 streams: 1,
                 consumers: figures.consumers as i128,
             },
+            in_lower_tiers: figures.in_lower_tiers,
             host: self.leading_host(stream.number),
         })
     }

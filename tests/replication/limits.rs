@@ -113,6 +113,11 @@ fn a_stream_or_consumer_needs_room_in_the_tier_of_its_own_replicas() {
     for (name, replicas) in [("a", 1), ("b", 1), ("c", 3)] {
         client.add_consumer("S", name, json!({"num_replicas": replicas}));
     }
+    let tiers = client.must("INFO", EMPTY)["tiers"].take();
+    assert_eq!(
+        [&tiers["R1"]["consumers"], &tiers["R3"]["consumers"]],
+        [2, 1]
+    );
     let request = super::client::consumer_request("S", "d", json!({}));
     client.refused("CONSUMER.CREATE.S.d", request, 10026);
     client.add_stream("T", json!({"num_replicas": 1}));

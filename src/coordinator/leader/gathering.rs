@@ -243,7 +243,9 @@ fn account_stats(asked: &ClientRequest, usage: &Usage, server: &Server) -> Optio
     Some(AccountStats {
         whole,
         domain: server.domain.clone(),
-        api: asked.counts,
+        api: usage
+            .requests
+            .sum(&asked.account, asked.origin, asked.counts),
         tiers,
     })
 }

@@ -8,6 +8,7 @@ use crate::api::ApiCounts;
 use crate::capacity::AccountCapacity;
 use crate::config::StreamConfig;
 use crate::errors::ApiError;
+use crate::json::is_default;
 use crate::restored::Restored;
 use crate::stream::Publication;
 use serde::de::{DeserializeOwned, Error};
@@ -206,6 +207,9 @@ pub struct StreamUsage {
     /// The bytes that the replica takes of `max_index` and of `max_asset_memory`.
     #[serde(default)]
     pub memory: [u64; 2],
+    /// Those of its consumers that count in each tier below its own, from R1 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub in_lower_tiers: [u32; 4],
 }
 
 /// Bytes of one replica of some streams: by their number of replicas, in memory and in files.
@@ -231,6 +235,8 @@ pub enum HostEvent {
     Redefined(DefinitionChanges),
     /// Of a stream that the host leads.
     Figures(StreamUsage),
+    /// The requests to the API that the host has counted for this account since it last told.
+    Requests(String, ApiCounts),
     /// The streams of the server have grown or shrunk so much that the others should hear of it.
     Resized,
     /// An operator has chosen another leader for this stream.

@@ -1,6 +1,6 @@
 //! What the monitor learns of a cluster: of its catalog, and of each replica. *Control path.*
 
-use crate::api::Cluster;
+use crate::api::{ApiCounts, Cluster};
 use crate::config::{Retention, Storage};
 use crate::json::Time;
 use std::time::Duration;
@@ -86,6 +86,15 @@ pub struct LetterSubjects {
     pub subjects: Vec<(String, String)>,
     /// The state of the catalog with which the next page begins.
     pub next: Option<Box<[u8]>>,
+}
+
+/// What an account uses in the whole cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct AccountUsage {
+    /// The bytes of all replicas.
+    pub memory: u64,
+    pub storage: u64,
+    pub requests: ApiCounts,
 }
 
 /// One server of the cluster.

@@ -133,6 +133,11 @@ impl Stream {
         self.core.consumer_count()
     }
 
+    /// How many of its consumers count in each tier below its own, from R1 on.
+    pub(crate) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
+        self.core.consumers_in_lower_tiers()
+    }
+
     /// A consumer as lists show it, at a time between the stream's own calls.
     pub fn consumer_info_at(&self, name: &str, time: Moment) -> Option<ConsumerInfo> {
         self.core.consumer_info_at(name, time)

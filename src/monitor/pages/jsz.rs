@@ -450,6 +450,13 @@ impl<'a> AccountDetail<'a> {
         // nats-server shows limits in these places. Without a limit it shows the largest number.
         let shown = |limit: Option<i64>| limit.unwrap_or(-1).cast_unsigned();
         let mut stats = Stats::of(std::iter::once(&of_account));
+        let name = context.account_name(id);
+        if context.server_state.options.is_replicated()
+            && let Some(usage) = scan.usage_in_cluster(name, stats.api).await?
+        {
+            (stats.memory, stats.storage, stats.api) =
+                (usage.memory, usage.storage, usage.requests);
+        }
         (stats.accounts, stats.api.level) = (0, 0);
         stats.reserved_memory = shown(limits.map(|limits| limits.max_memory));
         stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
@@ -465,15 +472,13 @@ impl<'a> AccountDetail<'a> {
                 if wanted.stream_leader_only && !is_led {
                     continue;
                 }
-                let name = &stream.config.name;
+                let own = &stream.config.name;
                 let consumers = match wanted.consumers && wanted.direct_consumers {
-                    true => scan.consumers(of_account.shards[name], id, name).await?,
-                    false => all.remove(name).unwrap_or_default(),
+                    true => scan.consumers(of_account.shards[own], id, own).await?,
+                    false => all.remove(own).unwrap_or_default(),
                 };
                 let troubles = match wanted.troubles {
-                    true => {
-                        gravest_troubles(context, context.account_name(id), &stream, &consumers)
-                    }
+                    true => gravest_troubles(context, name, &stream, &consumers),
                     false => BTreeMap::new(),
                 };
                 stream_detail.push(StreamDetail::new(
@@ -481,9 +486,8 @@ impl<'a> AccountDetail<'a> {
                 ));
             }
         }
-        let name = context.account_name(id);
         Ok(AccountDetail {
-            name,
+            name: context.account_tag(id),
             id: name,
             stats,
             stream_detail,

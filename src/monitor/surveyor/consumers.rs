@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::SURVEYED_STREAMS;
+use trunkline_jetstream::api::ApiCounts;
+use trunkline_jetstream::cluster::report::AccountUsage;
 use trunkline_jetstream::host::{InFlight, StoredSubject};
 use trunkline_shards::shard::survey::{Inboxes, SurveyPage, SurveyQuery};
 
@@ -70,6 +72,20 @@ impl Scan<'_> {
             }
         }
         Ok(all)
+    }
+
+    /// `None` outside a cluster. `requests` are those that this server has counted.
+    pub(crate) async fn usage_in_cluster(
+        &self,
+        account: &str,
+        requests: ApiCounts,
+    ) -> Result<Option<AccountUsage>, Refusal> {
+        let account = account.into();
+        let query = SurveyQuery::UsageInCluster { account, requests };
+        Ok(match self.surveyor.ask(ShardId(0), query).await? {
+            SurveyPage::UsageInCluster(usage) => usage,
+            _ => None,
+        })
     }
 
     /// The accounts and subjects for the dead letters of a whole cluster. Shard 0 has its catalog.

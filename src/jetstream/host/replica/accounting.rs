@@ -4,6 +4,7 @@
 //! limit counts each replica, and a tier counts one replica of its own streams.
 
 use super::{ClusterContext, Replicas, StreamReplica};
+use crate::api::ApiCounts;
 use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
 use crate::cluster::storage_index;
 use crate::config::{AccountLimits, Storage, StreamConfig};
@@ -22,6 +23,8 @@ pub(super) struct Accounts {
     /// The streams whose figures the coordinator does not know, and when it is told.
     untold: BTreeSet<StreamId>,
     tell_at: Option<Now>,
+    /// The requests to the API of which the coordinator knows.
+    told_requests: ApiCounts,
 }
 
 const TELL_AFTER: Duration = Duration::from_millis(100);
@@ -58,6 +61,14 @@ impl Accounts {
         self.elsewhere = std::array::from_fn(|tier| {
             [0, 1].map(|kind| all[tier][kind].saturating_sub(self.led[tier][kind]))
         });
+    }
+
+    /// Lets the coordinator hear soon if the host has counted further requests.
+    #[inline]
+    pub(super) fn note_requests(&mut self, counts: ApiCounts, now: Now) {
+        if counts != self.told_requests {
+            self.tell_at.get_or_insert_with(|| now.after(TELL_AFTER));
+        }
     }
 
     pub(super) fn next_time(&self) -> Now {
@@ -158,6 +169,7 @@ impl StreamReplica {
             bytes: open.map_or(0, |it| it.stream.log().bytes()),
             memory: open.map_or([0; 2], |it| [it.counted.in_index, it.counted.in_assets]),
             consumers: slot.consumers(),
+            in_lower_tiers: open.map_or([0; 4], |it| it.stream.consumers_in_lower_tiers()),
             lead: (self.assignment.group, self.lead.term),
         }
     }
@@ -181,6 +193,17 @@ impl Replicas {
                     .news
                     .push_back(HostEvent::Figures(figures));
             }
+        }
+        let counts = context.responder.requests;
+        let told = std::mem::replace(&mut context.cluster_mut().accounts.told_requests, counts);
+        if told != counts {
+            let further = ApiCounts {
+                total: counts.total - told.total,
+                errors: counts.errors - told.errors,
+                ..counts
+            };
+            let news = HostEvent::Requests(context.responder.account.to_string(), further);
+            context.cluster_mut().news.push_back(news);
         }
     }
 }

@@ -93,6 +93,8 @@ impl Replicas {
         clients: &mut dyn Interest,
     ) {
         let now = context.responder.time.now;
+        let requests = context.responder.requests;
+        context.cluster_mut().accounts.note_requests(requests, now);
         if self.next_time(context.cluster()) <= now {
             if let Some(cluster) = &mut context.cluster {
                 cluster.uncommitted.run(&mut context.responder);

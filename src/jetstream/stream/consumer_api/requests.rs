@@ -304,11 +304,7 @@ impl<'a> ConsumerRequests<'a> {
     /// The limit of a tier is for the consumers with its number of replicas.
     fn lacks_place_for(&self, new: &ConsumerConfig) -> bool {
         let (stream, account) = (&self.core.config, &self.core.account);
-        let replicas_of = |config: &ConsumerConfig| match config.num_replicas {
-            0 if !config.is_durable() && stream.retention == Retention::Limits => 1,
-            0 => stream.num_replicas,
-            asked => asked,
-        };
+        let replicas_of = |config: &ConsumerConfig| self.core.tier_of(config);
         let tier = account
             .of_replicas(replicas_of(new))
             .filter(|it| it.is_tier);

@@ -66,6 +66,32 @@ impl Core {
         }
     }
 
+    /// The replicas by which a consumer counts in a tier of its account.
+    pub(in crate::stream) fn tier_of(&self, consumer: &ConsumerConfig) -> i64 {
+        match consumer.num_replicas {
+            0 if !consumer.is_durable() && self.config.retention == Retention::Limits => 1,
+            0 => self.config.num_replicas,
+            asked => asked,
+        }
+    }
+
+    /// How many of its consumers count in each tier below its own, from R1 on.
+    pub(in crate::stream) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
+        let mut counts = [0; 4];
+        if self.account.is_tier && self.config.num_replicas > 1 {
+            let all = self.consumers.iter().map(|it| it.config());
+            let tiers = all.filter(|it| !it.direct).map(|it| self.tier_of(it));
+            for tier in tiers.filter(|it| *it < self.config.num_replicas) {
+                let place = usize::try_from(tier - 1).ok();
+                place
+                    .and_then(|it| counts.get_mut(it))
+                    .into_iter()
+                    .for_each(|it| *it += 1);
+            }
+        }
+        counts
+    }
+
     /// The number of its consumers, also of those that another replica runs.
     pub(in crate::stream) fn consumer_count(&self) -> usize {
         match self.role {

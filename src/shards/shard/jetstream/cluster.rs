@@ -8,8 +8,9 @@ use crate::session::places::COORDINATOR_SHARD;
 use crate::shard::sessions::Sessions;
 use std::sync::Arc;
 use trunkline_coordinator::{Coordinator, Setup};
+use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::ToCoordinator;
-use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects};
+use trunkline_jetstream::cluster::report::{AccountUsage, CatalogReport, LetterSubjects};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
 use trunkline_wal::Replay;
@@ -116,6 +117,14 @@ impl Sessions {
 
     pub(in crate::shard) fn letter_subjects(&self, from: &[u8]) -> Option<LetterSubjects> {
         Some(self.running_coordinator()?.letter_subjects(from))
+    }
+
+    pub(in crate::shard) fn usage_in_cluster(
+        &self,
+        account: &str,
+        requests: ApiCounts,
+    ) -> Option<AccountUsage> {
+        Some(self.running_coordinator()?.account_usage(account, requests))
     }
 
     pub(super) fn running_coordinator(&self) -> Option<&Coordinator> {

@@ -40,8 +40,10 @@ use trunkline_base::limits::{
     SURVEYED_SUBSCRIPTION_BYTES, SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
 };
 use trunkline_base::subject::{Pattern, Subject, covers, intersection};
-use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
-use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects, ReplicaReport};
+use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
+use trunkline_jetstream::cluster::report::{
+    AccountUsage, CatalogReport, LetterSubjects, ReplicaReport,
+};
 use trunkline_jetstream::host::{InFlight, StoredSubject, StreamTotals};
 use trunkline_routing::interest::{Listed, SubscriptionId};
 use trunkline_routing::links::Family;
@@ -135,6 +137,11 @@ pub enum SurveyQuery {
     },
     /// The subjects for dead letters in the catalog of a cluster.
     LetterSubjects { from: Box<[u8]> },
+    /// What an account uses in a cluster, with the requests that this server has counted.
+    UsageInCluster {
+        account: Box<str>,
+        requests: ApiCounts,
+    },
     /// The totals of NATS Streaming, if its adapter runs here.
     StreamingCounts { account: AccountId },
     /// Its clients by id, after this one.
@@ -229,6 +236,7 @@ pub enum SurveyPage {
     /// In the order of the question.
     StoredSubjects(Vec<Option<StoredSubject>>),
     LetterSubjects(LetterSubjects),
+    UsageInCluster(Option<AccountUsage>),
     StreamingCounts(Option<streaming::Counts>),
     /// Fewer than `SURVEYED_RECORDS` are the last ones.
     StreamingClients(Vec<streaming::ClientReport>),
@@ -477,6 +485,9 @@ impl<'a> Survey<'a> {
             SurveyQuery::StoredSubjects { account, of } => self.stored_subjects(*account, of),
             SurveyQuery::LetterSubjects { from } => {
                 SurveyPage::LetterSubjects(self.sessions.letter_subjects(from).unwrap_or_default())
+            }
+            SurveyQuery::UsageInCluster { account, requests } => {
+                SurveyPage::UsageInCluster(self.sessions.usage_in_cluster(account, *requests))
             }
             SurveyQuery::StreamingCounts { account } => self.streaming_counts(*account),
             SurveyQuery::StreamingClients { account, after } => {
