@@ -22,6 +22,8 @@ pub struct Server {
     pub site: Option<u32>,
     pub streaming: Option<Arc<Streaming>>,
     pub unknown_fields: UnknownFields,
+    /// With `strict_compatibility`, answers have Trunkline's own fields only on request.
+    pub is_strict: bool,
     pub limits: ServerLimits,
     /// Bytes of the largest message that a client can send.
     pub max_payload: usize,

@@ -4,12 +4,12 @@
 //! space.
 
 use super::context::MonitorContext;
-use super::go_json::compact;
-use super::pages;
+use super::go_json::{compact, pretty};
 use super::pages::accounts::{self, AccountStat};
 use super::query::Query;
 use super::reply::{NOT_LEADER, Refusal};
 use super::server_state::ServerState;
+use super::{own_fields, pages};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -116,8 +116,9 @@ impl MonitorContext {
     ) -> Result<Vec<u8>, String> {
         let query = Query::of(arguments);
         let detail = pages::jsz::of_account(self, account, &query).await;
-        let detail = detail.map_err(text_of)?;
-        Ok(serde_json::to_vec(&detail).unwrap_or_default())
+        let page = pretty(&detail.map_err(text_of)?);
+        let page = own_fields::for_client(self, Page::Jsz.path(), &query, page);
+        Ok(compact(&page.map_err(text_of)?))
     }
 
     /// The statistics of all accounts, or of those with these names.

@@ -33,6 +33,7 @@
 //! | `totals`, `dials`, `slow_consumers` | figures that several pages show |
 //! | `troubles` | what is wrong with the server, and the history that this needs |
 //! | `go_json` | times, numbers and durations as Go writes them |
+//! | `own_fields` | the fields that `strict_compatibility` leaves out |
 //! | `pages` | one file per page |
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
@@ -45,6 +46,7 @@ pub mod dials;
 mod exposition;
 pub mod go_json;
 mod http2;
+mod own_fields;
 pub mod pages;
 pub mod path;
 pub mod query;

@@ -83,6 +83,7 @@ fn server(has_streaming: bool) -> Arc<Server> {
         site: None,
         streaming: has_streaming.then(|| Arc::new(options)),
         unknown_fields: UnknownFields::Refuse,
+        is_strict: false,
         limits: ServerLimits::default(),
         max_payload: 1 << 20,
         max_pending: 64 << 20,

@@ -5,9 +5,8 @@ use super::StreamConfig;
 use super::extensions::{CONSISTENT_READS_KEY, switch};
 use std::collections::BTreeMap;
 
-/// Answers have this while the setting is in force. Tools leave keys that begin with `_nats.` out
-/// of the configurations that they compare and copy.
-pub(super) const IN_FORCE_KEY: &str = "_nats.trunkline.consistent_reads";
+/// Answers have this while the setting is in force.
+const IN_FORCE_KEY: &str = "_nats.trunkline.consistent_reads";
 
 /// `None` without the setting, or with a value that an earlier release has stored unchecked.
 pub fn consistent_reads(config: &StreamConfig) -> Option<bool> {

@@ -23,9 +23,9 @@ pub const REDELIVER_KEY: &str = "trunkline.redeliver_on_disconnect";
 pub const OWNER_KEY: &str = "trunkline.owner";
 
 /// The settings that the last change has dropped. It is stored.
-pub(super) const DROPPED_KEY: &str = "_nats.trunkline.dropped";
+const DROPPED_KEY: &str = "_nats.trunkline.dropped";
 /// This metadata key is added to answers, and never stored.
-pub(super) const WARNING_KEY: &str = "_nats.trunkline.warning";
+const WARNING_KEY: &str = "_nats.trunkline.warning";
 
 /// The metadata key with which a stream's info shows the durability in force.
 pub const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
@@ -153,13 +153,12 @@ impl Extensions {
         self.warning(new).filter(|it| Some(it) != before.as_ref())
     }
 
-    /// Adds the warning to the metadata of an answer.
-    pub fn show_warning(self, metadata: &mut Metadata) {
+    /// Adds the warning to the metadata of an answer, and returns it.
+    pub fn show_warning(self, metadata: &mut Metadata) -> Option<String> {
         metadata.remove(WARNING_KEY);
-        if let Some(text) = self.warning(metadata) {
-            let text = format!("The {} {text}", self.kind);
-            metadata.insert(WARNING_KEY.to_owned(), text);
-        }
+        let text = format!("The {} {}", self.kind, self.warning(metadata)?);
+        metadata.insert(WARNING_KEY.to_owned(), text.clone());
+        Some(text)
     }
 
     fn is_misspelt(self, key: &str) -> bool {

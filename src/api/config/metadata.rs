@@ -1,9 +1,9 @@
 //! The metadata that the server itself keeps with a configuration: `_nats.*`.
 
-use super::consistent_reads::IN_FORCE_KEY;
-use super::extensions::{ARCHIVE_KEY, DROPPED_KEY, DURABILITY_IN_FORCE_KEY, WARNING_KEY, switch};
+use super::extensions::{ARCHIVE_KEY, switch};
 use super::{PersistMode, StreamConfig};
 use crate::json::Time;
+use serde::Serialize;
 use std::collections::BTreeMap;
 use trunkline_log::tap::Archived;
 
@@ -27,18 +27,48 @@ const ARCHIVED_KEYS: [&str; 3] = [
     "_nats.trunkline.archived_time",
 ];
 
+/// All keys that Trunkline adds begin so.
+const STATUS_PREFIX: &str = "_nats.trunkline.";
+
+/// How much of a stream the archive has.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct ArchivedPeriod {
+    /// The last sequence.
+    seq: u64,
+    /// The first and the last moment that can be restored.
+    since: Time,
+    time: Time,
+}
+
 impl StreamConfig {
+    /// `None` if the archive has nothing of the stream at the time `now`, or is to leave it out.
+    pub fn archived_period(&self, archived: Option<Archived>, now: u64) -> Option<ArchivedPeriod> {
+        let own = archived.filter(|_| switch(&self.metadata, ARCHIVE_KEY) != Some(false))?;
+        Some(ArchivedPeriod {
+            seq: own.last,
+            since: Time::since_epoch(own.since.max(now.saturating_sub(own.history))),
+            time: Time::since_epoch(own.time),
+        })
+    }
+
     /// The configuration for an answer at the time `now`, with how much the archive has.
     pub fn with_archived(mut self, archived: Option<Archived>, now: u64) -> StreamConfig {
-        if let Some(own) = archived.filter(|_| switch(&self.metadata, ARCHIVE_KEY) != Some(false)) {
-            let since = own.since.max(now.saturating_sub(own.history));
-            let [since, time] = [since, own.time].map(|it| Time::since_epoch(it).to_string());
-            let values = [own.last.to_string(), since, time];
+        if let Some(own) = self.archived_period(archived, now) {
+            let values = [
+                own.seq.to_string(),
+                own.since.to_string(),
+                own.time.to_string(),
+            ];
             self.metadata
                 .extend(ARCHIVED_KEYS.map(str::to_owned).into_iter().zip(values));
         }
         self
     }
+}
+
+/// Removes the keys that nats-server would not add.
+pub fn remove_status(metadata: &mut BTreeMap<String, String>) {
+    metadata.retain(|key, _| !key.starts_with(STATUS_PREFIX));
 }
 
 /// Sets the metadata that is stored, in place of what the client has sent. `level` is what the
@@ -62,22 +92,10 @@ pub fn add_key_order(metadata: &mut BTreeMap<String, String>, pattern: &str, def
 
 /// Removes all of the server's metadata. Clients send back what they have got from an answer.
 pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
-    for name in [
-        REQUIRED_LEVEL,
-        VERSION,
-        LEVEL,
-        ORDER_BY,
-        DEFERRED,
-        IN_FORCE_KEY,
-        DURABILITY_IN_FORCE_KEY,
-        DROPPED_KEY,
-        WARNING_KEY,
-    ]
-    .into_iter()
-    .chain(ARCHIVED_KEYS)
-    {
+    for name in [REQUIRED_LEVEL, VERSION, LEVEL] {
         metadata.remove(name);
     }
+    remove_status(metadata);
 }
 
 /// The level that a stream needs.

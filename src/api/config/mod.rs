@@ -44,7 +44,9 @@ pub use consistent_reads::{consistent_reads, show_consistent_reads};
 pub use extensions::CONSISTENT_READS_KEY;
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::memory_of;
-pub use metadata::{API_LEVEL, add_key_order, add_server, set_required_level};
+pub use metadata::{
+    API_LEVEL, ArchivedPeriod, add_key_order, add_server, remove_status, set_required_level,
+};
 pub use names::{is_asset_name, overlap};
 pub use sources::{External, StreamSource, check_origins};
 pub use transforms::{Republish, SubjectTransform};

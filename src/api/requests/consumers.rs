@@ -1,7 +1,6 @@
 //! Requests about consumers, and the answers.
 
-use super::Cluster;
-use super::Page;
+use super::{Cluster, ConsumerStatus, Page};
 use crate::consumer_config::ConsumerConfig;
 use crate::json::{Nanos, Time, is_default};
 use crate::ledger::ConsumerLedger;
@@ -87,6 +86,8 @@ pub struct ConsumerInfo {
     pub time: Time,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub priority_groups: Vec<PriorityGroup>,
+    #[serde(rename = "trunkline", skip_serializing_if = "Option::is_none")]
+    pub status: Option<Box<ConsumerStatus>>,
     /// For the monitor.
     #[serde(skip)]
     pub stall: Option<Stall>,

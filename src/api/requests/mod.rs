@@ -7,6 +7,7 @@ mod backups;
 mod consumers;
 mod fill;
 mod messages;
+mod status;
 mod streams;
 
 use super::config::API_LEVEL;
@@ -28,10 +29,11 @@ pub use fill::{
     MessageDigest,
 };
 pub use messages::{DeletionRequest, MessageRequest, MessageShown, PurgeRequest, Purged};
+pub use status::{ConsumerStatus, StatusRequest, StreamStatus};
 pub use streams::{
     AccountInfo, AccountStats, Alternate, ApiCounts, Cluster, Desired, DesiredPeer, DesiredStatus,
     Info, InfoRequest, List, Lost, NamesRequest, Origin, Page, PeerInfo, SourceInfo, StreamInfo,
-    StreamList, StreamState, Tier, fitting, listed_bytes,
+    StreamList, StreamState, Tier, fitting, group_of_consumer, listed_bytes,
 };
 
 /// What a request wants.

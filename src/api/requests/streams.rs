@@ -1,5 +1,6 @@
 //! Requests about streams and the account, and the answers.
 
+use super::StreamStatus;
 use crate::config::{AccountLimits, External, StreamConfig, StreamSource, SubjectTransform};
 use crate::errors::ApiError;
 use crate::json::Nanos;
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 use trunkline_log::{LogState, Loss, Losses, Report};
+use trunkline_protocols::events::server_hash;
 
 /// The body of `STREAM.INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -19,6 +21,8 @@ pub struct InfoRequest {
     /// Count the messages of each matching subject; empty: of none.
     pub subjects_filter: String,
     pub offset: i64,
+    /// Add the [`StreamStatus`].
+    pub trunkline: bool,
 }
 
 /// The body of `STREAM.NAMES` and `STREAM.LIST`.
@@ -127,6 +131,8 @@ pub struct StreamInfo {
     pub time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub did_create: bool,
+    #[serde(rename = "trunkline", skip_serializing_if = "Option::is_none")]
+    pub status: Option<Box<StreamStatus>>,
     /// The one in force, for the console.
     #[serde(skip)]
     pub durability: Option<&'static str>,
@@ -210,6 +216,28 @@ pub struct Cluster {
     /// `trunkline.order_by` and `trunkline.consistent_reads`.
     #[serde(skip)]
     pub earlier_release: Option<String>,
+}
+
+impl Cluster {
+    /// The servers of a stream as those of one of its consumers.
+    pub fn of_consumer(&self, name: &str) -> Cluster {
+        Cluster {
+            raft_group: group_of_consumer(&self.raft_group, name),
+            ..self.clone()
+        }
+    }
+}
+
+/// A consumer is in the Raft group of its stream. It shows a name of its own all the same, because
+/// tools tell consumers apart by that. Empty if the stream shows none.
+pub fn group_of_consumer(of_stream: &str, name: &str) -> String {
+    let Some((kind, _)) = of_stream
+        .strip_prefix('S')
+        .and_then(|it| it.rsplit_once('-'))
+    else {
+        return String::new();
+    };
+    format!("C{kind}-{}", server_hash(&format!("{of_stream} {name}")))
 }
 
 /// Where a stream is going.

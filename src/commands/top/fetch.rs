@@ -167,7 +167,9 @@ impl Reader {
     }
 
     fn page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {
-        let url = format!("{}{page}", self.base);
+        // With `strict_compatibility`, a server gives its own fields only on request.
+        let separator = if page.contains('?') { '&' } else { '?' };
+        let url = format!("{}{page}{separator}trunkline=1", self.base);
         let failed = |error: ureq::Error| why(&error, &self.base);
         let response = self.agent.get(&url).call().map_err(failed)?;
         let status = response.status().as_u16();

@@ -36,7 +36,8 @@ pub(super) struct Streams {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Account {
-    #[serde(deserialize_with = "printed")]
+    /// In operator mode its key, which is unique and which troubles name.
+    #[serde(rename = "id", deserialize_with = "printed")]
     name: String,
     #[serde(rename = "stream_detail", deserialize_with = "list")]
     streams: Vec<Stream>,
@@ -284,7 +285,7 @@ pub(super) mod tests {
         let delivered = stored - 2;
         let page = format!(
             r#"{{"streams":2,"consumers":1,"messages":{stored},"bytes":2048,"account_details":[
-               {{"name":"ACME","stream_detail":[
+               {{"id":"ACME","stream_detail":[
                  {{"name":"ORDERS","state":{{"messages":{stored},"bytes":2048,"last_seq":{stored}}},"consumer_detail":[
                    {{"name":"billing","delivered":{{"consumer_seq":{delivered}}},"num_ack_pending":3,
                      "num_redelivered":1,"num_pending":2,"num_waiting":4}}]}},

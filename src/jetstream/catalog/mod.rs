@@ -186,7 +186,7 @@ impl Catalog {
             Kind::OfCluster => Err(errors::CLUSTER_REQUIRED),
 
             // The stream's host would have answered.
-            _ => Err(errors::STREAM_NOT_FOUND),
+            _ => Err(request.without_stream(server, false)),
         };
         result.unwrap_or_else(Decision::Refuse)
     }

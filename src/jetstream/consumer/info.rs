@@ -51,6 +51,7 @@ impl Consumer {
             pause_remaining: Nanos(i64::try_from(remaining).unwrap_or(i64::MAX)),
             time: Time::since_epoch(time.wall),
             priority_groups: groups.collect(),
+            status: None,
             stall: self.stall(time.now),
             first_pending: self.first_pending(),
             backlog_age: None,

@@ -234,7 +234,10 @@ impl Responder {
             serde_json::from_slice(info).ok()
         };
         let mut client = clients.requester().or_else(imported).unwrap_or_default();
-        if *client.account != *self.account {
+        if client.account.is_empty() {
+            // A mirror or a source asks, which is no client.
+            client.account = self.account.to_string();
+        } else if *client.account != *self.account {
             // It asks through an import.
             client.service = self.account.to_string();
             client.server.clone_from(&self.server.name);

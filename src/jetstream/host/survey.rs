@@ -331,7 +331,7 @@ impl JetStreamAccount {
         };
         if let Some(cluster) = host.describe_group(key, time) {
             all.iter_mut()
-                .for_each(|info| info.cluster = Some(cluster.clone()));
+                .for_each(|info| info.cluster = Some(cluster.of_consumer(&info.name)));
         }
         all
     }

@@ -173,7 +173,7 @@ impl Stream {
             // One slice of its count, which is all that most consumers need.
             consumer.prepare(&self.core.log);
             let mut info = consumer.info(own.created, time);
-            info.cluster = self.core.cluster.as_deref().cloned();
+            info.cluster = self.core.cluster.as_ref().map(|it| it.of_consumer(name));
             info.ledger = None;
             Some(info)
         });

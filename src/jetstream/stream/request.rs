@@ -1,7 +1,11 @@
 //! A request to a stream: how its body is read, and how it is refused. *Control path, but for
 //! direct gets.*
 
-use crate::api::{self, Call, Kind, MessageRequest, Purged, Server, Success, needs_higher_level};
+use crate::api::{
+    self, Call, ConsumerRequest, DeletionRequest, InfoRequest, Kind, MessageRequest, NamesRequest,
+    PauseRequest, PurgeRequest, Purged, Server, StatusRequest, Success, UnpinRequest,
+    needs_higher_level,
+};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use serde::de::DeserializeOwned;
@@ -20,6 +24,92 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
+    /// The error for a request to a stream that does not exist. nats-server refuses most bad
+    /// requests before it looks for their streams, and fewer of them in a cluster.
+    pub fn without_stream(&self, server: &Server, is_in_cluster: bool) -> ApiError {
+        let checked = match self.call.kind {
+            Kind::ConsumerCreate | Kind::DurableCreate => {
+                self.new_consumer(server, is_in_cluster).map(drop)
+            }
+            Kind::ConsumerNames | Kind::ConsumerList => {
+                self.options::<NamesRequest>(server).map(drop)
+            }
+            Kind::ConsumerInfo => self.wants_status().map(drop),
+            Kind::ConsumerDelete => self.no_options(),
+            Kind::ConsumerPause => self.options::<PauseRequest>(server).map(drop),
+            Kind::Backup if json::is_empty(self.body) => Err(errors::BAD_REQUEST),
+            _ if is_in_cluster => Ok(()),
+            Kind::StreamInfo => self.options::<InfoRequest>(server).map(drop),
+            Kind::StreamPurge => self.purge(server).map(drop),
+            Kind::MessageGet => self.wanted_message(server).map(drop),
+            Kind::MessageDelete => self.needed::<DeletionRequest>(server).map(drop),
+            Kind::ConsumerUnpin => self.unpinning(server).map(drop),
+            _ => Ok(()),
+        };
+        checked.err().unwrap_or(errors::STREAM_NOT_FOUND)
+    }
+
+    pub(super) fn new_consumer(
+        &self,
+        server: &Server,
+        is_in_cluster: bool,
+    ) -> Result<ConsumerRequest, ApiError> {
+        let mut wanted: ConsumerRequest = self.read(server)?;
+        check_level(self)?;
+        set_name(self, &mut wanted)?;
+        match wanted.config.num_replicas > 1 && !is_in_cluster {
+            true => Err(errors::STREAM_REPLICAS_NOT_SUPPORTED),
+            false => Ok(wanted),
+        }
+    }
+
+    /// Whether a request for a consumer's info asks for its status. That is its only option.
+    pub(super) fn wants_status(&self) -> Result<bool, ApiError> {
+        let mut wanted = StatusRequest::default();
+        if !json::is_empty(self.body) {
+            let read = json::read(self.body, UnknownFields::Refuse);
+            wanted = read.map_err(|_| errors::NOT_EMPTY_REQUEST)?;
+        }
+        check_level(self).map(|()| wanted.trunkline)
+    }
+
+    pub(super) fn unpinning(&self, server: &Server) -> Result<UnpinRequest, ApiError> {
+        check_level(self)?;
+        let unpin: UnpinRequest = self.read(server)?;
+        match unpin.group.is_empty() {
+            true => Err(errors::INVALID_JSON.with("consumer group not specified")),
+            false => Ok(unpin),
+        }
+    }
+
+    pub(super) fn purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
+        let options: PurgeRequest = self.options(server)?;
+        match options.sequence > 0 && options.keep > 0 {
+            true => Err(errors::BAD_REQUEST),
+            false => Ok(options),
+        }
+    }
+
+    /// The body of `STREAM.MSG.GET`.
+    pub(super) fn wanted_message(&self, server: &Server) -> Result<MessageRequest, ApiError> {
+        let wanted: MessageRequest = self.needed(server)?;
+        let has_batch = wanted.batch > 0 || wanted.max_bytes > 0;
+        let is_empty = wanted.is_empty() || !wanted.multi_last.is_empty();
+        match has_batch || wanted.is_contradictory() || is_empty {
+            true => Err(errors::BAD_REQUEST),
+            false => Ok(wanted),
+        }
+    }
+
+    /// Checks a request that must have no body.
+    pub(super) fn no_options(&self) -> Result<(), ApiError> {
+        check_level(self)?;
+        match json::is_empty(self.body) {
+            true => Ok(()),
+            false => Err(errors::NOT_EMPTY_REQUEST),
+        }
+    }
+
     /// The body of a request that may have none.
     pub(super) fn options<T: DeserializeOwned + Default>(
         &self,
@@ -44,6 +134,45 @@ impl Request<'_> {
     pub(super) fn read<T: DeserializeOwned>(&self, server: &Server) -> Result<T, ApiError> {
         json::read(self.body, server.unknown_fields).map_err(|text| errors::INVALID_JSON.with(text))
     }
+}
+
+/// Takes the name from the subject, and compares the two.
+fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), ApiError> {
+    let call = &request.call;
+    let rest = std::str::from_utf8(call.rest).unwrap_or_default();
+    let (name, filter) = rest.split_once('.').unwrap_or((rest, ""));
+    let config = &mut wanted.config;
+    let is_durable = call.kind == Kind::DurableCreate;
+    let name = match (is_durable, name) {
+        (true, _) => call.consumer.to_owned(),
+        (false, "") => config.name.clone(),
+        (false, name) => name.to_owned(),
+    };
+    if call.stream != wanted.stream {
+        return Err(errors::STREAM_MISMATCH);
+    }
+    if name.contains(['/', '\\']) {
+        return Err(errors::CONSUMER_NAME_CONTAINS_PATH_SEPARATORS);
+    }
+    let durable = &config.durable;
+    if is_durable && durable.is_empty() {
+        return Err(errors::CONSUMER_DURABLE_NAME_NOT_SET);
+    }
+    let has_name = is_durable || !rest.is_empty();
+    if has_name && !durable.is_empty() && *durable != name {
+        return Err(errors::CONSUMER_DURABLE_NAME_NOT_MATCH_SUBJECT);
+    }
+    if !has_name && !durable.is_empty() {
+        return Err(errors::CONSUMER_EPHEMERAL_WITH_DURABLE_NAME);
+    }
+    config.name = name;
+    if !filter.is_empty() && !config.filter_subjects.is_empty() {
+        return Err(errors::CONSUMER_MULTIPLE_FILTERS_NOT_ALLOWED);
+    }
+    if !filter.is_empty() && config.filter_subject != filter {
+        return Err(errors::CONSUMER_CREATE_FILTER_SUBJECT_MISMATCH);
+    }
+    Ok(())
 }
 
 pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {

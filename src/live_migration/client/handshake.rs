@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use trunkline_base::go_text::go_error;
+use trunkline_protocols::protocol::info::NO_GO_VERSION;
 
 pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
@@ -18,14 +19,21 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
 #[serde(default)]
 pub(crate) struct ServerInfo {
     pub(crate) version: String,
-    /// The release of a Trunkline. Empty for nats-server.
+    /// The release of a Trunkline. Empty with `strict_compatibility`, which 0.5 does not have.
     pub(crate) trunkline: String,
+    go: String,
     pub(crate) cluster: String,
     pub(crate) max_payload: usize,
     pub(super) connect_urls: Vec<String>,
     nonce: String,
     tls_required: bool,
     tls_available: bool,
+}
+
+impl ServerInfo {
+    pub(crate) fn is_trunkline(&self) -> bool {
+        self.go == NO_GO_VERSION
+    }
 }
 
 const LINE_BYTES_MAX: usize = 64 << 10;

@@ -308,7 +308,7 @@ async fn dial(
 }
 
 fn is_same_side(first: &ServerInfo, other: &ServerInfo) -> bool {
-    first.cluster == other.cluster && first.trunkline.is_empty() == other.trunkline.is_empty()
+    first.cluster == other.cluster && first.is_trunkline() == other.is_trunkline()
 }
 
 /// Adds the servers that one has announced. As in other clients, the certificate of an announced

@@ -176,11 +176,12 @@ pub(super) fn tell_of_clocks<'a>(
 
 /// Fails unless the new side has JetStream for this user, and knows the request that fills.
 pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
-    if new.server.trunkline.is_empty() {
+    let release = &new.server.trunkline;
+    if !new.server.is_trunkline() {
         return Err(Failure::lasting(
             "--to must name Trunkline, and names another server",
         ));
-    } else if !is_at_least(&new.server.trunkline, [0, 6]) {
+    } else if !release.is_empty() && !is_at_least(release, [0, 6]) {
         let text = "the new side needs Trunkline 0.6 or later. For 0.5, use the command of 0.5";
         return Err(Failure::lasting(text));
     }

@@ -17,8 +17,9 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_configuration::model::Durability;
 use trunkline_jetstream::api::{
-    ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState,
+    ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState, group_of_consumer,
 };
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
 use trunkline_jetstream::host::StreamTotals;
@@ -273,7 +274,10 @@ fn config(options: &Options) -> Option<Config> {
     let jetstream = options.jetstream.as_ref()?;
     let (sync_interval, sync_always) = match jetstream.sync_interval {
         // nats-server shows its default beside it.
-        SyncInterval::Always => (SYNC_INTERVAL, true),
+        SyncInterval::Always => (
+            SYNC_INTERVAL,
+            jetstream.durability != Some(Durability::Written),
+        ),
         SyncInterval::Every(interval) => (interval, false),
     };
     Some(Config {
@@ -398,7 +402,7 @@ impl<'a> Jsz<'a> {
             for mut stream in account.stream_detail {
                 (stream.consumer_raft_groups, stream.consumer_ledgers) = Default::default();
                 let consumers = std::mem::take(&mut stream.consumer_detail).into_iter();
-                all.push((account.name, stream, consumers.map(|it| it.info).collect()));
+                all.push((account.id, stream, consumers.map(|it| it.info).collect()));
             }
         }
         all
@@ -482,7 +486,7 @@ impl<'a> AccountDetail<'a> {
                     false => BTreeMap::new(),
                 };
                 stream_detail.push(StreamDetail::new(
-                    stream, cluster, consumers, troubles, wanted,
+                    name, stream, cluster, consumers, troubles, wanted,
                 ));
             }
         }
@@ -559,8 +563,8 @@ impl LossesDetail {
 }
 
 /// Empty outside a cluster. A stream with one replica has no group, but nats-server shows a name,
-/// and `nats server stream-check` tells the streams of an account apart by it.
-fn group_name(config: &StreamConfig, cluster: &Cluster) -> String {
+/// and `nats server stream-check` tells streams apart by it.
+fn group_name(account: &str, config: &StreamConfig, cluster: &Cluster) -> String {
     if cluster.name.is_empty() || !cluster.raft_group.is_empty() {
         return cluster.raft_group.clone();
     }
@@ -568,10 +572,12 @@ fn group_name(config: &StreamConfig, cluster: &Cluster) -> String {
         Storage::File => 'F',
         Storage::Memory => 'M',
     };
-    format!("S-R1{storage}-{}", server_hash(&config.name))
+    format!(
+        "S-R1{storage}-{}",
+        server_hash(&format!("{account} {}", config.name))
+    )
 }
 
-/// The Raft group of a consumer, which is that of its stream.
 #[derive(Debug, Serialize)]
 struct ConsumerGroup {
     name: String,
@@ -613,6 +619,7 @@ impl StreamDetail {
     }
 
     fn new(
+        account: &str,
         stream: StreamInfo,
         cluster: Cluster,
         consumers: Vec<ConsumerInfo>,
@@ -620,7 +627,7 @@ impl StreamDetail {
         wanted: &Wanted,
     ) -> StreamDetail {
         let group = if wanted.raft {
-            group_name(&stream.config, &cluster)
+            group_name(account, &stream.config, &cluster)
         } else {
             String::new()
         };
@@ -629,7 +636,7 @@ impl StreamDetail {
         let grouped = consumers.iter().filter(|_| !group.is_empty());
         let grouped = grouped.map(|consumer| ConsumerGroup {
             name: consumer.name.clone(),
-            raft_group: group.clone(),
+            raft_group: group_of_consumer(&group, &consumer.name),
         });
         let consumer_raft_groups = grouped.collect();
 

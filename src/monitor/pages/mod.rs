@@ -36,6 +36,7 @@ pub mod subsz;
 mod varz;
 
 use super::context::MonitorContext;
+use super::own_fields;
 use super::query::Query;
 use super::reply::{Refusal, Reply};
 use std::future::ready;
@@ -128,10 +129,11 @@ pub(super) async fn page(
     context: &Rc<MonitorContext>,
     query: &Query,
 ) -> Result<Reply, Refusal> {
-    match routes.iter().find(|(known, _)| *known == path) {
-        Some((_, make)) => make(context, query).await,
-        None => Err(Refusal::NotFound("404 page not found\n")),
-    }
+    let found = routes.iter().find(|(known, _)| *known == path);
+    let (_, make) = found.ok_or(Refusal::NotFound("404 page not found\n"))?;
+    let mut reply = make(context, query).await?;
+    reply.body = own_fields::for_client(context, path, query, reply.body)?;
+    Ok(reply)
 }
 
 /// A page that needs no answer of a shard.

@@ -8,6 +8,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use trunkline_configuration::config::{JETSTREAM_API_LEVEL, Labels, NATS_SERVER_VERSION, Options};
 
+/// The value of `go`, by which `trunkline migrate` knows a server with `strict_compatibility`.
+pub const NO_GO_VERSION: &str = "none";
+
 /// The fields of `INFO` that are the same for all clients.
 #[derive(Clone, Debug)]
 pub struct ServerInfo {
@@ -18,8 +21,11 @@ pub struct ServerInfo {
     pub version: String,
     /// The version of Trunkline.
     pub trunkline: String,
+    /// With `strict_compatibility`, clients are not told that version.
+    pub is_strict: bool,
     pub proto: u8,
-    /// nats-server has its Go version here. Some tools print the field, so it must exist.
+    /// nats-server has its Go version here. Some tools print the field, so it must exist. Ours
+    /// is [`NO_GO_VERSION`].
     pub go: String,
     pub host: String,
     pub port: u16,
@@ -92,7 +98,8 @@ struct Fields<'a> {
     server_id: &'a str,
     server_name: &'a str,
     version: &'a str,
-    trunkline: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trunkline: Option<&'a str>,
     proto: u8,
     go: &'a str,
     host: &'a str,
@@ -183,8 +190,9 @@ impl ServerInfo {
             server_name: server_name.to_owned(),
             version: NATS_SERVER_VERSION.to_owned(),
             trunkline: env!("CARGO_PKG_VERSION").to_owned(),
+            is_strict: options.strict_compatibility,
             proto: 1,
-            go: "none".to_owned(),
+            go: NO_GO_VERSION.to_owned(),
             host: options.host.clone(),
             port: options.port,
             headers: !options.no_header_support,
@@ -226,7 +234,7 @@ impl ServerInfo {
             server_id: &self.server_id,
             server_name: &self.server_name,
             version: &self.version,
-            trunkline: &self.trunkline,
+            trunkline: (!self.is_strict).then_some(&self.trunkline),
             proto: self.proto,
             go: &self.go,
             host: &self.host,

@@ -65,6 +65,9 @@ const FILTER: &[Field] = &[
     ("domain", OptionType::Text, ""),
 ];
 
+/// Asks a server with `strict_compatibility` for the fields that nats-server lacks.
+const OWN: &[Field] = &[("trunkline", OptionType::Switch, "trunkline")];
+
 impl Form {
     /// Parses a body. An empty one has no options.
     ///
@@ -87,7 +90,7 @@ impl Form {
         };
         let object = self.known(fields)?;
         options.filter = Filter::of(&object);
-        for (name, kind, argument) in self.fields {
+        for (name, kind, argument) in self.fields.iter().chain(OWN) {
             let values = object
                 .get(*name)
                 .map_or_else(Vec::new, |value| kind.values(value));
@@ -103,7 +106,7 @@ impl Form {
     fn known(&self, fields: Vec<(String, Written)>) -> Result<Map<String, Value>, String> {
         let (form, mut object) = (self.name, Map::new());
         for (key, written) in fields {
-            let (key, mut known) = (fold(&key), self.fields.iter().chain(FILTER));
+            let (key, mut known) = (fold(&key), self.fields.iter().chain(FILTER).chain(OWN));
             let Some((name, kind, _)) = known.find(|(name, ..)| *name == key) else {
                 continue;
             };

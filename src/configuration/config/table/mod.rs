@@ -193,6 +193,11 @@ options! {
             flags: &["no_header_support"], keys: &["no_header_support"],
             reload: Refused("NoHeaderSupport"),
         }
+        strict_compatibility: bool = switch() {
+            help: "Give clients no field of Trunkline's own unless they ask for it",
+            flags: &["strict_compatibility"], keys: &["strict_compatibility"],
+            reload: Applied("strict_compatibility"),
+        }
         writes_v2_acks: bool = block(MAP) {
             help: "js_ack_fc_v2: true adds the domain and the account to the subjects of acks and flow control; other flags have no effect",
             keys: &["feature_flags"], reload: Compared("FeatureFlags", Effect::Refused, compare::feature_flags),

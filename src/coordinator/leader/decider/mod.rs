@@ -115,7 +115,10 @@ impl Decider<'_> {
             Kind::ConsumerDelete if json::is_empty(request.body) => {
                 Ok(self.delete_consumer(found()?, &call, draft))
             }
-            _ if is_for_stream(&call) => found().map(|_| Outcome::AwaitLeader),
+            _ if is_for_stream(&call) => match stream {
+                Some(_) => Ok(Outcome::AwaitLeader),
+                None => Err(request.without_stream(&self.round.context.setup.server, true)),
+            },
             _ => self.decide_about_peers(found()?, &request, draft, network),
         }
     }

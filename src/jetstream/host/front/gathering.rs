@@ -97,7 +97,11 @@ impl Front {
             Some(page) => {
                 let streams = &mut sum.streams;
                 streams.sort_cold_by(|one, other| one.config.name.cmp(&other.config.name));
-                catalog.list(&call, page, sum.streams)
+                let shown = sum
+                    .streams
+                    .into_iter()
+                    .map(|it| it.for_client(server.is_strict));
+                catalog.list(&call, page, shown.collect())
             }
             None => catalog.account_info(&call, server, &sum.used, &sum.requests),
         };

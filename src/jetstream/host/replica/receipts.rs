@@ -12,7 +12,7 @@ use super::ClusterContext;
 use crate::api::{Call, Kind};
 use crate::cluster::messages::{self, ClientRequest, ControlMessage};
 use crate::cluster::{is_for_stream, subjects};
-use crate::errors::CLUSTER_NOT_AVAILABLE;
+use crate::errors::{CLUSTER_NOT_AVAILABLE, STREAM_GENERAL};
 use crate::host::context::HostContext;
 use crate::host::responder::Responder;
 use crate::host::table::StreamTable;
@@ -171,7 +171,11 @@ impl Tickets {
             {
                 let error = match only_reads(call.kind) {
                     true => CLUSTER_NOT_AVAILABLE,
-                    false => outcome_unknown(),
+                    false if is_for_stream(&call) => outcome_unknown(),
+                    false => STREAM_GENERAL.with(
+                        "outcome unknown: the cluster has lost a server or its majority, and the \
+                         request may still take effect",
+                    ),
                 };
                 responder.answer_call(Some(&call), &open.reply, b"", &refusal(&call, error));
             }

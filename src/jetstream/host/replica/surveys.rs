@@ -90,7 +90,8 @@ impl StreamReplica {
         names_leader: Option<bool>,
     ) {
         let info = names_leader.and_then(|names_leader| self.shown(view, names_leader));
-        let info = info.and_then(|info| serde_json::to_value(info).ok());
+        let is_strict = view.context.responder.server.is_strict;
+        let info = info.and_then(|info| serde_json::to_value(info.for_client(is_strict)).ok());
         let answer = ControlMessage::Surveyed(number, self.usage(view.slot), info);
         let subject = subjects::coordinator(view.context.known_peers().cluster, from);
         view.context

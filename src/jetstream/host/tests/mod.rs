@@ -344,6 +344,7 @@ fn account_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> JetS
         ack_form: crate::consumer::AckForm::default(),
         owners: Default::default(),
         unknown_fields: UnknownFields::Refuse,
+        is_strict: false,
         max_payload: 1 << 20,
         max_pending: 64 << 20,
         site: None,

@@ -103,8 +103,12 @@ impl Transfers<'_> {
             ..Entry::default()
         });
         let shown = StreamState::new(&state, self.core.consumer_count());
+        let mut config = self.core.config.clone();
+        if self.core.server.is_strict {
+            crate::config::remove_status(&mut config.metadata);
+        }
         let answer = BackupShown {
-            config: Some(self.core.config.clone()),
+            config: Some(config),
             state: Some(shown.clone()),
         };
         self.core.answer(

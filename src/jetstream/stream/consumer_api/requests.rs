@@ -4,8 +4,8 @@ use super::definitions::Confirmation;
 use super::showing::{Change, ListConsumers, ResetConsumer, ShowConsumer, shown_consumer};
 use super::{ConsumerJob, Definitions, Watch};
 use crate::api::{
-    self, Action, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page, PauseRequest, Paused,
-    ResetRequest, Success, UnpinRequest,
+    self, Action, ConsumerList, Kind, NamesRequest, Page, PauseRequest, Paused, ResetRequest,
+    Success,
 };
 use crate::config::channel::channel_of;
 use crate::config::extensions::OF_CONSUMERS;
@@ -13,10 +13,9 @@ use crate::config::{Retention, set_required_level};
 use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy};
 use crate::consumer::{Interest, OWN_BYTES};
 use crate::errors::{self, ApiError};
-use crate::json::{self, Nanos, Time};
+use crate::json::{Nanos, Time};
 use crate::stream::Request;
 use crate::stream::core::Core;
-use crate::stream::request::check_level;
 use std::fmt::Debug;
 
 /// Names in one answer.
@@ -62,10 +61,7 @@ impl<'a> ConsumerRequests<'a> {
             Kind::ConsumerList => return self.list_consumers(request, interest),
             Kind::ConsumerInfo => return self.show_consumer(request, interest),
             Kind::ConsumerDelete => {
-                check_level(request)?;
-                if !json::is_empty(request.body) {
-                    return Err(errors::NOT_EMPTY_REQUEST);
-                }
+                request.no_options()?;
                 if !self.definitions().remove_consumer(request.call.consumer) {
                     return Err(errors::CONSUMER_NOT_FOUND);
                 }
@@ -73,11 +69,7 @@ impl<'a> ConsumerRequests<'a> {
             }
             Kind::ConsumerPause => api::answer(answer, Ok(self.pause(request)?)),
             Kind::ConsumerUnpin => {
-                check_level(request)?;
-                let unpin: UnpinRequest = request.read(&self.core.server)?;
-                if unpin.group.is_empty() {
-                    return Err(errors::INVALID_JSON.with("consumer group not specified"));
-                }
+                let unpin = request.unpinning(&self.core.server)?;
                 let consumer = self.core.consumers.get(request.call.consumer);
                 let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
                 if !consumer.config().priority_groups.contains(&unpin.group) {
@@ -99,13 +91,14 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        check_level(request)?;
+        let wants_status = request.wants_status()?;
         let name = request.call.consumer;
         if self.core.consumers.get(name).is_none() {
-            return shown_consumer(self.core, name).map(|_| None);
+            return shown_consumer(self.core, name, false).map(|_| None);
         }
         self.look_for_clients(name, interest);
-        let show = ShowConsumer::new(name.to_owned(), Change::Nothing, request);
+        let mut show = ShowConsumer::new(name.to_owned(), Change::Nothing, request);
+        show.wants_status = wants_status;
         Ok(Some(ConsumerJob::Show(Box::new(show))))
     }
 
@@ -165,12 +158,7 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        let mut wanted: ConsumerRequest = request.read(&self.core.server)?;
-        check_level(request)?;
-        set_name(request, &mut wanted)?;
-        if wanted.config.num_replicas > 1 && self.core.cluster.is_none() {
-            return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
-        }
+        let wanted = request.new_consumer(&self.core.server, self.core.cluster.is_some())?;
         let mut config = wanted.config;
         if !config.is_worker() {
             self.core.server.owners.check(&self.core.config, &config)?;
@@ -361,45 +349,6 @@ impl<'a> ConsumerRequests<'a> {
     fn definitions(&mut self) -> Definitions<'_> {
         Definitions::new(self.core, self.watch)
     }
-}
-
-/// Takes the name from the subject, and compares the two.
-fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), ApiError> {
-    let call = &request.call;
-    let rest = std::str::from_utf8(call.rest).unwrap_or_default();
-    let (name, filter) = rest.split_once('.').unwrap_or((rest, ""));
-    let config = &mut wanted.config;
-    let is_durable = call.kind == Kind::DurableCreate;
-    let name = match (is_durable, name) {
-        (true, _) => call.consumer.to_owned(),
-        (false, "") => config.name.clone(),
-        (false, name) => name.to_owned(),
-    };
-    if call.stream != wanted.stream {
-        return Err(errors::STREAM_MISMATCH);
-    }
-    if name.contains(['/', '\\']) {
-        return Err(errors::CONSUMER_NAME_CONTAINS_PATH_SEPARATORS);
-    }
-    let durable = &config.durable;
-    if is_durable && durable.is_empty() {
-        return Err(errors::CONSUMER_DURABLE_NAME_NOT_SET);
-    }
-    let has_name = is_durable || !rest.is_empty();
-    if has_name && !durable.is_empty() && *durable != name {
-        return Err(errors::CONSUMER_DURABLE_NAME_NOT_MATCH_SUBJECT);
-    }
-    if !has_name && !durable.is_empty() {
-        return Err(errors::CONSUMER_EPHEMERAL_WITH_DURABLE_NAME);
-    }
-    config.name = name;
-    if !filter.is_empty() && !config.filter_subjects.is_empty() {
-        return Err(errors::CONSUMER_MULTIPLE_FILTERS_NOT_ALLOWED);
-    }
-    if !filter.is_empty() && config.filter_subject != filter {
-        return Err(errors::CONSUMER_CREATE_FILTER_SUBJECT_MISMATCH);
-    }
-    Ok(())
 }
 
 /// The level of nats-server's API that a consumer needs.

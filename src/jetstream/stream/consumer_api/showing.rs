@@ -4,7 +4,7 @@
 use super::Watch;
 use super::definitions::awaits_catalog;
 use super::feeding::{expected_identity, identity_headers};
-use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
+use crate::api::{self, ConsumerInfo, ConsumerList, ConsumerStatus, Page, Reset};
 use crate::config::extensions::OF_CONSUMERS;
 use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
@@ -29,6 +29,7 @@ pub(in crate::stream) struct ShowConsumer {
     tells_identity: bool,
     /// The last message that the mirror or the source that asks has copied.
     copied: Option<Mark>,
+    pub(super) wants_status: bool,
 }
 
 /// What the request has done.
@@ -55,6 +56,7 @@ impl ShowConsumer {
             answer: request.call.answer,
             tells_identity: expected_identity(request).is_some(),
             copied: Mark::among(request.headers),
+            wants_status: false,
         }
     }
 
@@ -73,7 +75,7 @@ impl ShowConsumer {
         }
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
             // The numbers of a new one are those before its first delivery.
-            Rest::Idle => shown_consumer(stream, &self.name).map(Some),
+            Rest::Idle => shown_consumer(stream, &self.name, self.wants_status).map(Some),
             Rest::Reading
                 if self.change == Change::Nothing && stream.log.files().index_has_failed() =>
             {
@@ -215,7 +217,9 @@ impl ListConsumers {
         let count = api::fitting(all.clone().map(|one| shown_bytes(one.config())));
         let shown = all.take(count);
         let infos = shown.filter_map(|consumer| stream.consumer_info(consumer.name()));
-        let consumers: Vec<_> = infos.collect();
+        let consumers: Vec<_> = infos
+            .map(|it| it.for_client(stream.server.is_strict))
+            .collect();
         let page = self.page.cut_to(consumers.len());
         let payload = api::answer(self.answer, Ok(ConsumerList { page, consumers }));
         stream.inform(&self.to, b"", &payload);
@@ -234,7 +238,11 @@ fn shown_bytes(config: &ConsumerConfig) -> usize {
     api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
 }
 
-pub(super) fn shown_consumer(stream: &Core, name: &str) -> Result<ConsumerInfo, ApiError> {
+pub(super) fn shown_consumer(
+    stream: &Core,
+    name: &str,
+    wants_status: bool,
+) -> Result<ConsumerInfo, ApiError> {
     if stream.damage.offline_consumers.contains(name) {
         return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
     }
@@ -242,6 +250,13 @@ pub(super) fn shown_consumer(stream: &Core, name: &str) -> Result<ConsumerInfo, 
         .consumer_info(name)
         .ok_or(errors::CONSUMER_NOT_FOUND)?;
     add_server(&mut info.config.metadata, &stream.server.version);
-    OF_CONSUMERS.show_warning(&mut info.config.metadata);
-    Ok(info)
+    let warning = OF_CONSUMERS.show_warning(&mut info.config.metadata);
+    info.status = wants_status.then(|| {
+        Box::new(ConsumerStatus {
+            num_deferred: info.num_deferred,
+            order_by: info.order_by.clone(),
+            warning,
+        })
+    });
+    Ok(info.for_client(stream.server.is_strict))
 }

@@ -116,7 +116,7 @@ impl Core {
         let created = self.consumers.created(name)?;
         let consumer = self.consumers.get(name)?;
         let mut info = consumer.info(created, time);
-        info.cluster = self.cluster.as_deref().cloned();
+        info.cluster = self.cluster.as_ref().map(|it| it.of_consumer(name));
         if self.config.max_age.0 > 0 && !self.keeps_last {
             info.backlog_age = consumer.age_of_backlog(&self.log, time);
         }

@@ -2,7 +2,7 @@
 
 use super::Reader;
 use crate::api::{self, MessageRequest, MessageShown, Server};
-use crate::errors::{ApiError, BAD_REQUEST, NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
+use crate::errors::{ApiError, NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
 use crate::stream::scan::still_matches;
 use crate::stream::{Request, Rest};
@@ -146,12 +146,7 @@ pub(in crate::stream) struct Get {
 
 impl Get {
     pub(in crate::stream) fn new(request: &Request<'_>, server: &Server) -> Result<Get, ApiError> {
-        let wanted: MessageRequest = request.needed(server)?;
-        let has_batch = wanted.batch > 0 || wanted.max_bytes > 0;
-        let is_empty = wanted.is_empty() || !wanted.multi_last.is_empty();
-        if has_batch || wanted.is_contradictory() || is_empty {
-            return Err(BAD_REQUEST);
-        }
+        let wanted = request.wanted_message(server)?;
         Ok(Get {
             search: Search::new(&wanted),
             no_headers: wanted.no_headers,

@@ -1,7 +1,9 @@
 //! What requests show of a stream.
 
 use super::get::filter;
-use crate::api::{self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState};
+use crate::api::{
+    self, Cluster, Info, InfoRequest, Kind, Page, StreamInfo, StreamState, StreamStatus,
+};
 use crate::config::extensions::OF_STREAMS;
 use crate::config::{add_server, show_consistent_reads};
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
@@ -22,6 +24,7 @@ pub(in crate::stream) struct Show {
     kind: Kind,
     answer: &'static str,
     pub(in crate::stream) did_create: bool,
+    wants_status: bool,
     offset: usize,
     /// The subjects to count.
     walk: Option<SubjectWalk>,
@@ -67,6 +70,7 @@ impl Show {
             kind,
             answer,
             did_create: false,
+            wants_status: request.trunkline,
             offset: usize::try_from(request.offset).unwrap_or(0),
             walk: filter.map(SubjectWalk::new),
             total: 0,
@@ -107,8 +111,7 @@ impl Show {
                 api::answer(self.answer, info)
             }
             kind => {
-                let mut info = stream_info(stream, sourcing, stream.time.wall);
-                add_own_metadata(&mut info, stream);
+                let mut info = self.whole_info(stream, sourcing);
                 if kind != Kind::StreamUpdate {
                     info.domain.clear();
                 }
@@ -123,9 +126,28 @@ impl Show {
         Rest::Idle
     }
 
+    /// The stream with what answers about one stream have, and lists do not.
+    fn whole_info(&self, stream: &Core, sourcing: Option<&Sourcing>) -> StreamInfo {
+        let now = stream.time.wall;
+        let mut info = stream_info(stream, sourcing, now);
+        let metadata = &mut info.config.metadata;
+        let are_all_able = (stream.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
+        let archived = stream.log.tap().and_then(|it| it.archived);
+        let status = StreamStatus {
+            durability: stream.durability_in_force(),
+            consistent_reads: stream.has_consistent_reads && are_all_able,
+            archived: stream.config.archived_period(archived, now),
+            warning: OF_STREAMS.show_warning(metadata),
+        };
+        add_server(metadata, &stream.server.version);
+        show_consistent_reads(metadata, status.consistent_reads);
+        stream.show_durability(metadata);
+        info.status = self.wants_status.then(|| Box::new(status));
+        info.for_client(stream.server.is_strict)
+    }
+
     fn info(&mut self, stream: &Core, sourcing: Option<&Sourcing>) -> Info {
-        let mut info = stream_info(stream, sourcing, stream.time.wall);
-        add_own_metadata(&mut info, stream);
+        let mut info = self.whole_info(stream, sourcing);
         let cluster = info.cluster.get_or_insert_with(|| Cluster {
             leader: stream.server.name.clone(),
             ..Cluster::default()
@@ -215,16 +237,6 @@ impl Show {
     }
 }
 
-/// Adds what answers about one stream have, and lists do not.
-fn add_own_metadata(info: &mut StreamInfo, stream: &Core) {
-    add_server(&mut info.config.metadata, &stream.server.version);
-    OF_STREAMS.show_warning(&mut info.config.metadata);
-    let are_all_able = (stream.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
-    let is_in_force = stream.has_consistent_reads && are_all_able;
-    show_consistent_reads(&mut info.config.metadata, is_in_force);
-    stream.show_durability(&mut info.config.metadata);
-}
-
 /// The stream as lists show it.
 pub(in crate::stream) fn stream_info(
     stream: &Core,
@@ -251,6 +263,7 @@ pub(in crate::stream) fn stream_info(
         cluster: stream.cluster.as_deref().cloned(),
         time: Time::since_epoch(now),
         did_create: false,
+        status: None,
         ledger: stream.shown_ledger(),
         durability: stream.durability_in_force(),
     }

@@ -1,6 +1,6 @@
 //! The jobs for purges and deletions that clients ask for, and for a lower limit of each subject.
 
-use crate::api::{self, DeletionRequest, PurgeRequest, Success};
+use crate::api::{self, DeletionRequest, Success};
 use crate::config::Storage;
 use crate::consumer::Removal as Why;
 use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
@@ -17,10 +17,7 @@ pub(in crate::stream) fn purge_for(
     stream: &mut Core,
     request: &Request<'_>,
 ) -> Result<Purge, ApiError> {
-    let options: PurgeRequest = request.options(&stream.server)?;
-    if options.sequence > 0 && options.keep > 0 {
-        return Err(errors::BAD_REQUEST);
-    }
+    let options = request.purge(&stream.server)?;
     if stream.config.sealed {
         return Err(errors::STREAM_SEALED);
     }

@@ -31,6 +31,7 @@ fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
         ack_form: crate::consumer::AckForm::default(),
         owners: Default::default(),
         unknown_fields: UnknownFields::Refuse,
+        is_strict: false,
         max_payload: 1 << 20,
         max_pending: 64 << 20,
         site: None,

@@ -168,6 +168,7 @@ fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_
     }
     let reason = ending.map(|(reason, _)| reason.to_string());
     let slow = ending.and_then(|(_, slow)| slow);
+    let slow = slow.filter(|_| !settings.options.strict_compatibility);
     let slow = slow.map(SlowConsumer::report);
     let sent = context.router.outboxes.traffic(user.endpoint.id.slot);
     let id = context.services.event_id();

@@ -518,6 +518,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
             true => UnknownFields::Refuse,
             false => UnknownFields::Ignore,
         },
+        is_strict: settings.options.strict_compatibility,
         limits: ServerLimits {
             duplicate_window: Nanos(window),
             max_ack_pending: options.max_ack_pending,
