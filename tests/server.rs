@@ -11,6 +11,7 @@
 mod support;
 
 mod advisories;
+mod compatibility;
 mod core;
 mod jetstream;
 mod links;
