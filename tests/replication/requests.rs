@@ -33,13 +33,7 @@ fn r3(launch: Launch) {
         info["ack_floor"]["stream_seq"] == 30 && cluster.current_servers(info).is_some()
     });
     assert_eq!(info["num_pending"], 70, "{info}");
-    // Trunkline's consumers are in the group of their stream.
-    let prefix = if cluster.is_trunkline() {
-        "S-R3F-"
-    } else {
-        "C-R3F-"
-    };
-    assert_r3_group(&cluster, &info, prefix);
+    assert_r3_group(&cluster, &info, "C-R3F-");
 
     client.add_stream("KV_B", super::buckets::bucket());
     for index in 0..3 {
