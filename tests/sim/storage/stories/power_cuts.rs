@@ -9,7 +9,7 @@ use crate::storage::disks::Stall;
 use crate::storage::mutant::Mutant;
 use crate::storage::rules::{Checked, Rule};
 use crate::storage::server::End;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::log::EARLY_SEQUENCES_MAX;
@@ -80,7 +80,12 @@ async fn one_loses_power(app: App) -> Checked {
 async fn leader_stays_away(app: App) -> Checked {
     begin(&app).await?;
     let flushed = leave_messages_with_paused_leader(&app).await?;
-    app.sleep(Duration::from_secs(30)).await;
+    app.sleep(Duration::from_secs(15)).await;
+    // If the cut has torn a write, the catalog waits for its own minute first.
+    let has_catalog = |names: &Value| names["streams"].is_array();
+    app.call_until("STREAM.NAMES", &Value::Null, has_catalog)
+        .await?;
+    app.sleep(Duration::from_secs(15)).await;
     publish(&app).await?;
     judge(&app, Some(flushed)).await
 }
