@@ -257,7 +257,12 @@ fn add_chain(pair: &Pair) -> ApiClient {
 /// The streams of the chain that were updated since the last call, in that order.
 fn updated(listener: &mut ApiClient) -> String {
     let all = std::iter::from_fn(|| listener.next_within(Duration::from_millis(500)));
-    let names = all.map(|it| it.json()["stream"].as_str().unwrap().to_owned());
+    let names = all.map(|it| {
+        it.json()["stream"]
+            .as_str()
+            .expect("it is there")
+            .to_owned()
+    });
     names.filter(|it| it != "S").collect()
 }
 
