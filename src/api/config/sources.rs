@@ -193,6 +193,12 @@ impl StreamConfig {
         self.mirror.as_deref().into_iter().chain(&self.sources)
     }
 
+    /// Whether the two are equal, and their start times have the same zones too.
+    pub fn is_written_as(&self, other: &StreamConfig) -> bool {
+        let zone = |it: &StreamSource| it.opt_start_time.map(WrittenTime::offset_minutes);
+        self == other && self.origins().map(zone).eq(other.origins().map(zone))
+    }
+
     pub fn has_origins(&self) -> bool {
         self.mirror.is_some() || !self.sources.is_empty()
     }

@@ -29,8 +29,9 @@ fn read_written(text: &str) -> Option<WrittenTime> {
     let time = local
         .checked_sub(SignedDuration::from_secs(seconds.into()))
         .ok()?;
-    // RFC 3339 has only whole minutes.
-    let minutes = if seconds % 60 == 0 { seconds / 60 } else { 0 };
+    // RFC 3339 has only whole minutes, and less than a day. Go refuses a whole answer for more.
+    let is_valid = seconds % 60 == 0 && seconds.abs() < 24 * 60 * 60;
+    let minutes = if is_valid { seconds / 60 } else { 0 };
     (time.year() >= 0).then_some(WrittenTime {
         time: Time(time),
         offset_minutes: i16::try_from(minutes).ok()?,
@@ -120,11 +121,18 @@ impl<'de> Deserialize<'de> for Time {
 }
 
 /// A time in a configuration. It comes back with the offset from UTC that it was written with,
-/// because tools compare the texts. The offset does not count when two of them are compared.
+/// because tools compare the texts. The offset does not count for `==`, because releases before 0.6
+/// have stored such times in UTC, and applications create their streams again at each start.
 #[derive(Clone, Copy, Debug, Default, Eq)]
 pub struct WrittenTime {
     pub time: Time,
     offset_minutes: i16,
+}
+
+impl WrittenTime {
+    pub fn offset_minutes(self) -> i16 {
+        self.offset_minutes
+    }
 }
 
 impl From<Time> for WrittenTime {

@@ -83,10 +83,11 @@ impl Stream {
         revision: u64,
     ) -> Result<(), crate::errors::ApiError> {
         let before = self.core.revision;
-        if *config == self.core.config && before == 0 {
+        let is_same = config.is_written_as(&self.core.config);
+        if is_same && before == 0 {
             self.core.revision = revision;
             self.save(STREAM);
-        } else if *config != self.core.config || self.core.damage.needs_user() {
+        } else if !is_same || self.core.damage.needs_user() {
             self.core.revision = revision;
             self.update(config.clone())
                 .inspect_err(|_| self.core.revision = before)?;
