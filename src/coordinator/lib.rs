@@ -322,7 +322,7 @@ impl Coordinator {
             self.usage
                 .handle_figures(peer, figures, catalog, self.membership.has_been_current());
             let counts = std::mem::take(&mut beat.requests);
-            self.usage.requests.handle_beat(peer, counts);
+            self.usage.requests.handle_beat(peer, beat.boot, counts);
             for number in std::mem::take(&mut beat.stepdowns) {
                 self.balancer
                     .handle_stepdown(number, catalog, self.context.time.now);

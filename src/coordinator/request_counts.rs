@@ -9,6 +9,8 @@ use trunkline_jetstream::api::ApiCounts;
 #[derive(Debug, Default)]
 pub(super) struct RequestCounts {
     accounts: BTreeMap<String, BTreeMap<Peer, ApiCounts>>,
+    /// The start of each other server, from which on it has counted.
+    boots: BTreeMap<Peer, u64>,
     /// The accounts whose count on this server no beat has had.
     unreported: BTreeSet<String>,
 }
@@ -29,7 +31,13 @@ impl RequestCounts {
         self.unreported.insert(account);
     }
 
-    pub(super) fn handle_beat(&mut self, from: Peer, counts: Vec<(String, ApiCounts)>) {
+    pub(super) fn handle_beat(&mut self, from: Peer, boot: u64, counts: Vec<(String, ApiCounts)>) {
+        if self.boots.insert(from, boot).is_some_and(|it| it != boot) {
+            self.accounts.retain(|_, by_server| {
+                by_server.remove(&from);
+                !by_server.is_empty()
+            });
+        }
         for (account, counts) in counts {
             self.accounts
                 .entry(account)
