@@ -124,6 +124,21 @@ fn a_stream_or_consumer_needs_room_in_the_tier_of_its_own_replicas() {
     client.refused("STREAM.UPDATE.T", stream_config("T", json!({})), 10047);
 }
 
+#[test]
+fn a_consumer_without_a_tier_of_its_own_counts_in_that_of_its_stream() {
+    let tier = json!({"disk_storage": 100_000, "streams": -1, "consumer": 2});
+    let (cluster, login) = with_tiers(crate::trunkline(), json!({"R3": tier}));
+    let mut client = cluster[0].login(login);
+    client.add_stream("S", json!({}));
+    client.add_consumer("S", "a", json!({"num_replicas": 1}));
+    client.add_consumer("S", "b", json!({}));
+    let request = super::client::consumer_request("S", "c", json!({}));
+    client.refused("CONSUMER.CREATE.S.c", request, 10026);
+    assert_eq!(client.must("INFO", EMPTY)["tiers"]["R3"]["consumers"], 2);
+    let page = cluster[0].page("/jsz?accounts=1");
+    assert_eq!(page["account_details"][0]["reserved_storage"], 0, "{page}");
+}
+
 fn a_tier_counts_a_stream_once(launch: Launch) {
     let tier = |bytes: u64| json!({"disk_storage": bytes, "streams": 1, "consumer": -1});
     let (mut cluster, login) = with_tiers(launch, json!({"R1": tier(100_000), "R3": tier(25_000)}));

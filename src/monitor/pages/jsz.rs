@@ -451,8 +451,12 @@ impl<'a> AccountDetail<'a> {
     ) -> Result<AccountDetail<'a>, Refusal> {
         let limits = context.server_state.accounts.get(id);
         let limits = limits.and_then(|account| account.jetstream);
-        // nats-server shows limits in these places. Without a limit it shows the largest number.
-        let shown = |limit: Option<i64>| limit.unwrap_or(-1).cast_unsigned();
+        // nats-server shows limits in these places. Without a limit it shows the largest number,
+        // and with tiers 0.
+        let shown = |limit: Option<i64>| match limits.is_some_and(|it| it.is_tier) {
+            true => 0,
+            false => limit.unwrap_or(-1).cast_unsigned(),
+        };
         let mut stats = Stats::of(std::iter::once(&of_account));
         let name = context.account_name(id);
         if context.server_state.options.is_replicated()

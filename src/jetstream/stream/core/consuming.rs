@@ -66,12 +66,17 @@ impl Core {
         }
     }
 
-    /// The replicas by which a consumer counts in a tier of its account.
+    /// The replicas by which a consumer counts in a tier of its account. If the account lacks the
+    /// consumer's own tier, those are the stream's.
     pub(in crate::stream) fn tier_of(&self, consumer: &ConsumerConfig) -> i64 {
-        match consumer.num_replicas {
+        let own = match consumer.num_replicas {
             0 if !consumer.is_durable() && self.config.retention == Retention::Limits => 1,
             0 => self.config.num_replicas,
             asked => asked,
+        };
+        match self.account.of_replicas(own) {
+            Some(_) => own,
+            None => self.config.num_replicas,
         }
     }
 
