@@ -312,3 +312,15 @@ fn a_narrowed_manager_can_delete_the_streams_that_it_has_given_other_subjects() 
         admin.must("STREAM.DELETE.MY", "");
     }
 }
+
+#[test]
+fn a_narrowed_manager_cannot_name_the_owner_of_a_stream() {
+    let (_node, _admin, mut ann) = start(&config(r#"streams { MY: { manage: "my.>" } }"#));
+    let fields = r#""subjects":["my.a"],"metadata":{"trunkline.owner":"ann"}"#;
+    ann.add_stream("MY", fields);
+    let info = ann.must("STREAM.INFO.MY", "");
+    assert!(
+        info["config"]["metadata"]["trunkline.owner"].is_null(),
+        "{info}"
+    );
+}

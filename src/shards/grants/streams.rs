@@ -179,16 +179,18 @@ impl<'a> Judge<'a> {
         }
         // Unless the user manages its origin, a source lasts only as long as the user's grant.
         let manages = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_whole;
-        // A narrowed grant reaches a stream with other subjects only as that of its owner.
+        // A narrowed grant reaches a stream with other subjects only as that of its owner, so its
+        // user must not name the owner.
         let has_other_subjects = has_origin || config.subject_transform.is_some();
-        let needs_owner = !config.sources.iter().all(manages)
-            || has_other_subjects && !self.scope(stream, &[Manage]).is_whole;
-        if !needs_owner || !self.has_local_jetstream() {
+        let is_narrowed = !self.scope(stream, &[Manage]).is_whole;
+        let needs_owner = !config.sources.iter().all(manages) || has_other_subjects && is_narrowed;
+        if needs_owner && self.has_local_jetstream() {
+            config
+                .metadata
+                .insert(OWNER_KEY.to_owned(), self.grants.user.clone());
+        } else if !is_narrowed || config.metadata.remove(OWNER_KEY).is_none() {
             return Ok(Ruling::Route);
         }
-        config
-            .metadata
-            .insert(OWNER_KEY.to_owned(), self.grants.user.clone());
         Ok(Ruling::Rewrite(with_field(
             body,
             "metadata",
