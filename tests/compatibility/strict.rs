@@ -59,6 +59,7 @@ fn assert_empty_plan(client: &mut ApiClient) {
     let mut consumer = client.consumer("S", "C")["config"].take();
     assert_eq!(stream["mirror"]["opt_start_time"], START);
     assert_eq!(consumer["opt_start_time"], START);
+    assert_eq!(consumer["metadata"]["_nats.req.level"], "0");
     for config in [&mut stream, &mut consumer] {
         let metadata = config["metadata"].as_object_mut().expect("metadata");
         metadata

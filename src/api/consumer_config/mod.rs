@@ -10,7 +10,7 @@ mod key_order;
 mod redelivery;
 mod update;
 
-use crate::config::{AccountLimits, StreamConfig};
+use crate::config::{AccountLimits, StreamConfig, set_required_level};
 use crate::json::{Nanos, WrittenTime, is_default};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -152,6 +152,19 @@ impl ConsumerConfig {
     /// a subject in common.
     pub fn is_worker(&self) -> bool {
         !self.direct && !self.sourcing
+    }
+
+    /// Writes the level of nats-server's API that it needs into its metadata.
+    pub fn note_required_level(&mut self) {
+        let has_pause = self.pause_until.is_some_and(|until| !until.time.is_zero());
+        let has_priorities = self.priority_policy != PriorityPolicy::None
+            || self.priority_timeout != Nanos::ZERO
+            || !self.priority_groups.is_empty();
+        let level = match self.ack_policy {
+            AckPolicy::FlowControl => 4,
+            _ => u32::from(has_pause || has_priorities),
+        };
+        set_required_level(&mut self.metadata, level);
     }
 
     pub fn is_durable(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::client::{ConsumerInfo, StreamInfo};
 use crate::failure::{Failure, Result};
 use crate::tasks::wall_nanos;
 use serde_json::Value;
-use trunkline_api::config::{Retention, set_required_level};
+use trunkline_api::config::Retention;
 use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use trunkline_api::json::Time;
 use trunkline_api::progress::{BackupProgress, PortablePending, PortableProgress, SequencePair};
@@ -85,9 +85,8 @@ impl StreamCopy {
             let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
             let mut config = Box::new(consumer.config.known.clone());
             config.name.clone_from(&consumer.name);
-            let level = &consumer.config.known.metadata.get("_nats.req.level");
-            let level = level.and_then(|it| it.parse().ok()).unwrap_or(0);
-            set_required_level(&mut config.metadata, level);
+            // The migration's pause has raised the level of the original.
+            config.note_required_level();
             session.write(&FillRecord::Order(Box::new(FillOrder::Consumer {
                 progress: BackupProgress::of_portable(&progress, &config),
                 config,

@@ -7,10 +7,10 @@ use crate::api::{
     self, Action, ConsumerList, Kind, NamesRequest, Page, PauseRequest, Paused, ResetRequest,
     Success,
 };
+use crate::config::Retention;
 use crate::config::channel::channel_of;
 use crate::config::extensions::OF_CONSUMERS;
-use crate::config::{Retention, set_required_level};
-use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy};
+use crate::consumer::config::{self, ConsumerConfig};
 use crate::consumer::{Interest, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::{Nanos, Time};
@@ -177,8 +177,7 @@ impl<'a> ConsumerRequests<'a> {
                 OF_CONSUMERS.inherit(&existing.metadata, &mut config.metadata);
             }
         }
-        let level = required_level(&config);
-        set_required_level(&mut config.metadata, level);
+        config.note_required_level();
         let around = self.core.surroundings();
         let of_stream = self.core.config.consumer_limits.inactive_threshold;
         let has_threshold =
@@ -326,8 +325,7 @@ impl<'a> ConsumerRequests<'a> {
         let mut config = consumer.config().clone();
         let until = wanted.pause_until;
         config.pause_until = (!until.is_zero()).then(|| until.into());
-        let level = required_level(&config);
-        set_required_level(&mut config.metadata, level);
+        config.note_required_level();
         self.definitions().update_consumer(name, config);
         let remaining = until
             .nanos()
@@ -348,19 +346,5 @@ impl<'a> ConsumerRequests<'a> {
 
     fn definitions(&mut self) -> Definitions<'_> {
         Definitions::new(self.core, self.watch)
-    }
-}
-
-/// The level of nats-server's API that a consumer needs.
-fn required_level(config: &ConsumerConfig) -> u32 {
-    let has_pause = config
-        .pause_until
-        .is_some_and(|until| !until.time.is_zero());
-    let has_priorities = config.priority_policy != PriorityPolicy::None
-        || config.priority_timeout != Nanos::ZERO
-        || !config.priority_groups.is_empty();
-    match config.ack_policy {
-        AckPolicy::FlowControl => 4,
-        _ => u32::from(has_pause || has_priorities),
     }
 }
