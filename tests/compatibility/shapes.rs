@@ -85,6 +85,7 @@ impl Said {
 /// The accounts of all servers, and how clients and a leaf node log in.
 struct Logins {
     config: String,
+    account: String,
     user: String,
     system: String,
     /// The part of a URL, and of a remote.
@@ -98,6 +99,7 @@ impl Logins {
             config: "system_account: SYS, accounts { SYS { users: [{ user: sys, password: p }] }
                 APP { jetstream: enabled, users: [{ user: app, password: p }] } }"
                 .to_owned(),
+            account: "APP".to_owned(),
             user: user("app"),
             system: user("sys"),
             leaf: ["app:p@".to_owned(), String::new()],
@@ -137,6 +139,7 @@ impl Logins {
         std::fs::write(&file, credentials(&of_user(&account), &key)).expect("a file");
         Logins {
             config,
+            account: account.public_key(),
             user: format!(r#","jwt":"{}""#, of_user(&account)),
             system: format!(r#","jwt":"{}""#, of_user(&system)),
             leaf: [String::new(), format!("credentials: {file:?}")],
@@ -275,6 +278,18 @@ fn hear(brand: Brand, logins: &Logins, size: usize) -> Said {
             let body = br#"{"accounts":true,"streams":true,"consumer":true,"config":true}"#;
             said.add(name, &system.request(&subject, &[], body).json());
         }
+    }
+    if size > 1 {
+        // A dropped setting is the only status that the catalog stores.
+        let mut stream = json!({"name": "D", "metadata": {"trunkline.keep_last": "true"}});
+        said.ask(&mut client, "STREAM.CREATE.D", &stream);
+        stream["metadata"].take();
+        said.ask(&mut client, "STREAM.UPDATE.D", &stream);
+        let leader = client.must("STREAM.INFO.D", "")["cluster"]["leader"].take();
+        let mut operator = ApiClient::join(nodes[0].server(), &logins.system);
+        let request = format!("ACCOUNT.STREAM.MOVE.{}.D", logins.account);
+        let answer = operator.must(&request, &json!({"server": leader}).to_string());
+        said.add("move", &answer["config"]);
     }
     end_streams(&mut said, &mut client);
     drop(client);

@@ -88,6 +88,7 @@ impl Decider<'_> {
                     time,
                     ..StreamInfo::default()
                 };
+                let info = info.for_client(self.round.context.setup.server.is_strict);
                 return Ok(Outcome::Answer(api::answer(answer, Ok(Some(info)))));
             }
             OperatorRequest::Rebalance => {
