@@ -119,7 +119,7 @@ impl Decider<'_> {
                 Some(_) => Ok(Outcome::AwaitLeader),
                 None => Err(request.without_stream(&self.round.context.setup.server, true)),
             },
-            _ => self.decide_about_peers(found()?, &request, draft, network),
+            _ => self.decide_about_peers(found(), &request, draft, network),
         }
     }
 

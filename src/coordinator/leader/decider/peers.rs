@@ -22,27 +22,23 @@ impl Decider<'_> {
     /// Decides about a request to remove or evacuate a peer, or to cancel a move.
     pub(super) fn decide_about_peers(
         &self,
-        stream: &Assignment,
+        stream: Result<&Assignment, ApiError>,
         request: &Request<'_>,
         draft: &mut Draft,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let answer = request.call.answer;
+        let peer = match answer.ends_with("cancel_move_response") {
+            true => None,
+            false => Some(self.named_peer(request)?),
+        };
+        let stream = stream?;
         if stream.previous.is_some() && self.round.is_led(stream, network)
             || stream.phase == Phase::Creating
         {
             return Ok(Outcome::Later);
         }
-        let new = if answer.ends_with("cancel_move_response") {
-            self.round.placer().cancel_move(stream)?
-        } else {
-            if json::is_empty(request.body) {
-                return Err(errors::BAD_REQUEST);
-            }
-            let PeerRequest { peer } = read(request.body, &self.round.context.setup.server)?;
-            if peer.is_empty() {
-                return Err(errors::BAD_REQUEST);
-            }
+        let new = if let Some(peer) = peer {
             let is_removal = answer.ends_with("remove_peer_response");
             let is_given_up = is_removal && self.is_stranded(stream, network);
             let peer = self.round.context.known_peers.find(&peer);
@@ -65,9 +61,22 @@ impl Decider<'_> {
                 true => self.round.placer().give_up_replica(stream, peer, moved)?,
                 false => moved?,
             }
+        } else {
+            self.round.placer().cancel_move(stream)?
         };
         draft.put(new);
         Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
+    }
+
+    fn named_peer(&self, request: &Request<'_>) -> Result<String, ApiError> {
+        if json::is_empty(request.body) {
+            return Err(errors::BAD_REQUEST);
+        }
+        let PeerRequest { peer } = read(request.body, &self.round.context.setup.server)?;
+        match peer.is_empty() {
+            true => Err(errors::BAD_REQUEST),
+            false => Ok(peer),
+        }
     }
 
     /// Whether a stream has no leader, and gets none by waiting for an election.
