@@ -12,10 +12,11 @@ pub use crate::config::extensions::DEAD_LETTER_KEY;
 /// Bytes of the subject, so that its messages fit any control line.
 const SUBJECT_BYTES_MAX: usize = 1024;
 
-/// The subject that the metadata names, unchecked. `false` turns dead letters off.
+/// The subject that the metadata names, unchecked. `false` turns dead letters off, in any case:
+/// Python writes it as `False`.
 pub fn asked_letter_subject(metadata: &Metadata) -> Option<&str> {
     let subject = metadata.get(DEAD_LETTER_KEY)?;
-    (subject != "false").then_some(subject)
+    (!subject.eq_ignore_ascii_case("false")).then_some(subject)
 }
 
 /// `None` without one, or with one that an earlier release has stored unchecked.
