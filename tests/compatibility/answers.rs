@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 on_both_servers!(
     a_bad_request_is_refused_before_its_stream_is_missed,
     a_cluster_counts_an_account_as_a_whole,
+    a_cluster_takes_an_update_that_changes_only_a_time_zone,
 );
 
 const BODIES: [&str; 4] = [
@@ -58,6 +59,10 @@ fn a_bad_request_is_refused_before_its_stream_is_missed(launch: Launch) {
         };
         assert_eq!(errors_of(&mut member, request), errors, "{request}");
     }
+    assert_eq!(
+        errors_of(&mut member, "STREAM.PEER.REMOVE.M"),
+        [10003, 10025, 10025, 10025]
+    );
     assert_eq!(
         errors_of(&mut alone, "STREAM.SNAPSHOT.M"),
         [10003, MISSING, MISSING, MISSING]
@@ -111,6 +116,50 @@ fn a_cluster_counts_an_account_as_a_whole(launch: Launch) {
 }
 
 #[test]
+fn all_servers_forget_the_requests_of_one_that_has_restarted() {
+    let mut cluster = Cluster::start(Launch::trunkline(1), 3);
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    client.add_stream("S", r#""num_replicas":3"#);
+    assert!(client.api("CONSUMER.INFO.M.c", "")["error"].is_object());
+    let await_errors = |cluster: &Cluster, count: u64| {
+        for member in &cluster.members {
+            eventually("the page has the count", || {
+                let page = member.page("/jsz?accounts=1")["account_details"][0]["api"].take();
+                require(page["errors"] == count, page)
+            });
+        }
+    };
+    await_errors(&cluster, 1);
+    cluster[0].stop("TERM");
+    cluster[0].start();
+    await_errors(&cluster, 0);
+}
+
+fn with_source(start: &str) -> String {
+    format!(r#"{{"name":"O","sources":[{{"name":"S","opt_start_time":"{start}"}}]}}"#)
+}
+
+fn a_cluster_takes_an_update_that_changes_only_a_time_zone(launch: Launch) {
+    let cluster = Cluster::start(launch, 3);
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    let start = "2020-01-05T09:00:00+01:00";
+    client.must("STREAM.CREATE.O", &with_source("2020-01-05T08:00:00Z"));
+    client.must("STREAM.UPDATE.O", &with_source(start));
+    let info = client.must("STREAM.INFO.O", "");
+    assert_eq!(info["config"]["sources"][0]["opt_start_time"], start);
+}
+
+/// Programs in Go refuse a whole page that has such an offset.
+#[test]
+fn a_time_with_an_offset_of_a_day_comes_back_in_utc() {
+    let server = StoringServer::start(Launch::trunkline(1));
+    let config = with_source("2020-01-05T09:00:00+25:00");
+    let info = server.client().must("STREAM.CREATE.O", &config);
+    let start = &info["config"]["sources"][0]["opt_start_time"];
+    assert_eq!(start, "2020-01-04T08:00:00Z");
+}
+
+#[test]
 fn a_creation_without_a_majority_speaks_of_no_stream() {
     let mut cluster = Cluster::start(Launch::trunkline(1), 3);
     let leader = cluster.catalog_leader();
@@ -130,13 +179,13 @@ fn false_turns_dead_letters_off() {
     let server = StoringServer::start(Launch::trunkline(1));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["S"]"#);
-    client.add_stream("DEAD", r#""subjects":["dead","false"]"#);
+    client.add_stream("DEAD", r#""subjects":["dead","False"]"#);
     let with = |to: &str| {
         format!(r#""ack_policy":"explicit","metadata":{{"trunkline.dead_letter_subject":"{to}"}}"#)
     };
     client.add_consumer("S", "on", &with("dead"));
     client.add_consumer("S", "off", &with("dead"));
-    let info = client.add_consumer("S", "off", &with("false"));
+    let info = client.add_consumer("S", "off", &with("False"));
     assert!(!info.to_string().contains("warning"), "{info}");
     client.store("S", b"");
     for name in ["off", "on"] {
