@@ -75,11 +75,12 @@ fn a_cluster_counts_an_account_as_a_whole(launch: Launch) {
     let mut bytes = 0;
     for (name, replicas) in [("ONE", 1), ("THREE", 3)] {
         client.add_stream(name, &format!(r#""num_replicas":{replicas}"#));
-        client.store(name, &[0; 1000]);
-        bytes += replicas * client.state(name)["bytes"].as_u64().expect("bytes");
         for consumer in ["a", "b"] {
             client.add_consumer(name, consumer, r#""ack_policy":"explicit""#);
         }
+        // nats-server may answer a creation before the other servers know the stream's subjects.
+        client.store(name, &[0; 1000]);
+        bytes += replicas * client.state(name)["bytes"].as_u64().expect("bytes");
     }
     for request in [
         "STREAM.INFO.M",
