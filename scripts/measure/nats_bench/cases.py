@@ -1,4 +1,4 @@
-"""The loads of `nats bench`, and the streams that they need."""
+"""The loads of `nats bench`, `nats latency` and `nats object`, and the streams that they need."""
 
 from dataclasses import dataclass
 
@@ -16,6 +16,8 @@ BUCKET: Json = LIMITS | {
     "allow_rollup_hdrs": True,
     "deny_delete": True,
 }
+OBJECTS: Json = LIMITS | {"name": "OBJ_bench", "subjects": ["$O.bench.C.>", "$O.bench.M.>"], "allow_rollup_hdrs": True}
+LATENCY, OBJECT_PUT = "latency", "object put"
 CONSUMER: Json = {"durable_name": "reader", "ack_policy": "explicit", "max_ack_pending": 500}
 
 
@@ -34,6 +36,10 @@ class Case:
     has_consumer: bool = False
     # This command subscribes in a second process.
     receiver: str = ""
+    # The messages of a run, if their number does not follow from its time.
+    count: int = 0
+    # The messages a second, if the client does not send as fast as it can.
+    rate: int = 0
 
     @property
     def is_large(self) -> bool:
@@ -43,6 +49,10 @@ class Case:
     def title(self) -> str:
         if self.receiver == "sub":
             return "`pub` and `sub`"
+        if self.command == LATENCY:
+            return f"`latency`, {self.rate:,} a second"
+        if self.command == OBJECT_PUT:
+            return f"`object put`, {self.count * self.size >> 20} MiB"
         clients = "1 client" if self.clients == 1 else f"{self.clients} clients"
         return f"`{self.command}`, " + (f"{self.size >> 10} KiB" if self.is_large else clients)
 
@@ -54,6 +64,7 @@ PUBLISHES = {
     "kv-put-8": Case("kv put", "--bucket bench", BUCKET, clients=8, waits=True),
     "async": Case("js pub async", SUBJECT, STREAM),
     "async-16k": Case("js pub async", SUBJECT, STREAM, size=16 << 10),
+    "object-put": Case(OBJECT_PUT, stream=OBJECTS, size=128 << 10, count=2400),
 }
 OTHERS = {
     "pub": Case("pub", SUBJECT),
@@ -69,8 +80,9 @@ OTHERS = {
     "get-batch": Case("js get batch", "", STREAM, reads=True),
     "kv-get-8": Case("kv get", f"--bucket bench --randomize {KEYS}", BUCKET, clients=8, reads=True),
 }
-CASES = PUBLISHES | OTHERS
-GROUPS = {"table": list(PUBLISHES), "others": list(OTHERS), "all": list(CASES)}
+LATENCIES = {f"latency-{rate}k": Case(LATENCY, rate=1000 * rate) for rate in (1, 10, 50, 200)}
+CASES = PUBLISHES | OTHERS | LATENCIES
+GROUPS = {"table": list(PUBLISHES), "others": list(OTHERS), "latency": list(LATENCIES), "all": list(CASES)}
 
 ROUND_TRIP = Case("js pub sync", SUBJECT, STREAM | {"storage": "memory", "max_bytes": -1})
 FILL_STREAM, FILL_BUCKET = CASES["async"], Case("kv put", "--bucket bench", BUCKET, clients=50)

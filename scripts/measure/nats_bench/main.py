@@ -11,7 +11,8 @@ ratio to the first side, and the median of the messages per second. Clients conn
 
 The floor is the rate of clients that each need one round trip and one flush for a message. The
 round trip is that of one client to a stream in memory with as many replicas, on the fastest side.
-The flush is a direct, synchronous overwrite of 4 KiB, and is measured in each round.
+The flush is a direct, synchronous overwrite of 4 KiB, and is measured in each round. For large
+messages, the floor is the rate at which the disk takes direct, synchronous writes of 1 MiB.
 
 Stores and images lie below TMPDIR. The exit code is 1 if a case has failed.
 """
@@ -32,7 +33,8 @@ from pathlib import Path
 import storage
 import table
 from cases import CASES, GROUPS, ROUND_TRIP, Case
-from sides import Sample, Side
+from client import Sample
+from sides import Side
 
 from scripts.shared.disks import hide_mounts
 from scripts.shared.processes import Failure
@@ -65,7 +67,7 @@ def measure_written_bytes(case: Case, counts: dict[Side, int]) -> None:
 def measure_case(case: Case, sides: list[Side], round_trip_s: float, options: argparse.Namespace) -> bool:
     """Prints the rows of the case. Returns whether all runs have succeeded."""
     samples: dict[str, list[Sample]] = {side.name: [] for side in sides}
-    counts, flushes_s = {}, []
+    counts, flushes_s, disk_rates = {}, [], []
     try:
         for side in sides:
             counts[side] = side.calibrate(case, options.seconds)
@@ -74,13 +76,23 @@ def measure_case(case: Case, sides: list[Side], round_trip_s: float, options: ar
                 samples[side.name].append(side.run(case, counts[side]))
             if case.waits:
                 flushes_s.append(storage.measure_flush_s(side.disks[0]))
+            if case.is_large:
+                disk_rates.append(storage.measure_bytes_a_second(side.disks[0]))
     except Failure as failure:
         table.print_row([case.title, *("failed" if it is side else "" for it in sides), ""])
         print(f"{side.name}: {failure}", file=sys.stderr)
         return False
-    table.print_case(case, samples, round_trip_s, flushes_s)
     if case.is_large:
+        # Replicas in plain folders share one disk.
+        bytes_on_disk = case.size * (len(side.disks) if options.disk == "here" else 1)
+        about = f"{statistics.median(disk_rates) / 1e6:,.0f} MB/s"
+        table.print_case(case, samples, [it / bytes_on_disk for it in disk_rates], about)
         measure_written_bytes(case, counts)
+    elif case.waits:
+        about = f"{round_trip_s * 1e6:,.0f} + {statistics.median(flushes_s) * 1e6:,.0f} µs"
+        table.print_case(case, samples, [case.clients / (round_trip_s + it) for it in flushes_s], about)
+    else:
+        table.print_case(case, samples, [], "")
     return True
 
 
@@ -130,7 +142,8 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "scripts/nats-bench", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    cases = f"table (the default: {', '.join(GROUPS['table'])}), others ({', '.join(GROUPS['others'])}), or all"
+    groups = ", ".join(f"{name} ({', '.join(cases)})" for name, cases in GROUPS.items() if name != "all")
+    cases = f"{groups}, or all; default: table"
     disks = "; ".join(f"{name}: {about}" for name, about in storage.DISKS.items())
     parser.add_argument("broker", metavar="BROKER", type=program, help="a release build")
     parser.add_argument("--baseline", metavar="PATH", type=program, help="a further server to compare")

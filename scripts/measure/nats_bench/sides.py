@@ -1,17 +1,27 @@
-"""One side of the comparison: its servers, and runs of `nats bench` against them."""
+"""One side of the comparison: its servers, and runs of `nats` against them."""
 
 import asyncio
 import contextlib
+import math
 import os
-import re
 import statistics
 import subprocess
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
-from cases import BUCKET, CONSUMER, FILL_BUCKET, FILL_STREAM, KEYS, SUBJECT, Case
+import client
+from cases import (
+    BUCKET,
+    CONSUMER,
+    FILL_BUCKET,
+    FILL_STREAM,
+    KEYS,
+    OBJECT_PUT,
+    SUBJECT,
+    Case,
+)
+from client import Sample
 
 from scripts.shared import kills
 from scripts.shared.jetstream import Json, Refused
@@ -24,26 +34,6 @@ STREAM_NOT_FOUND, CONSUMER_NOT_FOUND = 10059, 10014
 ATTEMPT_S = 3
 # A run must fit into its stream, where each message takes some more than its payload.
 RUN_BYTES_MAX, OVERHEAD_BYTES = 768 << 20, 100
-
-
-@dataclass
-class Sample:
-    rate: float
-    p99_us: float | None
-
-
-def await_sample(process: subprocess.Popen[str], patience_s: float) -> Sample:
-    try:
-        output = process.communicate(timeout=patience_s)[0]
-    except subprocess.TimeoutExpired as timeout:
-        raise Failure(f"nats bench has not ended within {patience_s:.0f} s") from timeout
-    figures = output.partition(" stats: ")[2].replace(",", "")
-    rate, p99 = re.match(r"([1-9]\d*) msgs/sec", figures), re.search(r"P99:? ([\d.]+)us", figures)
-    # It only logs some failures, and counts those messages too.
-    trouble = re.search(r"^.*(error|time ?out|timed out|disconnected).*$", output, re.IGNORECASE | re.MULTILINE)
-    if process.returncode or trouble or not rate:
-        raise Failure(f"nats bench has failed: {trouble[0] if trouble else output[-1000:]}")
-    return Sample(float(rate[1]), float(p99[1]) if p99 else None)
 
 
 class Side:
@@ -70,6 +60,9 @@ class Side:
 
     def calibrate(self, case: Case, seconds: float) -> int:
         """Finds the number of messages for a run of this length. That also warms the servers up."""
+        if fixed := case.count or case.rate * math.ceil(seconds):
+            self.run(case, fixed)
+            return fixed
         count_min = 20 * case.clients
         count_max = RUN_BYTES_MAX // (case.size + OVERHEAD_BYTES) if case.stream else 1 << 40
         count = max(count_min, 100)
@@ -93,8 +86,10 @@ class Side:
         subprocess.run(["sync", "--file-system", *self.disks], check=True)
         sample = self.bench(case, count)
         if case.stream and not case.reads:
-            if (stored := self.api(f"STREAM.INFO.{self.stream}")["state"]["last_seq"]) != count:
-                raise Failure(f"the stream has {stored} of {count} messages")
+            # A further message describes an object.
+            wanted = count + (case.command == OBJECT_PUT)
+            if (stored := self.api(f"STREAM.INFO.{self.stream}")["state"]["last_seq"]) != wanted:
+                raise Failure(f"the stream has {stored} of {wanted} messages")
             self.delete_stream()
         return sample
 
@@ -106,19 +101,25 @@ class Side:
         with self.launch(Case(case.receiver, SUBJECT, size=case.size), count) as receiver:
             wait_until(is_subscribed, "the receiver subscribes", 0.02)
             sample = self.bench(case, count)
-            return await_sample(receiver, self.patience_s) if case.receiver == "sub" else sample
+            return client.await_sample(case, count, receiver, self.patience_s) if case.receiver == "sub" else sample
 
     def bench(self, case: Case, count: int) -> Sample:
+        before = self.cpu_seconds()
         with self.launch(case, count) as process:
-            return await_sample(process, self.patience_s)
+            sample = client.await_sample(case, count, process, self.patience_s)
+        sample.cpu_us = (self.cpu_seconds() - before) * 1e6 / count
+        return sample
+
+    def cpu_seconds(self) -> float:
+        """The sum of the servers, from the clocks that `clock_getcpuclockid` would name."""
+        return sum(time.clock_gettime(~it.process.pid << 3 | 2) for it in self.servers.values() if it.process)
 
     @contextlib.contextmanager
     def launch(self, case: Case, count: int) -> Iterator[subprocess.Popen[str]]:
-        command = f"nats --no-context --server 127.0.0.1:{self.servers[self.leader].port} bench {case.command}"
-        command += f" {case.arguments} --clients {case.clients} --size {case.size} --msgs {count} --no-progress"
+        command = client.arguments(case, count, f"127.0.0.1:{self.servers[self.leader].port}", self.disks[0])
         environment = {name: value for name, value in os.environ.items() if not name.startswith("NATS_")}
         with subprocess.Popen(
-            command.split(), env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            command, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         ) as process:
             try:
                 yield process

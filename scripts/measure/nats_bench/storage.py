@@ -1,4 +1,4 @@
-"""The disks on which the servers store, and the time of their flush."""
+"""The disks on which the servers store, the time of their flush, and their rate."""
 
 import contextlib
 import mmap
@@ -21,6 +21,7 @@ DISKS = {
 }
 DISK_MIB = 8192
 BLOCK_BYTES, PROBE_BLOCKS, PROBE_S = 4096, 64, 0.1
+LARGE_BYTES, LARGE_WRITES = 1 << 20, 64
 
 
 @contextlib.contextmanager
@@ -69,3 +70,20 @@ def measure_flush_s(folder: Path) -> float:
             return (time.monotonic() - began) / writes
     finally:
         os.close(probe)
+
+
+def measure_bytes_a_second(folder: Path) -> float:
+    """The rate of large durable writes into allocated space, which bypass the cache."""
+    path = folder / "large-probe"
+    probe = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_DIRECT | os.O_DSYNC, 0o600)
+    try:
+        os.posix_fallocate(probe, 0, LARGE_BYTES * LARGE_WRITES)
+        with mmap.mmap(-1, LARGE_BYTES) as block:
+            block.write(os.urandom(LARGE_BYTES))
+            began = time.monotonic()
+            for number in range(LARGE_WRITES):
+                os.pwrite(probe, block, number * LARGE_BYTES)
+            return LARGE_BYTES * LARGE_WRITES / (time.monotonic() - began)
+    finally:
+        os.close(probe)
+        path.unlink()

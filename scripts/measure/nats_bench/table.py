@@ -1,10 +1,10 @@
 """The rows of the Markdown table."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from statistics import median
 
-from cases import Case
-from sides import Sample
+from cases import LATENCY, Case
+from client import Sample
 
 
 def print_row(cells: Iterable[str]) -> None:
@@ -16,23 +16,31 @@ def print_head(sides: list[str]) -> None:
     print("|---|" + "--:|" * (len(sides) + 1), flush=True)
 
 
-def rate_cell(rates: list[float], reference: list[float]) -> str:
-    ratios = [rate / other for rate, other in zip(rates, reference, strict=True)]
-    return f"**{median(ratios):.2f}** ({min(ratios):.2f}–{max(ratios):.2f}), {median(rates):,.0f}/s"
+def ratio_cell(dividends: list[float], divisors: list[float]) -> str:
+    ratios = [one / other for one, other in zip(dividends, divisors, strict=True)]
+    return f"**{median(ratios):.2f}** ({min(ratios):.2f}–{max(ratios):.2f})"
 
 
-def print_case(case: Case, samples: dict[str, list[Sample]], round_trip_s: float, flushes_s: list[float]) -> None:
-    """Each side has a sample for each round. The first side is the reference."""
+def print_times(title: str, samples: dict[str, list[Sample]], time_us: Callable[[Sample], float | None]) -> None:
+    """The ratios say how many times shorter than the reference's a time is."""
+    reference, *others = ([time_us(it) or 0 for it in rounds] for rounds in samples.values())
+    cells = (f"{ratio_cell(reference, it)}, {median(it):,.1f} µs" for it in others)
+    print_row([f"the same, {title}", f"{median(reference):,.1f} µs", *cells, ""])
+
+
+def print_case(case: Case, samples: dict[str, list[Sample]], floors: list[float], about_floor: str) -> None:
+    """Each side has a sample for each round, and `floors` has a rate or none. The first side is the reference."""
     rates = {side: [sample.rate for sample in rounds] for side, rounds in samples.items()}
     reference, *others = rates.values()
-    floor = ""
-    if case.waits:
-        floors = [case.clients / (round_trip_s + flush_s) for flush_s in flushes_s]
-        floor = f"{median(floors):,.0f}/s ({round_trip_s * 1e6:,.0f} + {median(flushes_s) * 1e6:,.0f} µs)"
-        if "flushed" in rates:
-            times = median(best / rate for best, rate in zip(floors, rates["flushed"], strict=True))
-            floor += f"; flushed takes {times:.2f}×"
-    print_row([case.title, f"{median(reference):,.0f}/s", *(rate_cell(it, reference) for it in others), floor])
-    if case.command == "service request":
-        tails = (median(sample.p99_us or 0 for sample in rounds) for rounds in samples.values())
-        print_row(["the same, p99", *(f"{it:,.0f} µs" for it in tails), ""])
+    floor = f"{median(floors):,.0f}/s ({about_floor})" if floors else ""
+    if floors and "flushed" in rates:
+        times = median(best / rate for best, rate in zip(floors, rates["flushed"], strict=True))
+        floor += f"; flushed takes {times:.2f}×"
+    cells = (f"{ratio_cell(it, reference)}, {median(it):,.0f}/s" for it in others)
+    print_row([case.title, f"{median(reference):,.0f}/s", *cells, floor])
+    if case.command == LATENCY:
+        print_times("p50", samples, lambda it: it.p50_us)
+    if case.command in (LATENCY, "service request"):
+        print_times("p99", samples, lambda it: it.p99_us)
+    if case.command == LATENCY or case.is_large:
+        print_times("processor time", samples, lambda it: it.cpu_us)
