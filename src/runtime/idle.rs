@@ -35,8 +35,9 @@ const RATE_FULL: f64 = 750_000.0;
 const LINGER_PART_MIN: f64 = 0.25;
 /// So many received bytes count as one more message in that rate.
 const MESSAGE_BYTES: u64 = 256;
-/// Messages that lingering must be expected to gather. With fewer, it would only delay them.
-const GATHERED_MIN: f64 = 2.0;
+/// Messages, in and out, that lingering must be expected to gather: two publishes with their
+/// deliveries. With fewer, it would only delay them.
+const GATHERED_MIN: f64 = 4.0;
 /// With more messages or received bytes than this between two idle moments, lingering gains little.
 /// The senders of so fast a stream would fill the lanes and socket buffers of the sleeping shard,
 /// and have to wait.
@@ -379,7 +380,7 @@ mod tests {
 
     #[test]
     fn it_lingers_in_streams_without_answers() {
-        assert!(lingers_after(POLICY, 40, activity(40, 40, 0)));
+        assert!(lingers_after(POLICY, 80, activity(80, 80, 0)));
         assert!(
             lingers_after(POLICY, 10, activity(640, 640, 10)),
             "now and then a PING"
@@ -412,7 +413,7 @@ mod tests {
         assert_eq!(micros(3, 100), Some(24));
         assert_eq!(micros(30, 200), Some(200));
         assert_eq!(micros(30, 40), Some(106), "about half of the full rate");
-        assert_eq!(micros(30, 5), Some(50), "never less than a quarter");
+        assert_eq!(micros(30, 10), Some(50), "never less than a quarter");
     }
 
     #[test]
@@ -437,7 +438,7 @@ mod tests {
 
     #[test]
     fn it_does_not_linger_for_few_messages_or_in_conversations() {
-        assert!(!lingers_after(POLICY, 39, activity(39, 39, 0)));
+        assert!(!lingers_after(POLICY, 79, activity(79, 79, 0)));
         assert!(!lingers_after(POLICY, 640, activity(640, 640, 11)));
         assert!(!lingers_after(POLICY, 50, activity(100, 50, 50)));
     }
@@ -493,7 +494,7 @@ mod tests {
     #[test]
     fn it_stops_lingering_when_a_stream_ends() {
         let mut idle = Idle::new(POLICY);
-        let stream = activity(60, 60, 0);
+        let stream = activity(120, 120, 0);
         assert!(linger(&mut idle, LOOK_EVERY, stream).is_some());
         assert!(linger(&mut idle, LOOK_EVERY * 2, stream).is_none());
     }
