@@ -52,7 +52,7 @@ pub(super) struct Beat {
     pub(super) plain_servers: usize,
     /// These figures of the streams that it leads have changed since its last beat.
     pub(super) figures: Vec<StreamUsage>,
-    /// Its counts of requests to the API that have changed, by account. From 0.6 on.
+    /// The server's counts of requests to the API that have changed, by account. From 0.6 on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) requests: Vec<(String, ApiCounts)>,
     /// The streams whose lead it hands over because an operator has asked.

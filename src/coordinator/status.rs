@@ -97,7 +97,7 @@ impl Coordinator {
         }
     }
 
-    /// What an account uses in the whole cluster. This server has counted `requests`.
+    /// The usage of an account in the whole cluster. This server has counted `requests`.
     pub fn account_usage(&self, account: &str, requests: ApiCounts) -> AccountUsage {
         let sums = self.usage.sums_of(account);
         let bytes = |storage| sums.map_or(0, |it| it.bytes_of_all_replicas(storage));

@@ -23,7 +23,7 @@ pub(super) struct Part {
     /// Its place in [`BytesByTier`].
     pub(super) place: (usize, usize),
     pub(super) sum: Sum,
-    /// Those of its consumers that count in each tier below its own, from R1 on.
+    /// The number of consumers that count in each tier below the stream's, from R1 on.
     pub(super) in_lower_tiers: [u32; 4],
     /// The host here that leads it.
     pub(super) host: Option<HostId>,

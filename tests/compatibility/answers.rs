@@ -49,7 +49,8 @@ fn errors_of(client: &mut ApiClient, request: &str) -> [u64; 4] {
 fn a_bad_request_is_refused_before_its_stream_is_missed(launch: Launch) {
     let single = StoringServer::start(launch.clone());
     let cluster = Cluster::start(launch, 3);
-    let (mut alone, mut member) = (single.client(), ApiClient::join(cluster[0].server(), ""));
+    let mut alone = single.client();
+    let mut member = ApiClient::join(cluster[0].server(), "");
     for (request, errors, is_in_cluster) in ERRORS {
         assert_eq!(errors_of(&mut alone, request), *errors, "{request}");
         let errors = if *is_in_cluster {

@@ -1,4 +1,4 @@
-//! What servers say of their listeners, their links and their options.
+//! The answers and log lines of servers about their listeners, links and options.
 
 use crate::links::nodes::Brand::{self, NatsServer, Trunkline};
 use crate::links::nodes::{

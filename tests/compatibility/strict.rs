@@ -111,7 +111,7 @@ fn a_second_plan_is_empty_after_a_migration_and_a_restart() {
     assert_empty_plan(&mut new.client());
 }
 
-/// That client throws at a key of `INFO` that it does not know.
+/// The PHP client throws at a key of `INFO` that it does not know.
 #[test]
 #[ignore = "needs NATS_PHP"]
 fn the_php_client_connects_and_uses_a_bucket() {

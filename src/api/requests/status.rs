@@ -1,4 +1,4 @@
-//! What Trunkline's own settings do for a stream or a consumer. *Control path.*
+//! The status of Trunkline's own settings for a stream or a consumer. *Control path.*
 //!
 //! An info has it under `trunkline` if its request says `"trunkline": true`. New status goes only
 //! here. Programs also read the keys under `_nats.trunkline.` in the metadata, and two fields of a

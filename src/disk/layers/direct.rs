@@ -36,7 +36,8 @@ pub(super) fn write(file: &File, offset: u32, pieces: &[Bytes]) -> io::Result<()
     let end = place + pieces.iter().map(Bytes::len).sum::<usize>();
     let mut buffer: Vec<u8> = Vec::with_capacity(BLOCK + WRITE_BYTES_MAX.min(end - place));
     let padding = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
-    let (mut pieces, mut piece) = (pieces.iter(), &[][..]);
+    let mut pieces = pieces.iter();
+    let mut piece: &[u8] = &[];
     while place < end {
         let is_direct = place.is_multiple_of(BLOCK) && end - place >= BLOCK;
         let bytes = match is_direct {

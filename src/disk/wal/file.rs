@@ -19,7 +19,7 @@ use trunkline_wal::{BLANK_FILE_HEAD, BLOCK};
 const ZEROS_BYTES: usize = 256 << 10;
 
 const BTRFS: u32 = 0x9123_683e;
-/// Those of btrfs, ZFS, overlay and tmpfs. Like ext4 and XFS, they never renumber an inode.
+/// The types of btrfs, ZFS, overlay and tmpfs. Like ext4 and XFS, they never renumber an inode.
 const OTHER_LOCAL_FILE_SYSTEMS: [u32; 4] = [BTRFS, 0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];
 
 /// An open file of a WAL.

@@ -207,7 +207,7 @@ pub struct StreamUsage {
     /// The bytes that the replica takes of `max_index` and of `max_asset_memory`.
     #[serde(default)]
     pub memory: [u64; 2],
-    /// Those of its consumers that count in each tier below its own, from R1 on.
+    /// The number of consumers that count in each tier below the stream's, from R1 on.
     #[serde(default, skip_serializing_if = "is_default")]
     pub in_lower_tiers: [u32; 4],
 }

@@ -88,7 +88,7 @@ pub struct LetterSubjects {
     pub next: Option<Box<[u8]>>,
 }
 
-/// What an account uses in the whole cluster.
+/// The usage of an account in the whole cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountUsage {
     /// The bytes of all replicas.

@@ -13,8 +13,7 @@ use super::request::{hop_behind, with_hop};
 use crate::account::Accounts;
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::{Lanes, Report, Ticket};
-use crate::links::Family;
-use crate::links::LinkKind;
+use crate::links::{Family, LinkKind};
 use crate::router::{Copy, Miss, Onward, OpenLink, StreamTicket, Watch};
 use std::time::Duration;
 use trunkline_base::ids::{AccountId, ShardId, Slot};
@@ -107,8 +106,8 @@ enum Entry {
     Stream(Box<StreamStep>),
     Link {
         slot: Slot,
-        /// If the other server reports on the message. The shards cannot count links together, so
-        /// it has the number of the link.
+        /// The name of the hop, if the other server reports on the message. The name has the number
+        /// of the link, because the shards cannot count links together.
         hop: Option<String>,
     },
 }
@@ -176,7 +175,8 @@ impl Watch for &mut Journal {
         let can_follow = link.has_traces && link.has_headers;
         let hop = hop_behind(headers, link.number.0, link.kind == LinkKind::Spoke);
         let headers = can_follow.then(|| with_hop(headers, &hop)).flatten();
-        let (slot, hop) = (link.id.slot, headers.is_some().then_some(hop));
+        let slot = link.id.slot;
+        let hop = headers.is_some().then_some(hop);
         self.hops += u32::from(hop.is_some());
         if self.take_room(STEP_BYTES + hop.as_ref().map_or(0, String::len)) {
             self.entries.push(Entry::Link { slot, hop });

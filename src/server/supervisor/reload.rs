@@ -232,7 +232,8 @@ impl Broker<'_> {
         let of_memory = options.memory_warning();
         let of_memory = of_memory.filter(|_| options.jetstream != old.jetstream);
         // The notes on the file come at each reading, and other warnings when their cause is new.
-        let (known, file) = (old.warnings(), options.config_file.as_ref());
+        let known = old.warnings();
+        let file = options.config_file.as_ref();
         let is_note = |text: &String| file.is_some_and(|it| it.notes.contains(text));
         let of_options = options.warnings().into_iter();
         let of_options = of_options.filter(|text| is_note(text) || !known.contains(text));

@@ -106,7 +106,8 @@ impl Form {
     fn known(&self, fields: Vec<(String, Written)>) -> Result<Map<String, Value>, String> {
         let (form, mut object) = (self.name, Map::new());
         for (key, written) in fields {
-            let (key, mut known) = (fold(&key), self.fields.iter().chain(FILTER).chain(OWN));
+            let key = fold(&key);
+            let mut known = self.fields.iter().chain(FILTER).chain(OWN);
             let Some((name, kind, _)) = known.find(|(name, ..)| *name == key) else {
                 continue;
             };

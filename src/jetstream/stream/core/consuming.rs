@@ -88,10 +88,9 @@ impl Core {
             let tiers = all.filter(|it| !it.direct).map(|it| self.tier_of(it));
             for tier in tiers.filter(|it| *it < self.config.num_replicas) {
                 let place = usize::try_from(tier - 1).ok();
-                place
-                    .and_then(|it| counts.get_mut(it))
-                    .into_iter()
-                    .for_each(|it| *it += 1);
+                if let Some(count) = place.and_then(|it| counts.get_mut(it)) {
+                    *count += 1;
+                }
             }
         }
         counts

@@ -137,7 +137,7 @@ pub enum SurveyQuery {
     },
     /// The subjects for dead letters in the catalog of a cluster.
     LetterSubjects { from: Box<[u8]> },
-    /// What an account uses in a cluster, with the requests that this server has counted.
+    /// The usage of an account in a cluster, with the requests that this server has counted.
     UsageInCluster {
         account: Box<str>,
         requests: ApiCounts,
