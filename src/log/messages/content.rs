@@ -9,6 +9,7 @@
 //! Records for a file get their checksums together: when the tail is closed, or before a batch
 //! takes them. One after the other they cost half as much as each behind its own copy.
 
+use super::tail::{BLOCK, Tail};
 use crate::format::record::{self, Salt, length};
 use bytes::Bytes;
 use std::cell::Cell;
@@ -20,13 +21,16 @@ pub(crate) const PIECE_BYTES: usize = 256 << 10;
 /// The memory that a tail begins with.
 const TAIL_BYTES_MIN: usize = 512;
 
+/// The room that a tail for large records has behind them, for a commit record.
+const TAIL_BYTES_SPARE: usize = 256;
+
 /// Bytes of removed messages for which a tail is not closed early. No limit counts them.
 const TAIL_REMOVED_KEPT: usize = 32 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     pieces: Vec<Piece>,
-    tail: Vec<u8>,
+    tail: Tail,
     /// The place of the tail.
     tail_start: u32,
     tail_removed: u32,
@@ -123,24 +127,25 @@ impl Content {
         if self.tail.len() + size > self.tail.capacity().min(PIECE_BYTES) {
             *closed = self.make_room(size);
         }
-        &mut self.tail
+        self.tail.end()
     }
 
     #[cold]
     fn make_room(&mut self, size: usize) -> Option<Range<u32>> {
         let mut closed = None;
-        if self.tail.len() + size > PIECE_BYTES {
+        if self.tail.len() + size > PIECE_BYTES || self.tail.is_aligned() {
             closed = self.close();
-            if size <= PIECE_BYTES / 4 {
-                // A tail that grew again step by step would copy each record once more.
-                self.tail.reserve_exact(PIECE_BYTES);
+            // A tail that grew again step by step would copy each record once more.
+            if self.salt.is_some() {
+                self.tail = Tail::aligned(self.tail_start, aligned_capacity(size));
+            } else if size <= PIECE_BYTES / 4 {
+                self.tail.set_capacity(PIECE_BYTES);
             }
         }
         if self.tail.capacity() - self.tail.len() < size {
             // Doubled, and never more than a piece needs.
             let wanted = (self.tail.capacity() * 2).clamp(TAIL_BYTES_MIN, PIECE_BYTES);
-            let wanted = wanted.max(self.tail.len() + size);
-            self.tail.reserve_exact(wanted - self.tail.len());
+            self.tail.set_capacity(wanted.max(self.tail.len() + size));
         }
         closed
     }
@@ -223,7 +228,7 @@ impl Content {
         let tail = self
             .tail
             .get(from.saturating_sub(self.tail_start) as usize..);
-        bytes.extend(tail.map(Bytes::copy_from_slice));
+        bytes.extend(tail.map(|tail| copy_of(tail, from.max(self.tail_start))));
         bytes
     }
 
@@ -273,8 +278,9 @@ impl Content {
         }
         // No limit counts the room of the tail, so only a long piece before it justifies much.
         let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
-        if before < PIECE_BYTES / 4 {
-            self.tail.shrink_to(2 * self.tail.len().max(TAIL_BYTES_MIN));
+        let enough = 2 * self.tail.len().max(TAIL_BYTES_MIN);
+        if before < PIECE_BYTES / 4 && self.tail.capacity() > enough {
+            self.tail.set_capacity(enough);
         }
     }
 
@@ -340,9 +346,9 @@ impl Content {
         let range = self.tail_start..self.end();
         if self.tail.capacity() > 2 * self.tail.len().max(TAIL_BYTES_MIN) {
             // Only the records of a piece are counted.
-            self.tail = self.tail.to_vec();
+            self.tail.set_capacity(self.tail.len());
         }
-        let bytes = std::mem::take(&mut self.tail).into();
+        let bytes = std::mem::take(&mut self.tail).into_bytes();
         let removed = std::mem::take(&mut self.tail_removed) as usize;
         self.pieces.push(Piece::new(range.clone(), bytes, removed));
         (self.tail_start, self.tail_sealed) = (range.end, 0);
@@ -351,7 +357,7 @@ impl Content {
 
     /// The same for a tail that is not full. The piece takes no more memory than its records.
     pub(crate) fn close_early(&mut self) -> Option<Range<u32>> {
-        self.tail = self.tail.to_vec();
+        self.tail.set_capacity(self.tail.len());
         let range = self.close()?;
         self.pieces.last()?.need.set(Need::Unused);
         Some(range)
@@ -359,7 +365,7 @@ impl Content {
 
     /// The memory of the tail.
     pub(crate) fn tail_bytes(&self) -> usize {
-        self.tail.capacity()
+        self.tail.memory()
     }
 
     pub(crate) fn pieces(&self) -> impl Iterator<Item = Range<u32>> {
@@ -378,6 +384,25 @@ impl Content {
         }
         Some(self.last_found.get())
     }
+}
+
+/// The room of an aligned tail that begins with a record of this size.
+fn aligned_capacity(size: usize) -> usize {
+    let full = PIECE_BYTES - BLOCK;
+    match size <= PIECE_BYTES / 4 {
+        true => full,
+        false => size * ((full - TAIL_BYTES_SPARE) / size).max(1) + TAIL_BYTES_SPARE,
+    }
+}
+
+/// A copy of the records at `place`. A long one is aligned.
+fn copy_of(records: &[u8], place: u32) -> Bytes {
+    if records.len() < PIECE_BYTES / 4 {
+        return Bytes::copy_from_slice(records);
+    }
+    let mut copy = Tail::aligned(place, records.len());
+    copy.end().extend_from_slice(records);
+    copy.into_bytes()
 }
 
 impl Piece {
@@ -425,5 +450,25 @@ mod tests {
         assert_eq!(content.tail_bytes(), PIECE_BYTES);
         content.replace(0, vec![0; 1024]);
         assert_eq!(content.tail_bytes(), 2048);
+    }
+
+    #[test]
+    fn the_pieces_of_a_file_are_aligned_from_the_second_one_on() {
+        for size in [100, 16 << 10, 100 << 10, 128 << 10, PIECE_BYTES, 1 << 20] {
+            let mut record = vec![7; size];
+            record[..4].copy_from_slice(&length(size).to_le_bytes());
+            let mut content = Content::new(64);
+            while content.pieces().count() < 4 {
+                content.room(size, Some(Salt(1)), &mut None).extend(&record);
+            }
+            let mut place = 64;
+            for (number, piece) in content.from(64).iter().enumerate() {
+                let is_aligned = piece.as_ptr().addr() % BLOCK == place % BLOCK;
+                assert!(is_aligned || number == 0 || piece.len() < PIECE_BYTES / 4);
+                assert!(piece.chunks(size).all(|it| it[8..] == record[8..]));
+                place += piece.len();
+            }
+            assert_eq!(length(place), content.end());
+        }
     }
 }

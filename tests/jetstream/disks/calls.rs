@@ -50,6 +50,7 @@ const WATCHED: &[(i64, Kind, Naming)] = &[
     (libc::SYS_openat, Kind::Open, Naming::PathAt),
     (libc::SYS_pread64, Kind::Read, Naming::Descriptor),
     (libc::SYS_pwrite64, Kind::Write, Naming::Descriptor),
+    (libc::SYS_pwritev, Kind::Write, Naming::Descriptor),
     (libc::SYS_fsync, Kind::Flush, Naming::Descriptor),
     (libc::SYS_fdatasync, Kind::Flush, Naming::Descriptor),
     (libc::SYS_syncfs, Kind::Flush, Naming::Descriptor),

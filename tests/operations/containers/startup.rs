@@ -236,7 +236,7 @@ fn the_unit_allows_the_system_calls_of_optional_features() {
     }
     let needed = "lchown fchownat getgroups io_uring_setup io_uring_enter io_uring_register \
         epoll_create1 epoll_ctl epoll_pwait ppoll nanosleep clock_nanosleep eventfd2 syncfs \
-        fallocate flock sched_setaffinity sched_setattr setpriority prlimit64";
+        fallocate flock pwritev sched_setaffinity sched_setattr setpriority prlimit64";
     for call in needed.split(' ') {
         assert!(allowed.contains(call), "{call}");
     }
