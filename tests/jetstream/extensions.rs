@@ -115,6 +115,27 @@ fn a_misspelt_setting_is_named_in_the_log_the_info_and_the_troubles() {
 }
 
 #[test]
+fn an_order_that_matches_no_message_is_a_trouble() {
+    let (node, mut client) = start(json!({}));
+    for (pattern, filter, lack) in [
+        ("s.*.>", "s.a.b", None),
+        ("subject", "", None),
+        ("t.*.>", "", Some("no subject of its stream")),
+        ("s.*", "s.a.b", Some("none of its filters")),
+    ] {
+        let config = json!({"filter_subject": filter, "metadata": {"trunkline.order_by": pattern}});
+        let info = define(&mut client, "", config);
+        assert!(info["error"].is_null(), "{info}");
+        let page = node
+            .page("/jsz?streams=1&consumers=1&troubles=1")
+            .to_string();
+        assert_eq!(page.contains("keeps no order"), lack.is_some(), "{page}");
+        assert!(page.contains(lack.unwrap_or_default()), "{page}");
+        client.must("CONSUMER.DELETE.S.C", "");
+    }
+}
+
+#[test]
 fn a_setting_that_cannot_work_is_refused_by_its_name() {
     let (_node, mut client) = start(json!({}));
     for (key, value, start) in [

@@ -8,9 +8,11 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::subject::intersection;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
-use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, OF_CONSUMERS, OF_STREAMS, is_on};
+use trunkline_jetstream::config::extensions::{
+    MEANT_LOSSES_KEY, OF_CONSUMERS, OF_STREAMS, ORDER_KEY, is_on,
+};
 use trunkline_jetstream::config::filling::RECORD_NAME;
-use trunkline_jetstream::config::{Discard, Retention};
+use trunkline_jetstream::config::{Discard, Retention, StreamConfig};
 use trunkline_jetstream::consumer::Stall;
 use trunkline_jetstream::host::Unhealthy;
 use trunkline_jetstream::json::Time;
@@ -277,28 +279,50 @@ fn messages(count: u64) -> String {
     some(count, "message")
 }
 
+/// Whether the stream stores other subjects than those of its configuration.
+fn has_foreign_subjects(config: &StreamConfig) -> bool {
+    config.mirror.is_some() || !config.sources.is_empty() || config.subject_transform.is_some()
+}
+
+fn can_match(pattern: &str, config: &StreamConfig) -> bool {
+    let meets = |subject: &String| intersection(pattern.as_bytes(), subject.as_bytes()).is_some();
+    config.subjects.iter().any(meets)
+}
+
 /// A filter that no subject of the stream can match. nats-server accepts it, so only this tells.
 fn unmatched_filter(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
     let config = &stream.config;
-    // Such streams store other subjects than their own, and so may one whose subjects have changed.
-    let has_others = config.mirror.is_some()
-        || !config.sources.is_empty()
-        || config.subject_transform.is_some()
-        || consumer.num_pending > 0;
+    // A stream whose subjects have changed may still have messages for it.
+    let has_others = has_foreign_subjects(config) || consumer.num_pending > 0;
     let filters = consumer.config.filters();
     if has_others || filters.clone().count() * config.subjects.len() > COMPARISONS_MAX {
         return None;
     }
-    let meets = |filter: &str, subject: &String| {
-        intersection(filter.as_bytes(), subject.as_bytes()).is_some()
-    };
-    let mut unmatched =
-        filters.filter(|filter| !config.subjects.iter().any(|it| meets(filter, it)));
+    let mut unmatched = filters.filter(|filter| !can_match(filter, config));
     let text = format!(
         "has the filter {}, which no subject of its stream can match",
         unmatched.next()?
     );
     Some(Trouble::warning("filter_unmatched", text))
+}
+
+/// A pattern of `trunkline.order_by` that gives no message a key.
+fn unmatched_order(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
+    let pattern = &consumer.order_by.as_ref()?.pattern;
+    let meets = |filter: &str| intersection(pattern.as_bytes(), filter.as_bytes()).is_some();
+    let mut filters = consumer.config.filters().peekable();
+    let lack = if !pattern.contains('*') {
+        // The whole subject is the key.
+        return None;
+    } else if filters.peek().is_some() && !filters.any(meets) {
+        "none of its filters"
+    } else if !has_foreign_subjects(&stream.config) && !can_match(pattern, &stream.config) {
+        "no subject of its stream"
+    } else {
+        return None;
+    };
+    let text = format!("keeps no order: its {ORDER_KEY} is {pattern}, which matches {lack}");
+    Some(of_metadata(text))
 }
 
 /// A consumer passes over new messages, because it waits for a later sequence.
@@ -349,6 +373,7 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
         let of_settings = OF_CONSUMERS.warning(&info.config.metadata).map(of_metadata);
         return of_settings
             .or_else(|| unmatched_filter(stream, info))
+            .or_else(|| unmatched_order(stream, info))
             .or_else(|| starts_ahead(stream, info));
     };
     let trouble = match stall {
