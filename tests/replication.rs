@@ -47,6 +47,7 @@ mod cases {
     mod cut_off;
     mod definitions;
     mod durability;
+    mod early_bursts;
     mod erasures;
     mod failing_disks;
     mod failover;

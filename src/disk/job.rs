@@ -20,7 +20,7 @@ use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::file_work::FileDone;
 use trunkline_jetstream::ids::LogId;
-use trunkline_log::{DiskSpace, FileError, FileOp, Work};
+use trunkline_log::{DiskSpace, FileError, FileOp, FileResult, Ticket, Work};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
 
@@ -84,8 +84,9 @@ impl Job {
         self.has(|work| matches!(work, Work::Allocate { .. }))
     }
 
-    /// Does the work, and notes what it says about the disk before any client hears of it.
-    pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>) -> Vec<FileDone> {
+    /// Does the work, and notes what it says about the disk before any client hears of it. `done`
+    /// gets the results, and before them those up to an early order.
+    pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>, done: impl Fn(Vec<FileDone>)) {
         let ((kind, bytes), begun) = (self.size(), Instant::now());
         let directory = Arc::clone(&self.orders[0].directory);
         let is_write =
@@ -93,7 +94,17 @@ impl Job {
         let is_large = kind != Kind::CommitBatch || self.allocates();
         let report = |path: &Path, error| disk.report(path, &error);
         let (figures, reserve) = (&disk.figures, Some(&disk.reserve));
-        let results = work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report);
+        let give = |results: Vec<(Ticket, FileResult)>| {
+            let of_log = |(ticket, result)| FileDone {
+                session: self.session,
+                log: self.log,
+                ticket,
+                result,
+            };
+            done(results.into_iter().map(of_log).collect());
+        };
+        let results =
+            work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report, give);
         figures.count_done(kind, bytes, begun.elapsed());
         if kind == Kind::CommitBatch {
             disk.space.end_commit_batch();
@@ -113,13 +124,7 @@ impl Job {
             }
             disk.reserve.note_work(&directory, is_large);
         }
-        let done = |(ticket, result)| FileDone {
-            session: self.session,
-            log: self.log,
-            ticket,
-            result,
-        };
-        results.into_iter().map(done).collect()
+        give(results);
     }
 
     /// What it is for, and the bytes that it reads or writes.

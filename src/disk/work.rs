@@ -43,16 +43,22 @@ pub(super) fn perform(
     orders: Vec<FileOp>,
     report: impl FnOnce(&Path, io::Error),
 ) -> Vec<(Ticket, FileResult)> {
-    perform_with_reserve(store, syncs, None, orders, report)
+    let mut results = Vec::new();
+    let ahead = |early| results = early;
+    let later = perform_with_reserve(store, syncs, None, orders, report, ahead);
+    results.extend(later);
+    results
 }
 
-/// The same. An order that finds the disk full gets the space of the reserve.
+/// The same. An order that finds the disk full gets the space of the reserve. The results up to an
+/// early order that has succeeded go to `ahead`, and are not returned.
 pub(super) fn perform_with_reserve(
     store: &StoreDirectory,
     syncs: Syncs<'_>,
     reserve: Option<&Reserve>,
     orders: Vec<FileOp>,
     report: impl FnOnce(&Path, io::Error),
+    ahead: impl FnOnce(Vec<(Ticket, FileResult)>),
 ) -> Vec<(Ticket, FileResult)> {
     let Some(first) = orders.first() else {
         return Vec::new();
@@ -88,10 +94,18 @@ pub(super) fn perform_with_reserve(
             what
         })
     };
-    let results = orders
-        .into_iter()
-        .map(|order| (order.ticket, perform(order)));
-    let results = results.collect();
+    let mut ahead = Some(ahead);
+    let mut results = Vec::with_capacity(orders.len());
+    for order in orders {
+        let is_early = order.is_early;
+        let ticket = order.ticket;
+        let result = perform(order);
+        let ahead = ahead.take_if(|_| is_early && result.is_ok());
+        results.push((ticket, result));
+        if let Some(ahead) = ahead {
+            ahead(std::mem::take(&mut results));
+        }
+    }
     if let Some(unnamed) = chain.unnamed {
         // Otherwise the next start removes it.
         drop(fs::remove_file(unnamed));

@@ -288,7 +288,7 @@ impl Shared {
             match task {
                 Task::Orders(job) => {
                     let (shard, can_wait) = (job.shard, job.can_wait());
-                    done(shard, Done::Files(job.perform(&self.disk, self.syncs())));
+                    job.perform(&self.disk, self.syncs(), |it| done(shard, Done::Files(it)));
                     if can_wait {
                         // This thread looks for more work itself, so it needs to wake no other.
                         self.queue.lock().work.patient_threads -= 1;

@@ -86,11 +86,12 @@ pub use files::space::DiskSpace;
 pub use files::status::FileStatus;
 pub use files::upkeep::Upkeep;
 pub use files::views::{InView, LogViews, ViewId};
+pub use files::writer::EARLY_BATCH_SEQUENCES_MAX;
 pub use format::changes::Change;
 pub use format::checkpoint::{Checkpoint, Fit, SavedState};
 pub use format::checksum::{Crc32c, lend_crc32c};
 pub use format::file_op::{
-    FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work,
+    FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY, Work,
 };
 pub use format::record::refill_erased;
 pub use log::Log;

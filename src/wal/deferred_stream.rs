@@ -27,6 +27,7 @@ const SETTLE_BYTES: usize = 256 << 10;
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// So many messages of one stream can be in the WAL only. Each has a record of at least 35 bytes.
 pub const DEFERRED_MESSAGES_MAX: u64 = WAITING_BYTES_MAX as u64 / 32;
+const _: () = assert!(trunkline_log::EARLY_BATCH_SEQUENCES_MAX <= DEFERRED_MESSAGES_MAX);
 const SETTLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The state of the WAL, as far as streams depend on it.
@@ -126,6 +127,8 @@ pub(crate) enum Watched {
         end: Option<End>,
         settles: bool,
     },
+    /// The write of one that may be answered before its flush.
+    EarlyWrite,
     Removal,
 }
 
@@ -415,6 +418,10 @@ impl<O: Copy + Ord> DeferredStream<O> {
         let watched = watched.map(|it| ((owner, last.ticket), (self.directory.number, it)));
         effects.watched.extend(watched);
         for order in chain {
+            if order.is_early {
+                let watched = (self.directory.number, Watched::EarlyWrite);
+                effects.watched.insert((owner, order.ticket), watched);
+            }
             let is_harmless = matches!(
                 order.work,
                 Work::Read { .. } | Work::ReadIndex { .. } | Work::WriteIndex { .. }
@@ -443,6 +450,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
                     self.tail.open(&self.directory, end, identity);
                 }
             }
+            Watched::EarlyWrite => {}
             Watched::Removal => {
                 (self.is_being_removed, self.is_removed) = (false, result.is_ok());
                 if self.is_removed {

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Invariants
-//! - A stream has a durable mark while it has a record that is not flushed.
+//! - A stream has a durable mark while it has a record that is not flushed, or is [`Unflushed`].
 //! - A half is written again only when all its records are flushed.
 //! - The early log may refuse any record. Its owner then waits for the flush.
 
@@ -26,6 +26,7 @@ use crate::settings::Settings;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::FileError;
 
 /// No record is taken while an earlier one has waited so long for its flush.
 const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
@@ -33,6 +34,10 @@ const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 /// After a failed write, owners wait for their flushes for so long.
 const PAUSE: Duration = Duration::from_secs(10);
+
+/// The streams with answered messages that only the cached pages of their segments have, each with
+/// the error of its flush.
+pub(crate) type Unflushed = BTreeMap<u64, Option<FileError>>;
 
 #[derive(Debug)]
 pub(crate) struct EarlyLog {
@@ -80,12 +85,16 @@ enum Files {
     None,
     Log,
     LogAndMarks,
+    /// The flush of an [`Unflushed`] stream has failed, so the kernel may drop its pages. A start
+    /// that finds a short log takes all marked streams for suspects.
+    ShortLogAndMarks,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum EarlyChore {
     Make,
     PutMarks { version: u64 },
+    Shorten,
     RemoveMarks,
     Remove,
 }
@@ -138,23 +147,28 @@ impl EarlyLog {
         self.retry_at.min(self.sweep_at)
     }
 
+    /// Whether a stream may be answered before a flush now. If it lacks a mark, one is made.
+    pub(crate) fn admits(&mut self, stream: u64, now: Now) -> bool {
+        let is_behind = |oldest: &Now| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
+        let is_paused = self.is_closing || now < self.paused_until;
+        if is_paused || self.unflushed.front().is_some_and(is_behind) {
+            return false;
+        }
+        let Some(mark) = self.marks.get_mut(&stream) else {
+            self.add_mark(stream, now);
+            return false;
+        };
+        mark.is_used = true;
+        mark.version <= self.durable_version
+    }
+
     /// The batch for a record of a stream with so many bytes in its strings and entries. `None` if
     /// the stream must wait for the flush.
     pub(crate) fn batch_for(&mut self, stream: u64, bytes: usize, now: Now) -> Option<&mut Batch> {
-        let is_behind = |oldest: &Now| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
-        let is_paused = self.is_closing || now < self.paused_until;
-        if is_paused || self.is_writing() || self.unflushed.front().is_some_and(is_behind) {
+        if self.is_writing() || !self.admits(stream, now) {
             return None;
         }
         let number = self.last() + 1;
-        let Some(mark) = self.marks.get_mut(&stream) else {
-            self.add_mark(stream, now);
-            return None;
-        };
-        mark.is_used = true;
-        if mark.version > self.durable_version {
-            return None;
-        }
         if self.open.is_none() {
             let (half, needed) = (
                 self.file.half_bytes(),
@@ -175,7 +189,7 @@ impl EarlyLog {
                 std::mem::take(&mut self.buffer),
             ));
         }
-        mark.last_batch = number;
+        self.marks.get_mut(&stream)?.last_batch = number;
         let batch = self.open.as_mut()?;
         batch.takes(bytes).then_some(batch)
     }
@@ -259,15 +273,24 @@ impl EarlyLog {
     }
 
     /// Drops the marks that are not needed, and orders the next chore.
-    pub(crate) fn maintain<O>(&mut self, now: Now, outputs: &mut OutputQueue<O>) {
+    pub(crate) fn maintain<O>(
+        &mut self,
+        streams: &Unflushed,
+        now: Now,
+        outputs: &mut OutputQueue<O>,
+    ) {
         if self.sweep_at <= now {
             let (before, flushed) = (self.marks.len(), self.flushed);
-            self.marks
-                .retain(|_, it| std::mem::take(&mut it.is_used) || it.last_batch > flushed);
+            self.marks.retain(|stream, it| {
+                let is_needed = it.last_batch > flushed || streams.contains_key(stream);
+                std::mem::take(&mut it.is_used) || is_needed
+            });
             self.version += u64::from(self.marks.len() < before);
             self.sweep_at = now.after(SWEEP_EVERY);
             self.is_closing |= self.marks.is_empty();
         }
+        let has_failed = streams.values().any(Option::is_some);
+        self.is_closing |= has_failed;
         if self.retry_at <= now {
             self.retry_at = Now::NEVER;
         }
@@ -275,7 +298,9 @@ impl EarlyLog {
             return;
         }
         let next = match self.is_closing {
-            true => self.next_removal(),
+            true if has_failed => self.next_shortening(),
+            true if streams.is_empty() => self.next_removal(),
+            true => None,
             false => self.next_creation(),
         };
         if let Some((purpose, chore)) = next {
@@ -308,6 +333,11 @@ impl EarlyLog {
         Some((EarlyChore::PutMarks { version }, Chore::Put { file, bytes }))
     }
 
+    fn next_shortening(&self) -> Option<(EarlyChore, Chore)> {
+        let is_due = self.files == Files::LogAndMarks && self.open.is_none() && !self.is_writing();
+        is_due.then_some((EarlyChore::Shorten, Chore::Shorten(self.file)))
+    }
+
     fn next_removal(&mut self) -> Option<(EarlyChore, Chore)> {
         if self.has_unflushed() || self.is_writing() {
             return None;
@@ -317,7 +347,7 @@ impl EarlyLog {
         (self.offset, self.half_end) = (0, self.file.half_bytes());
         self.is_closing = self.files != Files::None;
         match self.files {
-            Files::LogAndMarks => {
+            Files::LogAndMarks | Files::ShortLogAndMarks => {
                 Some((EarlyChore::RemoveMarks, Chore::Remove(self.file.of_marks())))
             }
             Files::Log => Some((EarlyChore::Remove, Chore::Remove(self.file))),
@@ -330,15 +360,16 @@ impl EarlyLog {
         match (chore, is_done) {
             (EarlyChore::Make | EarlyChore::RemoveMarks, true) => self.files = Files::Log,
             (EarlyChore::PutMarks { version }, true) => self.durable_version = version,
+            (EarlyChore::Shorten, true) => self.files = Files::ShortLogAndMarks,
             (EarlyChore::Remove, true) => self.files = Files::None,
             (EarlyChore::Make | EarlyChore::PutMarks { .. }, false) => self.pause(now),
-            (EarlyChore::RemoveMarks | EarlyChore::Remove, false) => {
+            (EarlyChore::Shorten | EarlyChore::RemoveMarks | EarlyChore::Remove, false) => {
                 self.retry_at = now.after(RETRY_AFTER);
             }
         }
     }
 
-    pub(crate) fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self, streams: &Unflushed) {
         let Self {
             marks,
             durable_version,
@@ -363,8 +394,10 @@ impl EarlyLog {
             unflushed: _,
         } = self;
         assert!(*written <= self.last());
-        assert!(!self.has_unflushed() || *files == Files::LogAndMarks);
-        for mark in marks.values().filter(|it| it.last_batch > *flushed) {
+        let has_marks = matches!(files, Files::LogAndMarks | Files::ShortLogAndMarks);
+        assert!(has_marks || !self.has_unflushed() && streams.is_empty());
+        let in_log = marks.values().filter(|it| it.last_batch > *flushed);
+        for mark in in_log.chain(streams.keys().map(|stream| &marks[stream])) {
             assert!(mark.version <= *durable_version, "the mark comes first");
         }
     }

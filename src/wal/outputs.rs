@@ -85,6 +85,9 @@ pub enum Chore {
     Put { file: FileName, bytes: Vec<u8> },
     /// Make the first bytes of the file blank again. They are whole blocks.
     Zero { file: FileName, bytes: u64 },
+    /// Cut the last block off an early log, so that a start does not trust the page cache. That
+    /// takes no space, and need not be durable. No write to the file is out, and none follows.
+    Shorten(FileName),
     /// Remove the file, if it is there. No write to it is out, and none follows.
     Remove(FileName),
     /// Remove the WAL files of all runs before this one, and the Raft logs of earlier formats.

@@ -180,6 +180,11 @@ impl Disk {
             Job::Chore(_, Chore::Put { file, bytes }) => {
                 self.files.extend(happens().then(|| (*file, bytes.clone())));
             }
+            Job::Chore(_, Chore::Shorten(name)) => {
+                if let Some(file) = self.files.get_mut(name).filter(|_| happens()) {
+                    file.truncate(narrow(name.bytes()) - BLOCK);
+                }
+            }
             Job::Chore(_, Chore::Remove(gone)) => {
                 self.files.retain(|name, _| name != gone || !happens());
             }

@@ -3,10 +3,13 @@
 //! While the shard is busy with small commit batches, one that continues the last successful one of
 //! its stream is *deferred*: it is done when the WAL has it, and reaches its segment later.
 //!
+//! With `durability: written`, a larger one goes to its segment as always, and is *unflushed* from
+//! its write on: it is answered then, under the stream's mark in the early log.
+//!
 //! Gain: `streams-500` has a quarter of its rate without it.
 
 use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
-use crate::early_log::EarlyLog;
+use crate::early_log::{EarlyLog, Unflushed};
 use crate::format::{Batch, Key};
 use crate::member_table::ERASE_STREAM_AFTER;
 use crate::output_queue::OutputQueue;
@@ -16,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{FileError, FileOp, FileResult, Ticket};
+use trunkline_log::{FileError, FileOp, FileResult, Ticket, WRITTEN_EARLY, Work};
 
 const BUSY_WITHIN: Duration = Duration::from_secs(10);
 /// No commit batch is deferred while so many bytes of all streams wait.
@@ -46,8 +49,11 @@ impl Deferral {
 
 #[derive(Debug)]
 pub(crate) struct WriteBehind<O> {
-    /// The streams that have had a small commit batch while the shard was busy.
+    /// The streams that have had a small or early commit batch while the shard was busy.
     streams: BTreeMap<u64, DeferredStream<O>>,
+    pub(crate) unflushed: Unflushed,
+    /// A commit batch has come that may become unflushed.
+    pub(crate) has_bursts: bool,
     /// Linked orders whose last one has not come.
     chain: Vec<FileOp>,
     watched: BTreeMap<(O, Ticket), (u64, Watched)>,
@@ -83,10 +89,17 @@ impl RateWindow {
     }
 }
 
+/// Whether these orders add a commit batch to a segment that a start would find.
+fn appends_to_segment(chain: &[FileOp]) -> bool {
+    write_in(chain).is_some() && !chain.iter().any(|it| matches!(it.work, Work::Make))
+}
+
 impl<O: Copy + Ord> WriteBehind<O> {
     pub(crate) fn new(busy_count: Option<u32>) -> WriteBehind<O> {
         WriteBehind {
             streams: BTreeMap::new(),
+            unflushed: Unflushed::new(),
+            has_bursts: false,
             chain: Vec::new(),
             watched: BTreeMap::new(),
             queue: VecDeque::new(),
@@ -127,7 +140,10 @@ impl<O: Copy + Ord> WriteBehind<O> {
 
     /// Whether no segment and no order needs the WAL.
     pub(crate) fn is_idle(&self) -> bool {
-        self.bytes == 0 && self.waiting.is_empty() && self.queue.is_empty()
+        self.bytes == 0
+            && self.waiting.is_empty()
+            && self.queue.is_empty()
+            && self.unflushed.is_empty()
     }
 
     pub(crate) fn next_time(&self) -> Now {
@@ -153,7 +169,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         &mut self,
         (owner, order): (O, FileOp),
         deferral: Deferral,
-        early: Option<&mut EarlyLog>,
+        mut early: Option<&mut EarlyLog>,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
@@ -164,15 +180,22 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
         let mut chain = std::mem::take(&mut self.chain);
         let is_small = write_in(&chain).is_some_and(|(.., it)| deferral.takes(bytes_of(it)));
-        if is_small {
+        let is_burst = !is_small && deferral == Deferral::Written && appends_to_segment(&chain);
+        if is_small || is_burst {
             self.count_small(deferral, view.now);
         }
-        let is_wanted = is_small && self.is_busy(view.now) && !view.is_stopping;
+        let is_wanted = (is_small || is_burst) && self.is_busy(view.now) && !view.is_stopping;
+        self.has_bursts |= is_burst && is_wanted;
+        if let [.., write, _] = &mut chain[..]
+            && let Some(early) = early.as_mut().filter(|_| is_burst && is_wanted)
+        {
+            write.is_early = early.admits(stream, view.now);
+        }
         if is_wanted {
             let new = || DeferredStream::new(Arc::clone(&chain[0].directory));
             self.streams.entry(stream).or_insert_with(new);
         }
-        let may_defer = is_wanted && view.can_defer && self.bytes < BYTES_MAX;
+        let may_defer = is_small && is_wanted && view.can_defer && self.bytes < BYTES_MAX;
         let mut is_deferred = false;
         let is_known = self.change(stream, view, outputs, |own| {
             own.leaving = own.leaving.filter(|_| !chain[0].is_append);
@@ -222,7 +245,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
         if own.has_records() && !std::mem::replace(&mut own.is_queued, true) {
             self.queue.push_back(stream);
         }
-        if own.is_waiting() && own.is_forgotten() && !own.has_held_orders() {
+        let is_needed = own.has_held_orders() || self.unflushed.contains_key(&stream);
+        if own.is_waiting() && own.is_forgotten() && !is_needed {
             if view.erasures_begun < own.clean_after {
                 // A stream that moves may erase a message on its next shard.
                 let at = match own.leaving {
@@ -243,20 +267,44 @@ impl<O: Copy + Ord> WriteBehind<O> {
         true
     }
 
-    /// Returns whether the result concerns the WAL.
+    /// Returns whether the result concerns the WAL. That of a write becomes [`WRITTEN_EARLY`] if
+    /// its commit batch may be answered.
     pub(crate) fn file_done(
         &mut self,
         order: (O, Ticket),
-        result: &FileResult,
+        result: &mut FileResult,
+        early: Option<&mut EarlyLog>,
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
+        let Some((stream, watched)) = self.watched.remove(&order) else {
+            return false;
+        };
+        match (watched, &mut *result) {
+            (Watched::EarlyWrite, Ok(receipt)) => {
+                if early.is_some_and(|early| early.admits(stream, view.now)) {
+                    self.unflushed.insert(stream, None);
+                    *receipt = WRITTEN_EARLY;
+                }
+            }
+            // The commit batch after a failed one has all of that.
+            (Watched::Commit { .. } | Watched::Removal, Ok(_)) => {
+                self.unflushed.remove(&stream);
+            }
+            (Watched::Commit { .. }, Err(error)) => {
+                self.unflushed
+                    .entry(stream)
+                    .and_modify(|it| *it = Some(*error));
+            }
+            (Watched::EarlyWrite | Watched::Removal, Err(_)) => {}
+        }
         let result = result.as_deref().map_err(|error| *error);
-        self.watched
-            .remove(&order)
-            .is_some_and(|(stream, watched)| {
-                self.change(stream, view, outputs, |own| own.saw(watched, result))
-            })
+        self.change(stream, view, outputs, |own| own.saw(watched, result))
+    }
+
+    /// Why a commit batch that was answered is not durable.
+    pub(crate) fn flush_error(&self) -> Option<FileError> {
+        self.unflushed.values().find_map(|error| *error)
     }
 
     pub(crate) fn appended(
@@ -350,7 +398,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
             waiting: own_waiting,
             timers: own_timers,
             bytes,
+            unflushed,
             // These have no rule here.
+            has_bursts: _,
             chain: _,
             watched: _,
             busy_count: _,
@@ -372,6 +422,10 @@ impl<O: Copy + Ord> WriteBehind<O> {
                 "a late write has its timer"
             );
         }
+        assert!(
+            unflushed.keys().all(|it| streams.contains_key(it)),
+            "the flush of an answered commit batch is watched"
+        );
         let waiting = streams.values().map(|own| own.tail.waiting() as u64);
         assert_eq!(*bytes, waiting.sum::<u64>());
     }

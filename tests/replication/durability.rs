@@ -18,7 +18,7 @@ use trunkline::wal::FileName;
 
 const LOSS: &str = "may have lost messages from";
 
-fn start(servers: usize, jetstream: &str) -> Cluster {
+pub(super) fn start(servers: usize, jetstream: &str) -> Cluster {
     let mut cluster = Cluster::plan(trunkline(), servers);
     for member in &mut cluster.members {
         member.jetstream = Some(jetstream.to_owned());

@@ -19,12 +19,12 @@ mod wal;
 
 use crate::directory::StoreDirectory;
 use crate::layers::{LogFile, Stored};
-use crate::wal::directory::WalDirectory;
+use crate::wal::directory::{WalDirectory, shorten};
 use crate::wal::witness::{self, WalId};
 use crate::{removal, reserve};
 use extents::{Extent, Extents, sync_removal};
 use losses::Loss;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -63,9 +63,31 @@ pub(crate) fn replay(
     store: &StoreDirectory,
     logger: &Logger,
 ) -> Result<trunkline_wal::Replay, String> {
+    take_earlier_error(store.path(), logger)
+        .map_err(|it| explain((store.path().to_owned(), it)))?;
     let mut replay = Replay::read(store)?;
     replay.perform(store, logger)?;
     Ok(replay.wal)
+}
+
+/// The kernel reports once that a write to the file system has failed, however long ago. That may
+/// have been a flush during which the server was killed, so the page cache is not trusted then.
+fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
+    // Whatever has been stored is in a directory.
+    if !fs::read_dir(store)?.flatten().any(|it| it.path().is_dir()) {
+        return Ok(());
+    }
+    let Err(error) = rustix::fs::syncfs(File::open(store)?) else {
+        return Ok(());
+    };
+    let files = WalDirectory::list(store)?.files.into_iter();
+    for early_log in files.filter(|it| it.is_early_log()) {
+        shorten(store, early_log)?;
+    }
+    let error = io::Error::from(error);
+    let text = format!("Store: an earlier write to its file system has failed: {error}");
+    logger.log(Record::new(Level::Warn, text));
+    Ok(())
 }
 
 fn explain((path, error): Failure) -> String {

@@ -1,6 +1,6 @@
 //! The work that a WAL gives to the workers. *On threads that may wait.*
 
-use super::directory::{WalDirectory, path_of};
+use super::directory::{WalDirectory, path_of, shorten};
 use super::file::replace;
 use super::{WalFile, witness};
 use crate::job::Disk;
@@ -82,6 +82,9 @@ impl ChoreJob {
             Chore::Zero { file, bytes } => {
                 let open = self.file.expect("a WAL zeroes only the files that it has");
                 disk.attempt(&path_of(root, *file), || open.zero(*bytes))
+            }
+            Chore::Shorten(name) => {
+                shorten(root, *name).inspect_err(|error| disk.report(&path_of(root, *name), error))
             }
             Chore::Remove(name) => {
                 let path = path_of(root, *name);

@@ -49,6 +49,14 @@ pub(crate) fn path_of(store: &Path, file: FileName) -> PathBuf {
     store.join(DIRECTORY).join(file.to_string())
 }
 
+/// Does a [`trunkline_wal::Chore::Shorten`].
+pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
+    let file = File::options()
+        .write(true)
+        .open(path_of(store, early_log))?;
+    file.set_len(early_log.bytes() - BLOCK as u64)
+}
+
 /// Whether an entry of the store is the directory, what a removal has left of it, or a witness.
 pub(crate) fn is_entry(name: &str) -> bool {
     name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY || witness::parse(name).is_some()

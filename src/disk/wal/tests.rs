@@ -121,8 +121,8 @@ impl Stage {
         match self.done.recv().expect("a result") {
             Done::Files(all) => {
                 let count = all.len();
-                for done in all {
-                    self.wal.file_done((), done.ticket, &done.result, NOW);
+                for mut done in all {
+                    self.wal.file_done((), done.ticket, &mut done.result, NOW);
                     self.log.completed(done.ticket, done.result);
                 }
                 return count;

@@ -111,6 +111,7 @@ impl WalWriter {
             Chore::Remove(file) => self.files.remove(file),
             Chore::Make { .. }
             | Chore::Put { .. }
+            | Chore::Shorten(_)
             | Chore::RemoveEarlier { .. }
             | Chore::Append { .. } => None,
         };

@@ -90,6 +90,10 @@ impl EndMark {
         if orders.purposes().any(is_writing) || self.failures >= ATTEMPTS {
             return;
         }
+        // The mark would say that nothing was answered behind it.
+        if writer.has_unflushed_answers() {
+            return;
+        }
         let Some(mark) = mark_of(orders.directory.number, segments, writer.durable_end()) else {
             return;
         };

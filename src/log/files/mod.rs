@@ -49,9 +49,11 @@ pub(crate) mod states;
 pub(crate) mod status;
 pub(crate) mod upkeep;
 pub(crate) mod views;
-mod writer;
+pub(crate) mod writer;
 
-use crate::format::file_op::{FileNumber, FileResult, StreamDirectory, Ticket, Work};
+use crate::format::file_op::{
+    FileNumber, FileResult, StreamDirectory, Ticket, WRITTEN_EARLY, Work,
+};
 use crate::messages::{Messages, segment};
 use crate::report::Report;
 use cache::Cache;
@@ -167,6 +169,11 @@ impl Files {
         views: &mut Views,
         changes: u64,
     ) -> bool {
+        if result == Ok(WRITTEN_EARLY)
+            && let Some(batch) = self.orders.batch_with(ticket)
+        {
+            self.writer.mark_written_early(batch);
+        }
         let Some((purpose, error)) = self.orders.completed(ticket, &result) else {
             return false;
         };

@@ -86,6 +86,18 @@ impl Orders {
         })
     }
 
+    /// The batch in flight, if the next result of its orders is that of this one.
+    pub(super) fn batch_with(&self, ticket: Ticket) -> Option<&CommitBatch> {
+        let job = self
+            .jobs
+            .iter()
+            .find(|job| *job.tickets.start() == ticket)?;
+        match &job.purpose {
+            Purpose::CommitBatch(batch) => Some(batch),
+            _ => None,
+        }
+    }
+
     pub(super) fn add_index(&mut self, file: FileNumber, purpose: Indexing, work: Work) {
         let purpose = Purpose::Index(file, purpose);
         self.add(purpose, vec![(file, work)]);
@@ -120,6 +132,7 @@ impl Orders {
                 is_linked: ticket != last,
                 can_wait,
                 is_append,
+                is_early: false,
             });
         }
         self.jobs.push(Job {

@@ -12,6 +12,8 @@
 //! - A batch begins when the one before is durable. So a commit record proves that everything
 //!   before its batch was durable, and a recovery can tell a torn batch from damage.
 //! - A file that has failed is not written again. What was not durable goes to a new file.
+//! - A batch that is answered before its flush counts as answered only. The files treat it as any
+//!   other one in flight, and keep its bytes until it or its copy is durable.
 
 use super::cache::Cache;
 use super::orders::{Orders, Purpose};
@@ -24,6 +26,9 @@ use crate::messages::Messages;
 use crate::messages::segments::Segments;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
+
+/// A batch with more sequences waits for its flush, because a loss skips only so many.
+pub const EARLY_BATCH_SEQUENCES_MAX: u64 = 1 << 15;
 
 /// Writes the changes of a log in commit batches, and knows how far the files have come.
 #[derive(Debug, Default)]
@@ -42,6 +47,8 @@ pub(crate) struct CommitWriter {
     durable: u64,
     durable_next: Sequence,
     durable_last_time: u64,
+    /// The changes and the next sequence of a batch that is answered and not durable.
+    answered: Option<(u64, Sequence)>,
     /// Batches since the log was opened.
     batches: u32,
     /// Batches that failed, one after the other.
@@ -84,6 +91,16 @@ impl CommitWriter {
         self.durable
     }
 
+    /// The changes that may be answered: the durable ones, or those of a batch that is early.
+    #[inline]
+    pub(crate) fn answered(&self) -> u64 {
+        self.answered.map_or(self.durable, |(changes, _)| changes)
+    }
+
+    pub(crate) fn has_unflushed_answers(&self) -> bool {
+        self.answered.is_some()
+    }
+
     pub(crate) fn fault(&self) -> Option<FileError> {
         self.fault
     }
@@ -111,6 +128,7 @@ impl CommitWriter {
         self.fault = error;
         if error.is_none() {
             self.durable = changes;
+            self.answered = None;
         }
     }
 
@@ -135,9 +153,10 @@ impl CommitWriter {
 
     /// The changes that make a message durable. `None` if no batch has taken the message.
     pub(crate) fn changes_for(&self, sequence: Sequence, orders: &Orders) -> Option<u64> {
-        match orders.batch() {
+        match (self.answered, orders.batch()) {
             _ if sequence < self.durable_next => Some(self.durable),
-            Some(batch) if sequence < batch.next => Some(batch.changes),
+            (Some((changes, next)), _) if sequence < next => Some(changes),
+            (_, Some(batch)) if sequence < batch.next => Some(batch.changes),
             _ => None,
         }
     }
@@ -164,13 +183,14 @@ impl CommitWriter {
 
     /// Ends the batch with its commit record, and orders its write. `first` is the first message.
     pub(crate) fn submit(
-        &self,
+        &mut self,
         messages: &mut Messages,
         first: Sequence,
         cache: &mut Cache,
         orders: &mut Orders,
     ) {
         let (next, last_time) = (messages.next, messages.last_time);
+        self.is_batch_early &= next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX;
         let previous = messages.segments.previous_of(messages.segments.len() - 1);
         let segment = messages.segments.back_mut().expect("one segment is open");
         let file = segment.file.as_ref().expect("a segment of a log in files");
@@ -238,10 +258,21 @@ impl CommitWriter {
         orders.add(Purpose::CommitBatch(batch), works);
     }
 
+    /// The kernel has the batch in flight, and its flush is still to come.
+    pub(super) fn mark_written_early(&mut self, batch: &CommitBatch) {
+        assert!(self.is_batch_early, "the batch need not wait for its flush");
+        self.answered = Some((batch.changes, batch.next));
+    }
+
     pub(super) fn mark_durable(&mut self, batch: CommitBatch, segments: &mut Segments) {
         assert!(self.durable <= batch.changes, "positions ascend");
         assert!(self.durable_next <= batch.next, "sequences ascend");
+        assert!(
+            self.answered() <= batch.changes,
+            "it has all that is answered"
+        );
         self.durable = batch.changes;
+        self.answered = None;
         self.durable_next = batch.next;
         self.durable_last_time = batch.last_time;
         (self.failures, self.batches) = (0, self.batches.saturating_add(1));
@@ -269,6 +300,7 @@ impl CommitWriter {
             submitted,
             durable,
             durable_next,
+            answered,
             // These have no rule here.
             is_flush_wanted: _,
             is_held_back: _,
@@ -288,6 +320,10 @@ impl CommitWriter {
         assert!(
             *durable_next <= next,
             "no durable sequence is given out again"
+        );
+        assert!(
+            answered.is_none_or(|it| it.0 <= changes && it.1 <= next),
+            "no answered change is taken back"
         );
     }
 }

@@ -40,7 +40,12 @@ pub struct FileOp {
     pub can_wait: bool,
     /// The order is part of a batch: it adds to the end of a segment, behind a commit record.
     pub is_append: bool,
+    /// Its result is reported at once, and does not wait for the orders that are linked to it.
+    pub is_early: bool,
 }
+
+/// The result of the [`Work::Write`] of a commit batch that may be answered before its flush.
+pub const WRITTEN_EARLY: Bytes = Bytes::from_static(b"early");
 
 #[derive(Clone, Debug)]
 pub enum Work {

@@ -59,9 +59,11 @@ impl Log {
     /// [is early](Log::is_early).
     #[inline]
     pub fn durable(&self) -> Position {
-        self.replication
-            .as_ref()
-            .map_or_else(|| self.written(), |own| own.durable())
+        match (&self.replication, &self.files) {
+            (Some(own), _) => own.durable(),
+            (None, Some(files)) => Position(files.writer.answered()),
+            (None, None) => Position(self.changes),
+        }
     }
 
     /// How much of [`Log::changed`] is in the files.
@@ -151,9 +153,11 @@ impl Log {
             self.submit();
             if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
                 files.erase(&self.messages.segments);
-                files
-                    .leftovers
-                    .clear(&self.messages.segments, &mut files.orders);
+                // After a failed flush, a tail may be the only copy of answered messages.
+                if !files.writer.has_unflushed_answers() {
+                    let segments = &self.messages.segments;
+                    files.leftovers.clear(segments, &mut files.orders);
+                }
                 self.remove_empty_files();
             }
             if let Some(files) = &mut self.files {

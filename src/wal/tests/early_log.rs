@@ -3,7 +3,9 @@
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
 use crate::testing::Job;
+use bytes::Bytes;
 use std::time::Duration;
+use trunkline_log::{FileError, FileOp, FileResult, WRITTEN_EARLY};
 
 /// A stream whose mark is durable.
 fn marked() -> World {
@@ -73,4 +75,105 @@ fn a_clean_stop_leaves_no_mark() {
     assert!(is_done_without_flush(&mut world));
     world.stop();
     assert!(world.disk.files.is_empty());
+}
+
+/// Begins a commit batch that is too large for the early log. Returns its write and its flush,
+/// whose results the caller reports.
+fn begin_burst(world: &mut World) -> [FileOp; 2] {
+    world.settle();
+    world.commit(PLAIN, 300 << 10);
+    loop {
+        world.turn();
+        let is_burst = |it: &(usize, Task)| matches!(it.1, Task::Orders(..));
+        let place = world.tasks.iter().position(is_burst);
+        match place.map(|place| world.tasks.remove(place).1) {
+            Some(Task::Orders(_, orders)) => return orders.try_into().unwrap(),
+            _ => world.work(),
+        }
+    }
+}
+
+fn report(world: &mut World, order: &FileOp, mut result: FileResult) -> FileResult {
+    world.wals[0].file_done(PLAIN, order.ticket, &mut result, world.now);
+    world.settle();
+    result
+}
+
+/// Whether a start would name the stream as suspect: after a kill, and after a power cut.
+fn suspicions(world: &mut World) -> [bool; 2] {
+    [0, 1].map(|power_cuts| {
+        let cuts = world.disk.power_cuts + power_cuts;
+        let disk = std::iter::repeat_with(|| world.crashed()).find(|it| it.power_cuts == cuts);
+        world.replay(&disk.unwrap()).suspect.contains(&PLAIN)
+    })
+}
+
+#[test]
+fn a_burst_keeps_its_mark_until_it_is_flushed() {
+    let mut world = marked();
+    let [write, flush] = begin_burst(&mut world);
+    assert!(write.is_early);
+    assert_eq!(
+        report(&mut world, &write, Ok(Bytes::new())),
+        Ok(WRITTEN_EARLY)
+    );
+    world.wait(Duration::from_secs(600));
+    assert_eq!(suspicions(&mut world), [false, true]);
+    assert_eq!(
+        report(&mut world, &flush, Ok(Bytes::new())),
+        Ok(Bytes::new())
+    );
+    world.wait(Duration::from_secs(120));
+    assert_eq!(suspicions(&mut world), [false, false]);
+}
+
+#[test]
+fn after_the_failed_flush_of_a_burst_even_a_clean_stop_leaves_the_stream_suspect() {
+    let mut world = marked();
+    let [write, flush] = begin_burst(&mut world);
+    assert_eq!(
+        report(&mut world, &write, Ok(Bytes::new())),
+        Ok(WRITTEN_EARLY)
+    );
+    assert!(report(&mut world, &flush, Err(FileError::Failed)).is_err());
+    assert!(!world.wals[0].leave(PLAIN, PLAIN, world.now));
+    world.wals[0].stop(world.now);
+    world.settle();
+    assert!(world.wals[0].is_stopped());
+    assert_eq!(suspicions(&mut world), [true, true]);
+}
+
+#[test]
+fn a_burst_waits_for_its_flush_without_a_mark() {
+    let mut world = marked();
+    world.wait(Duration::from_secs(120));
+    let [write, _] = begin_burst(&mut world);
+    assert!(!write.is_early);
+    assert_eq!(
+        report(&mut world, &write, Ok(Bytes::new())),
+        Ok(Bytes::new())
+    );
+}
+
+#[test]
+fn a_burst_waits_for_its_flush_if_the_marks_go_during_its_write() {
+    let mut world = marked();
+    let [write, _] = begin_burst(&mut world);
+    world.wait(Duration::from_secs(120));
+    assert!(write.is_early);
+    assert_eq!(
+        report(&mut world, &write, Ok(Bytes::new())),
+        Ok(Bytes::new())
+    );
+}
+
+#[test]
+fn a_stream_with_nothing_but_bursts_is_answered_early() {
+    let mut world = World::new(1, 1, |_| {});
+    world.writes_early = true;
+    for _ in 0..4 {
+        world.commit(PLAIN, 300 << 10);
+        world.settle();
+    }
+    assert!(begin_burst(&mut world)[0].is_early);
 }

@@ -179,6 +179,7 @@ impl Stream {
             is_linked: place + 1 < count,
             can_wait: false,
             is_append: matches!(self.doing, Some(Doing::Commit(_))),
+            is_early: false,
         };
         works.into_iter().enumerate().map(order).collect()
     }

@@ -389,8 +389,8 @@ impl World {
                 let stream = self.streams.get_mut(&number).unwrap();
                 let error = error.filter(|_| fails || stream.doing != Some(Doing::Remove));
                 for order in orders {
-                    let result = error.map_or_else(|| Ok(perform(stream, &order)), Err);
-                    wal.file_done(number, order.ticket, &result, now);
+                    let mut result = error.map_or_else(|| Ok(perform(stream, &order)), Err);
+                    wal.file_done(number, order.ticket, &mut result, now);
                 }
                 stream.is_done(error.is_none());
             }

@@ -151,7 +151,8 @@ impl<O: Copy + Ord> Wal<O> {
                 self.erases_early_log = true;
             }
             let (demand, was_erasing) = (self.demand(), self.is_erasing());
-            self.early.maintain(self.now, &mut self.outputs);
+            let unflushed = &self.write_behind.unflushed;
+            self.early.maintain(unflushed, self.now, &mut self.outputs);
             self.erases_early_log &= self.early.is_closing();
             let has_use = demand.wants_files || self.ring.first() > 0;
             let has_end = demand.is_closing && self.ring.room().is_some();
@@ -257,6 +258,8 @@ impl<O: Copy + Ord> Wal<O> {
         let must_supersede = supersedes != self.durable.supersedes;
         // A further batch proves that the last one was durable, also after a power cut.
         let is_wanted = must_supersede || is_idle && !self.keys.is_empty();
+        // Early answers need a first batch, and bursts bring no record for one.
+        let is_wanted = is_wanted || number == 1 && self.write_behind.has_bursts;
         let is_due = match room {
             None => false,
             Some(_) if has_records || self.ring.gains_by(spares, oldest) => true,

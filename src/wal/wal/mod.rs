@@ -164,13 +164,20 @@ impl<O: Copy + Ord> Wal<O> {
         self.ring.is_erasing() || self.erases_early_log
     }
 
-    /// Takes note of the result of an [`Output::File`], before the owner gets it.
-    pub fn file_done(&mut self, owner: O, ticket: Ticket, result: &FileResult, now: Now) {
+    /// Takes note of the result of an [`Output::File`], before the owner gets it. It may become
+    /// [`trunkline_log::WRITTEN_EARLY`].
+    pub fn file_done(&mut self, owner: O, ticket: Ticket, result: &mut FileResult, now: Now) {
         self.set_time(now);
-        let (view, outputs) = (self.view(), &mut self.outputs);
-        self.has_news |= self
-            .write_behind
-            .file_done((owner, ticket), result, &view, outputs);
+        let view = self.view();
+        let early = self.may_write_early().then_some(&mut self.early);
+        let write_behind = &mut self.write_behind;
+        self.has_news |=
+            write_behind.file_done((owner, ticket), result, early, &view, &mut self.outputs);
+        // An erasure waits for the removal of the marks, and that for this flush.
+        if result.is_err() && self.erases_early_log {
+            self.write_behind
+                .step_waiting(&self.view(), &mut self.outputs);
+        }
     }
 
     pub fn written(&mut self, write: Write, result: Result<(), FileError>, now: Now) {
@@ -333,7 +340,7 @@ impl<O: Copy + Ord> Wal<O> {
             erasures_begun: self.ring.erasures_begun,
             erasures_done: self.ring.erasures_begun - u64::from(self.is_erasing()),
             fault: self.fault,
-            erasure_fault: self.erasure_fault,
+            erasure_fault: (self.erasure_fault).or_else(|| self.write_behind.flush_error()),
             can_defer: self.ring.can_rotate() && self.fault.is_none() && !self.is_blocked,
             is_stopping: self.is_stopping,
         }
@@ -371,7 +378,7 @@ impl<O: Copy + Ord> Wal<O> {
         ring.check_invariants(durable.oldest, next);
         members.check_invariants(durable.oldest, in_flight.is_some());
         write_behind.check_invariants(&self.view());
-        early.check_invariants();
+        early.check_invariants(&write_behind.unflushed);
         if let Some(BatchInFlight { head, .. }) = in_flight {
             assert_eq!(head.number, durable.number + 1, "batches leave no gap");
             assert!(

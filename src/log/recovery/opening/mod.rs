@@ -350,6 +350,7 @@ impl Opening {
             is_linked,
             can_wait: false,
             is_append: false,
+            is_early: false,
         });
         self.out.insert(ticket, self.results.len());
         self.results.push(Err(FileError::Failed));

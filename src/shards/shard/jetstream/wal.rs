@@ -124,11 +124,11 @@ impl Shard {
     }
 
     /// The work of an [`Effect::File`] is done.
-    pub fn file_done(&mut self, done: FileDone) {
+    pub fn file_done(&mut self, mut done: FileDone) {
         let (now, own) = (self.sessions.now, self.sessions.wal());
         own.orders_out -= 1;
         let owner = Owner::new(done.session, done.log);
-        own.wal.file_done(owner, done.ticket, &done.result, now);
+        own.wal.file_done(owner, done.ticket, &mut done.result, now);
         self.sessions.give_file_result(done);
         self.sessions.settle();
     }

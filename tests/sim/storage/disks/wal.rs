@@ -201,6 +201,11 @@ impl WalDisk {
             WalWork::Chore(_, Chore::Put { file, bytes }) => {
                 files.extend(chance(rng, percent).then(|| (*file, bytes.clone())));
             }
+            WalWork::Chore(_, Chore::Shorten(name)) => {
+                if let Some(file) = files.get_mut(name).filter(|_| chance(rng, percent)) {
+                    file.truncate(usize::try_from(name.bytes()).unwrap() - trunkline::wal::BLOCK);
+                }
+            }
             WalWork::Chore(_, Chore::Remove(file)) => {
                 files.retain(|name, _| name != file || !chance(rng, percent));
             }
