@@ -183,7 +183,7 @@ pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
         let next = opened.log.next_sequence();
         checked.unflushed_end = Some(format!(
             "it may have lost messages from {next} on, which were written and not flushed at a \
-             power cut. Its next sequence is {}",
+             power cut or an error of the disk. Its next sequence is {}",
             next + EARLY_SEQUENCES_MAX
         ));
     }
@@ -248,9 +248,13 @@ impl Checked {
                 // Space that is reserved for later messages is zero.
                 let written = rest.iter().rposition(|byte| *byte != 0);
                 if let Some(last) = written {
+                    let assurance = match of.replay.has_unflushed_end(of.path) {
+                        true => "",
+                        false => ", and of which no client was told",
+                    };
                     let note = format!(
-                        "{name} ends with {} bytes of a write that was not finished, and of which \
-                         no client was told. A start cuts them off",
+                        "{name} ends with {} bytes of a write that was not finished{assurance}. A \
+                         start cuts them off",
                         last + 1
                     );
                     self.notes.push(note);

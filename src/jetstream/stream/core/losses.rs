@@ -112,7 +112,7 @@ impl Core {
         let (count, why) = match cause {
             LossCause::PowerCut => (
                 EARLY_SEQUENCES_MAX,
-                "which were written and not flushed at a power cut",
+                "which were written and not flushed at a power cut or an error of the disk",
             ),
             _ if self.config.num_replicas == 1 => (
                 self.sequences_since_last_message(),
