@@ -203,7 +203,8 @@ impl WalDisk {
             }
             WalWork::Chore(_, Chore::Shorten(name)) => {
                 if let Some(file) = files.get_mut(name).filter(|_| chance(rng, percent)) {
-                    file.truncate(usize::try_from(name.bytes()).unwrap() - trunkline::wal::BLOCK);
+                    let bytes = usize::try_from(name.bytes()).expect("a small file");
+                    file.truncate(bytes - trunkline::wal::BLOCK);
                 }
             }
             WalWork::Chore(_, Chore::Remove(file)) => {
