@@ -277,9 +277,10 @@ impl Content {
             piece.removed = 0;
         }
         // No limit counts the room of the tail, so only a long piece before it justifies much.
+        // A smaller tail costs a copy, so it must free at least half of the memory.
         let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
         let enough = 2 * self.tail.len().max(TAIL_BYTES_MIN);
-        if before < PIECE_BYTES / 4 && self.tail.capacity() > enough {
+        if before < PIECE_BYTES / 4 && self.tail.capacity() >= 2 * enough {
             self.tail.set_capacity(enough);
         }
     }
@@ -450,6 +451,16 @@ mod tests {
         assert_eq!(content.tail_bytes(), PIECE_BYTES);
         content.replace(0, vec![0; 1024]);
         assert_eq!(content.tail_bytes(), 2048);
+    }
+
+    #[test]
+    fn a_tail_is_not_copied_to_free_little() {
+        let mut content = Content::new(0);
+        for _ in 0..(PIECE_BYTES + PIECE_BYTES / 3) / 1024 {
+            content.room(1024, None, &mut None).extend([0; 1024]);
+        }
+        content.replace(0, vec![0; 1024]);
+        assert_eq!(content.tail_bytes(), PIECE_BYTES);
     }
 
     #[test]
