@@ -2,7 +2,7 @@
 
 use super::client::{ATTEMPT, EMPTY, code, sequences, stream_config};
 use super::repeats::Repeats;
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
 use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
@@ -107,9 +107,18 @@ fn without_majority(
     for index in dead.split_off(1 + followers) {
         cluster[index].await_replica("S", 20);
     }
-    dead.iter().for_each(|index| cluster[*index].stop("KILL"));
+    dead.iter().for_each(|index| kill(&mut cluster, *index));
     cluster.catalog_leader();
     (cluster, ledger, dead)
+}
+
+/// Returns when the other servers know it. The sockets of a process can outlast it for a moment.
+fn kill(cluster: &mut Cluster, index: usize) {
+    cluster[index].stop("KILL");
+    let line = format!("{:?} is down", cluster[index].name);
+    for other in cluster.running() {
+        assert!(cluster[other].server().logs_within(&line, PATIENCE));
+    }
 }
 
 #[test]
@@ -123,6 +132,42 @@ fn two_replicas_with_a_dead_one_are_scaled_to_one() {
     let _repeats = Repeats::allow();
     cluster.start_all();
     cluster[dead[0]].await_no_replica("S");
+    ledger.verify(&cluster, 1);
+}
+
+/// The update keeps the leader, because nobody knows yet that it hangs.
+#[test]
+fn a_scaling_chooses_again_if_the_replica_that_it_keeps_dies() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    cluster.client().add_stream("S", json!({"num_replicas": 2}));
+    let replicas = cluster.settled("S", 2);
+    let mut ledger = Ledger::new("S");
+    ledger.store(&cluster, 20);
+    let leader = cluster.leader("S");
+    for index in replicas {
+        cluster[index].await_replica("S", 20);
+    }
+    if cluster.catalog_leader() == leader {
+        cluster.admin().must("META.LEADER.STEPDOWN", EMPTY);
+        eventually("another server leads the catalog", || {
+            require(cluster.catalog_leader() != leader, "the same one")
+        });
+    }
+    cluster[leader].signal("STOP");
+    let config = stream_config("S", json!({"num_replicas": 1}));
+    let answer = cluster
+        .client()
+        .try_api("STREAM.UPDATE.S", &config, ATTEMPT);
+    assert_ne!(answer.as_ref().map(code), Ok(0), "{answer:?}");
+    kill(&mut cluster, leader);
+
+    let _repeats = Repeats::allow();
+    cluster.client().until("STREAM.INFO.S", EMPTY, |it| {
+        it["config"]["num_replicas"] == 1 && it["cluster"]["leader"].is_string()
+    });
+    ledger.store(&cluster, 20);
+    cluster.start_all();
+    cluster[leader].await_no_replica("S");
     ledger.verify(&cluster, 1);
 }
 

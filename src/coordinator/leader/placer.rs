@@ -195,6 +195,34 @@ impl Placer<'_> {
         Ok(new)
     }
 
+    /// Lets an unfinished scaling keep replicas that are up, in the place of those that have gone
+    /// down since it chose them. `None` if there is nothing to exchange.
+    pub(super) fn keep_running_replicas(&self, stream: &Assignment) -> Option<Assignment> {
+        let (before, config) = stream.origin.as_ref()?;
+        // A forced stream would give up the data of a server that it no longer wants.
+        if config.num_replicas <= stream.config.num_replicas || stream.is_forced {
+            return None;
+        }
+        let is_up = |peer: &Peer| self.context.known_peers.is_up(*peer);
+        let is_dismissed = |peer: &Peer| {
+            let record = self.catalog.servers.get(peer);
+            record.is_some_and(|it| it.dismissed.is_some())
+        };
+        let spare = before.iter().filter(|it| {
+            stream.voters.contains(it) && !stream.wanted.contains(it) && !is_dismissed(it)
+        });
+        let mut wanted = stream.wanted.clone();
+        let down = wanted.iter_mut().filter(|it| !is_up(it));
+        for (place, peer) in down.zip(spare.filter(|it| is_up(it))) {
+            *place = *peer;
+        }
+        (wanted != stream.wanted).then(|| {
+            let mut new = stream.clone();
+            new.move_to(wanted, |peer| self.context.boot_of(peer));
+            new
+        })
+    }
+
     /// A stream with another server in the place of `peer`.
     pub(super) fn without(
         &self,

@@ -69,7 +69,8 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
     }
 }
 
-/// Moves streams off dismissed servers, and gives those that lack replicas further servers.
+/// Moves streams off dismissed servers, and gives those that lack replicas further servers. One
+/// that is scaled down keeps the servers that are up.
 pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
     let (catalog, placer) = (&*round.catalog, round.placer());
     let record = |peer: &Peer| {
@@ -122,6 +123,8 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
                     new.move_to(wanted, |peer| round.context.boot_of(peer));
                     new
                 });
+        } else if stream.phase == Phase::Ready {
+            new = placer.keep_running_replicas(stream);
         }
         new.into_iter().for_each(|new| draft.put(new));
         if draft.streams.len() >= CHANGES_A_ROUND {
