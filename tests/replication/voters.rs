@@ -135,7 +135,7 @@ fn two_replicas_with_a_dead_one_are_scaled_to_one() {
     ledger.verify(&cluster, 1);
 }
 
-/// The update keeps the leader, because nobody knows yet that it hangs.
+/// The catalog keeps the hung leader for the update, because it still counts that server as up.
 #[test]
 fn a_scaling_chooses_again_if_the_replica_that_it_keeps_dies() {
     let mut cluster = Cluster::start(trunkline(), 3);
