@@ -15,15 +15,15 @@ use trunkline_configuration::config::Io;
 use trunkline_os::machine::scheduler;
 use trunkline_routing::router::standby::FIRST_STANDBY_SHARD;
 
-/// The period of glommio's preemption timer: as good as off. glommio 0.9 has a fault when the timer
-/// fires before the executor looks at its task queues. It then sleeps with a runnable task in the
-/// queue, and nothing wakes it (docs/decisions/0002). With a short period this happens whenever the
-/// thread loses its core at the wrong moment. The pump lets other tasks run itself.
+/// Period of glommio's preemption timer, long enough to disable it. If the timer fires before the
+/// executor polls its task queues, the executor parks with a runnable task and is never woken
+/// (docs/decisions/0002). The pump is the only task, so nothing needs to be preempted.
 const PREEMPT_EVERY: Duration = Duration::from_secs(3600);
 /// Memory that glommio registers for file I/O of its own; the broker has none yet.
 const FILE_MEMORY: usize = 64 * 1024;
-/// glommio asks the kernel for its features once, with a tiny ring, and panics if there is no
-/// memory to lock for that. This much is enough.
+/// Lockable memory that must be available before the first executor is built. glommio probes the
+/// kernel once per process with a small ring and caches a failure, so a temporary shortage of
+/// locked memory would disable io_uring until the next restart.
 const PROBE_MEMORY: usize = 32 * 1024;
 /// How long a shard waits for memory that it may lock, and how often it tries. After the end of a
 /// process the kernel counts its locked memory for a while, on a busy machine for seconds. A
