@@ -117,6 +117,10 @@ impl Jobs {
     }
 }
 
+/// Receives each finished job on the worker's thread. It is a trait object so that the workers'
+/// loops are compiled in this crate, and not at the optimisation level of the caller's.
+type OnDone = Arc<dyn Fn(ShardId, Done) + Send + Sync>;
+
 /// What the threads share.
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -174,7 +178,7 @@ impl StoreWorkers {
         sync_interval: SyncInterval,
         space: Arc<DiskSpace>,
         logger: &Logger,
-        done: impl Fn(ShardId, Done) + Clone + Send + 'static,
+        done: OnDone,
     ) -> io::Result<StoreWorkers> {
         // Otherwise a write beyond the process's limit for the size of files ends the server. With
         // any handler, the write fails.
@@ -209,8 +213,8 @@ impl StoreWorkers {
             })?),
         };
         for index in 0..shared.threads {
-            let done = done.clone();
-            shared.spawn(&format!("store-{index}"), |shared| shared.work(done))?;
+            let done = Arc::clone(&done);
+            shared.spawn(&format!("store-{index}"), move |shared| shared.work(&done))?;
         }
         Ok(StoreWorkers {
             threads: Arc::new(StopOnDrop { shared, flusher }),
@@ -283,7 +287,7 @@ impl Shared {
     }
 
     /// The life of a worker.
-    fn work(self: &Arc<Shared>, done: impl Fn(ShardId, Done) + Clone + Send + 'static) {
+    fn work(self: &Arc<Shared>, done: &OnDone) {
         while let Some(task) = self.queue.next(Jobs::take) {
             match task {
                 Task::Orders(job) => {
@@ -298,7 +302,8 @@ impl Shared {
                 Task::Write(shard, job, handover) => {
                     // After its first batch, a shard may write on its ring.
                     if !job.is_first {
-                        let (done, own) = (done.clone(), Arc::clone(&handover));
+                        let done = Arc::clone(done);
+                        let own = Arc::clone(&handover);
                         let thread = self.spawn(&format!("store-wal-{shard}"), move |shared| {
                             write_batches(&shared.disk, &own, |result| done(shard, result));
                         });
@@ -360,8 +365,13 @@ mod tests {
                     let _ = sender.send(results);
                 }
             };
-            let workers =
-                StoreWorkers::start(&store, sync_interval, Arc::default(), &logger, report);
+            let workers = StoreWorkers::start(
+                &store,
+                sync_interval,
+                Arc::default(),
+                &logger,
+                Arc::new(report),
+            );
             let workers = workers.expect("threads");
             Stage {
                 store,

@@ -15,13 +15,14 @@ use trunkline_os::machine::scheduler;
 use trunkline_shards::shard::Shard;
 
 /// Starts the thread of a shard, pinned to `core` if there is one for it alone. `begin` makes the
-/// shard on that thread, which it never leaves.
+/// shard on that thread, which it never leaves. It is boxed so that this function is not generic:
+/// otherwise the caller's crate would compile it, at that crate's optimisation level.
 ///
 /// # Errors
 /// When the thread cannot be made. Later errors come as a [`Report::Failed`].
 pub fn spawn(
     id: ShardId,
-    begin: impl FnOnce() -> Shard + Send + 'static,
+    begin: Box<dyn FnOnce() -> Shard + Send>,
     core: Option<Core>,
     directives: Directives,
     listening_sockets: Option<ListeningSockets>,
@@ -39,7 +40,7 @@ pub fn spawn(
 
 fn run(
     id: ShardId,
-    begin: impl FnOnce() -> Shard,
+    begin: Box<dyn FnOnce() -> Shard + Send>,
     core: Option<Core>,
     directives: Directives,
     listening_sockets: Option<ListeningSockets>,
@@ -69,9 +70,10 @@ fn run(
         )
     });
     let mut pump = Pump::new(begin(), driver, directives, acceptor, environment);
-    let pumping = async move { pump.run().await.map_err(|error| error.to_string()) };
-    match executor {
-        Some(executor) => executor.run(pumping),
-        None => futures_lite::future::block_on(pumping),
-    }
+    // The pump is the executor's only task, and it blocks in its own ring, so it never yields.
+    let result = match executor {
+        Some(executor) => executor.run(async move { pump.run() }),
+        None => pump.run(),
+    };
+    result.map_err(|error| error.to_string())
 }

@@ -42,7 +42,13 @@ impl Stage {
         let (sender, done) = channel();
         let report = move |_, result| drop(sender.send(result));
         let space = Arc::default();
-        let workers = StoreWorkers::start(store, SyncInterval::Always, space, &logger(), report);
+        let workers = StoreWorkers::start(
+            store,
+            SyncInterval::Always,
+            space,
+            &logger(),
+            Arc::new(report),
+        );
         let workers = workers.expect("threads");
         let settings = Settings {
             busy_commit_batches: Some(1),

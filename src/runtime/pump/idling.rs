@@ -7,16 +7,12 @@ use super::shard_io::ShardIo;
 use crate::acceptor::Acceptor;
 use crate::idle::LINGER_ARRIVALS;
 use crate::trimming::trim;
-use glommio::timer::Timer;
 use std::io;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_os::clock;
 
-/// How long glommio's own timers and files wait at most on a busy shard. To let them run costs some
-/// 10 µs.
-const MAKE_WAY_EVERY: Duration = Duration::from_millis(10);
 /// More bytes than this between two idle periods are a stream, not an exchange of messages.
 const STREAM_BYTES: usize = 4 * 1024;
 /// After a turn with at most so many messages, a shard in the middle of a stream lingers.
@@ -27,16 +23,6 @@ const CONGESTION_POLL: Duration = Duration::from_micros(100);
 const CLOCK_POLL: Duration = Duration::from_secs(10);
 
 impl Pump {
-    /// Lets glommio look at its own rings now and then on a busy shard. glommio does so only when a
-    /// task waits for something. A task that yields is run again at once.
-    #[inline]
-    pub(super) async fn make_way(&mut self) {
-        if self.io.now >= self.made_way_at.after(MAKE_WAY_EVERY) {
-            self.made_way_at = self.io.now;
-            Timer::new(Duration::ZERO).await;
-        }
-    }
-
     /// Spins, lingers or sleeps after a turn with so many messages, if it makes sense.
     pub(super) fn idle_after(&mut self, has_more: bool, messages: u64) -> io::Result<()> {
         // A turn for so few messages costs more than they do.

@@ -92,8 +92,6 @@ pub(super) struct Pump {
     growth: Growth,
     /// Until a shard that stands by has asked for its ring.
     ring_source: Option<DriverChoice>,
-    /// When glommio's own timers and files last had their turn. `Now::NEVER` without an executor.
-    made_way_at: Now,
     /// When the log last said that the kernel has no memory for I/O.
     refusal_told_at: Option<Now>,
 }
@@ -143,7 +141,6 @@ impl Pump {
             trimming: Trimming::default(),
             growth: Growth::default(),
             ring_source: Some(driver_choice).filter(|it| it.chosen() == Io::IoUring && !has_ring),
-            made_way_at: if has_ring { Now::ZERO } else { Now::NEVER },
             refusal_told_at: None,
         })
     }
@@ -152,7 +149,7 @@ impl Pump {
     ///
     /// # Errors
     /// When the driver fails.
-    pub(super) async fn run(&mut self) -> io::Result<()> {
+    pub(super) fn run(&mut self) -> io::Result<()> {
         self.io.listen_to_bell();
         // Streams announce their subjects before any shard has a client.
         self.turn()?;
@@ -177,9 +174,6 @@ impl Pump {
                 .turn_ends(self.io.now, || self.io.shard.is_over_budget())
             {
                 trim();
-            }
-            if has_more {
-                self.make_way().await;
             }
             self.idle_after(has_more, messages)?;
         }

@@ -179,7 +179,7 @@ pub(super) fn spawn(
         let core = cores.get(index).copied();
         let spawned = thread::spawn(
             id,
-            begin,
+            Box::new(begin),
             core,
             mailbox,
             listening_sockets.take(),
@@ -257,7 +257,7 @@ impl OpenStore {
             self.options.sync_interval,
             Arc::clone(&settings.capacity.disk),
             logger,
-            done,
+            Arc::new(done),
         );
         let workers = workers.map_err(|error| format!("Could not start a thread: {error}"))?;
         Ok((workers, (self.streams, self.replay)))
