@@ -160,22 +160,36 @@ fn the_package_s_changelog_begins_with_this_version() {
     assert!(changelog.starts_with(&begins), "{changelog}");
 }
 
-/// A profile of cargo inherits the exceptions for single packages.
+/// The `opt-level` of each package that a profile's table of exceptions names.
+fn exceptions(file: &str, profile: &str) -> BTreeMap<String, String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
+    let text = fs::read_to_string(path).expect("a file");
+    let heading = format!("[profile.{profile}.package]\n");
+    let (_, rest) = text.split_once(&heading).expect("a table");
+    let table = rest.lines().take_while(|line| !line.starts_with('['));
+    let levels: BTreeMap<_, _> = table
+        .filter_map(|line| line.split_once(".opt-level = "))
+        .map(|(package, level)| (package.to_owned(), level.to_owned()))
+        .collect();
+    assert!(!levels.is_empty(), "{file} has no exceptions for {profile}");
+    levels
+}
+
+/// A cargo profile inherits its parent's exceptions for single packages.
 #[test]
 fn the_profile_of_packages_takes_back_each_exception_of_the_quick_build() {
-    let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
-    let manifest = fs::read_to_string(manifest).expect("a file");
-    let levels = |profile: &str| {
-        let heading = format!("[profile.{profile}.package]\n");
-        let (_, rest) = manifest.split_once(&heading).expect("a table");
-        let table = rest.lines().take_while(|line| !line.starts_with('['));
-        table
-            .filter_map(|line| line.split_once(".opt-level = "))
-            .collect::<BTreeMap<_, _>>()
-    };
-    let wanted: BTreeMap<_, _> = levels("release").into_keys().map(|it| (it, "3")).collect();
-    assert!(!wanted.is_empty());
-    assert_eq!(levels("dist"), wanted);
+    let packages = exceptions("Cargo.toml", "release").into_keys();
+    let expected: BTreeMap<_, _> = packages.map(|it| (it, "3".to_owned())).collect();
+    assert_eq!(exceptions(".cargo/config.toml", "dist"), expected);
+}
+
+/// Crates at the levels `s` and `z` reuse the generic functions that their dependencies have
+/// instantiated, so one unoptimised crate slows down unrelated code.
+#[test]
+fn the_release_build_leaves_no_crate_unoptimised() {
+    for (package, level) in exceptions("Cargo.toml", "release") {
+        assert_ne!(level, "0", "{package}");
+    }
 }
 
 /// The compiler, the ports, and the path of the configuration file in nats-server's images.
