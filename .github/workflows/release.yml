@@ -54,7 +54,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
-- name: Debian package
+      - name: Debian package
         run: |
           mkdir dist
           scripts/packaging/with-old-glibc scripts/packaging/build-deb --output dist/
@@ -100,6 +100,7 @@ jobs:
           export COMPOSE_FILE=scripts/packaging/compose.yaml
           trap 'docker compose logs; docker compose down --volumes' EXIT
           docker compose up --no-build --detach --wait --wait-timeout 120
+          docker run --rm --entrypoint trunkline-bench trunkline run --start trunkline --duration 1s
       - name: Save
         run: docker save --output "images-$ARCH.tar" "trunkline:$ARCH" "trunkline:root-$ARCH"
       - uses: actions/upload-artifact@v4

@@ -1,4 +1,5 @@
-# An image with the broker only: no shell and no packages. Build it from the root of the sources:
+# An image with the broker and the load generator: no shell and no packages. Build it from the root
+# of the sources:
 #
 #     docker build -f scripts/packaging/Dockerfile -t trunkline .
 #     docker run -p 4222:4222 -p 127.0.0.1:8280:8280 trunkline
@@ -9,17 +10,17 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
-# The release workflow puts the program that it has built with a profile into `packaged`.
+# The release workflow puts its programs into `packaged`.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     set -eux; \
-    program=packaged/trunkline; \
-    if [ ! -f "$program" ]; then \
-      cargo build --profile dist --locked --bin trunkline; \
-      program=target/dist/trunkline; \
+    programs=packaged; \
+    if [ ! -f "$programs/trunkline" ]; then \
+      cargo build --profile dist --locked --bin trunkline --bin trunkline-bench; \
+      programs=target/dist; \
     fi; \
-    install --strip "$program" /trunkline; \
-    scripts/packaging/image-tree /trunkline /image; \
+    install --strip "$programs/trunkline" "$programs/trunkline-bench" /; \
+    scripts/packaging/image-tree /trunkline /image /trunkline-bench; \
     scripts/packaging/notices /image/usr/share/doc/trunkline/third-party-notices
 
 # `--target root` runs as root, like nats-server's image, for volumes that belong to root.
