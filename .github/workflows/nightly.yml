@@ -67,7 +67,6 @@ jobs:
           scripts/debian-packages golang-github-containers-common # It has a seccomp profile.
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/platforms ${{ matrix.checks }}
 
-# The README names the oldest Rust that builds the broker.
   code-size:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -78,6 +77,40 @@ jobs:
       - name: The machine code of each crate, beside the last release
         run: scripts/code-size
 
+  # New releases of glibc and GCC break the C code of dependencies first. These jobs install only
+  # what the README asks for, and use `cargo install --git`, which ignores `.cargo/config.toml`.
+  distributions:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { image: "debian:testing", install: "apt-get update && apt-get install --yes" }
+          - { image: "ubuntu:rolling", install: "apt-get update && apt-get install --yes" }
+          - { image: "fedora:latest", install: "dnf install --assumeyes --allowerasing" }
+    runs-on: ubuntu-24.04
+    container: ${{ matrix.image }}
+    timeout-minutes: 45
+    env:
+      DEBIAN_FRONTEND: noninteractive
+    steps:
+      - name: A C compiler, and what the checkout and rustup need
+        run: ${{ matrix.install }} gcc git curl ca-certificates
+      - uses: actions/checkout@v4
+      - name: Rust toolchain
+        run: |
+          curl --proto '=https' --silent --show-error --fail https://sh.rustup.rs | sh -s -- -y --profile minimal
+          echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
+      - name: Install both programs, and pass messages through the broker
+        run: |
+          # cargo cannot fetch from a shallow clone, so the sources get a repository of their own.
+          rm -rf .git
+          git config --global --add safe.directory "$PWD"
+          git init --quiet && git add --all
+          git -c user.name=ci -c user.email=ci@ci.invalid commit --quiet --message sources
+          cargo install --locked --git "file://$PWD" trunkline bench-harness
+          trunkline-bench run stream-publish-window --start trunkline
+
+  # The README names the oldest Rust that builds the broker.
   oldest-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
