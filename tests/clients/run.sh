@@ -51,6 +51,7 @@ set_up_python() {
   local stamp
   stamp=$(stamp_of "$here/requirements.txt")
   if [ "$(cat "$here/.venv/installed" 2>/dev/null)" != "$stamp" ] || ! "$here/.venv/bin/python" -c 'import nats'; then
+    installs "the Python clients" || return 0
     python3 -c 'import venv, ensurepip' 2>/dev/null || "$root/scripts/debian-packages" python3 python3-venv
     rm -rf "$here/.venv"
     python3 -m venv "$here/.venv"
@@ -61,11 +62,13 @@ set_up_python() {
 
 set_up_node() {
   if ! command -v node >/dev/null || ! command -v npm >/dev/null; then
+    installs nodejs npm || return 0
     "$root/scripts/debian-packages" nodejs npm
   fi
   local stamp
   stamp=$(stamp_of "$here/node/package.json" "$here/node/package-lock.json")
   if [ "$(cat "$here/node/node_modules/.installed" 2>/dev/null)" != "$stamp" ]; then
+    installs "the JavaScript clients" || return 0
     (cd "$here/node" && npm ci --silent --ignore-scripts)
     echo "$stamp" >"$here/node/node_modules/.installed"
   fi
@@ -73,7 +76,10 @@ set_up_node() {
 
 set_up_paho() {
   set_up_python
-  command -v mosquitto_sub >/dev/null || "$root/scripts/debian-packages" mosquitto-clients
+  if [ -z "${skipped[$language]:-}" ] && ! command -v mosquitto_sub >/dev/null; then
+    installs mosquitto-clients || return 0
+    "$root/scripts/debian-packages" mosquitto-clients
+  fi
 }
 
 set_up_mqttjs() { set_up_node; }
@@ -84,6 +90,7 @@ set_up_stango() { set_up_go; }
 
 set_up_c() {
   if ! echo '#include <nats/nats.h>' | cc -E - >/dev/null 2>&1; then
+    installs libnats-dev || return 0
     "$root/scripts/debian-packages" libnats-dev
   fi
   if ! [[ $built/suite-c -nt $here/c/suite.c && $built/suite-c -nt $here/c/jetstream.h ]]; then
@@ -100,6 +107,12 @@ set_up_rust() {
 skip() {
   skipped[$language]=yes
   echo "skipped: $language: ${1##*$'\n'}"
+}
+
+# Whether the suite that is being set up may install something. If not, the suite is skipped.
+installs() {
+  local told
+  told=$(may_install "$@" 2>&1) || { skip "$told" && false; }
 }
 
 set_up_go() {
@@ -124,6 +137,7 @@ set_up_java() {
   fi
   stamp=$(stamp_of "$here/java"/*)
   if [ "$(cat "$built/java/installed" 2>/dev/null)" != "$stamp" ]; then
+    installs "the Java client" || return 0
     rm -rf "$built/java"
     if ! told=$(mvn --quiet --batch-mode -Dstyle.color=never --file "$here/java/pom.xml" \
       dependency:copy-dependencies -DoutputDirectory="$built/java" 2>&1); then
@@ -140,7 +154,10 @@ set_up_java() {
 set_up_cli() {
   local told
   # The suite compares with the real server.
-  command -v nats-server >/dev/null || "$root/scripts/nats-server"
+  if ! command -v nats-server >/dev/null; then
+    installs nats-server || return 0
+    "$root/scripts/nats-server"
+  fi
   told=$("$root/scripts/nats-cli" 2>&1) || skip "$told"
 }
 
@@ -171,6 +188,8 @@ for language in "${languages[@]}"; do
   "set_up_$language"
 done
 if $set_up_only; then
+  # A caller that needs these clients cannot go on without them.
+  [ -z "${TRUNKLINE_NO_INSTALL:-}" ] || [ ${#skipped[@]} = 0 ] || exit 69
   exit 0
 fi
 

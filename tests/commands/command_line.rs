@@ -3,6 +3,7 @@
 //!
 //! Where both should be the same, the real `nats-server` gets the same arguments, if there is one
 //! on the path. Signals go to pids, or to a name that only this test uses, never to other servers.
+use crate::support::require;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -115,7 +116,9 @@ fn stderr(output: &Output) -> String {
 }
 
 /// The real server, from the `PATH`.
-const REFERENCE: &str = "nats-server";
+fn reference() -> &'static str {
+    require("nats-server")
+}
 
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + EXIT_WAIT_MAX;
@@ -192,7 +195,7 @@ fn refusals_are_those_of_nats_server() {
             "{words:?}: {}",
             stderr(&ours)
         );
-        let theirs = run(REFERENCE, words);
+        let theirs = run(reference(), words);
         assert_eq!(stderr(&ours), stderr(&theirs), "{words:?}");
         assert_eq!(ours.status.code(), theirs.status.code(), "{words:?}");
     }
@@ -224,7 +227,7 @@ fn signals_that_reach_no_process_are_explained() {
         let ours = run(&link, &request);
         let told = format!("nats-server: {words}{reason}\n");
         assert_eq!((ours.status.code(), stderr(&ours)), (Some(1), told));
-        let theirs = stderr(&run(REFERENCE, &request));
+        let theirs = stderr(&run(reference(), &request));
         assert!(theirs.contains(words), "{theirs}");
     }
 }
@@ -249,7 +252,7 @@ fn bad_flags_have_gos_errors() {
             (Some(1), ""),
             "{words:?}"
         );
-        let theirs = stderr(&run(REFERENCE, words));
+        let theirs = stderr(&run(reference(), words));
         let expected = format!("trunkline: {}{hint}\n", theirs.trim_end());
         assert_eq!(stderr(&ours), expected, "{words:?}");
     }
@@ -260,7 +263,7 @@ fn bad_flags_have_gos_errors() {
     ] {
         let ours = run(BROKER, words);
         assert_eq!(ours.status.code(), Some(1));
-        let theirs = stderr(&run(REFERENCE, words));
+        let theirs = stderr(&run(reference(), words));
         let shared = theirs.trim_end().trim_end_matches("parse error");
         assert!(
             stderr(&ours).starts_with(&format!("trunkline: {shared}")),
@@ -327,7 +330,7 @@ fn unwritable_files_prevent_the_start() {
     ];
     for (words, text) in cases {
         let words: Vec<&str> = LOOPBACK.iter().chain(words).copied().collect();
-        for program in [BROKER, REFERENCE] {
+        for program in [BROKER, reference()] {
             let output = run(program, &words);
             assert_eq!(output.status.code(), Some(1), "{program}");
             assert!(
@@ -389,13 +392,13 @@ fn process_files_are_those_of_nats_server() {
     );
     assert_eq!(
         ours,
-        process_files(Path::new(REFERENCE), &Directory::new("files-reference"))
+        process_files(Path::new(reference()), &Directory::new("files-reference"))
     );
 }
 
 #[test]
 fn log_lines_without_time_are_those_of_nats_server() {
-    for program in [BROKER, REFERENCE] {
+    for program in [BROKER, reference()] {
         let mut server = Server::start(program, &["-T=false"]);
         let line = server.wait_for_line("Server is ready");
         assert_eq!(

@@ -1,7 +1,7 @@
 //! The completions in real shells: a test types into a terminal, presses Tab, and runs the line.
 //! There, `trunkline` is a function that prints its arguments.
 
-use crate::support::Folder;
+use crate::support::{Folder, require};
 use crate::top::terminal::Terminal;
 use std::fs;
 use std::process::Command;
@@ -52,7 +52,7 @@ fn completes(shell: &str, flags: &[&str], file: &str, setup: &str) {
 
     let mut command = Command::new("setsid");
     command
-        .args(["--ctty", shell])
+        .args(["--ctty", require(shell)])
         .args(flags)
         .current_dir(home);
     command

@@ -1,6 +1,6 @@
 //! Servers of both kinds in one cluster.
 
-use crate::support::{Launch, Message, RawClient, Server, http, wait_until};
+use crate::support::{Launch, Message, RawClient, Server, http, require, wait_until};
 use serde_json::Value;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -92,10 +92,13 @@ impl Kind {
             Trunkline(shards) => Launch::trunkline(shards),
             // The loader knows `$LIB`. Go asks the kernel for the time, so this is not possible
             // with nats-server.
-            WrongClock(days) => Launch::trunkline(2).prelude(&format!(
-                "export LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' \
-                 FAKETIME={days:+}d FAKETIME_DONT_FAKE_MONOTONIC=1"
-            )),
+            WrongClock(days) => {
+                require("faketime");
+                Launch::trunkline(2).prelude(&format!(
+                    "export LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' \
+                     FAKETIME={days:+}d FAKETIME_DONT_FAKE_MONOTONIC=1"
+                ))
+            }
             NatsServer => Launch::nats_server().unwrap_or_else(|missing| panic!("{missing}")),
         };
         launch.flags(["-m", "-1"])

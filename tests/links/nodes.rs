@@ -113,7 +113,7 @@ impl Node {
         let launch = match self.brand {
             Trunkline(shards) => Launch::trunkline(shards),
             NatsServer => nats_server(),
-            Older => nats_server().program("nats-server-2.10"),
+            Older => nats_server().program(crate::support::require("nats-server-2.10")),
         };
         let started = launch.flags(["-m", "-1"]).listen(&self.config).start();
         self.server = Some(started.unwrap_or_else(|error| panic!("{error}\n{}", self.config)));

@@ -3,7 +3,7 @@
 use super::content::{Picture, assert_same, picture};
 use super::{LATEST, Site, client, files, nats, stop, text_of, trunkline};
 use crate::jetstream::copies::{PATIENCE, add, data, numbers, store};
-use crate::support::{Server, wait_until};
+use crate::support::{Server, require, wait_until};
 use serde_json::json;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -165,7 +165,7 @@ fn an_import_notices_that_its_source_changes() {
 /// Runs `migrate`, and kills it before its `nth` use of one of these system calls.
 fn migrate_until(site: &Site, calls: &str, nth: u32) -> Output {
     let migrate = site.command(&["migrate"]);
-    let mut strace = Command::new("strace");
+    let mut strace = Command::new(require("strace"));
     strace.args(["-f", &format!("--trace={calls}")]);
     strace.arg(format!("--inject={calls}:signal=KILL:when={nth}"));
     strace.arg(migrate.get_program()).args(migrate.get_args());

@@ -29,7 +29,7 @@ fn nats(minor: u32) -> Launch {
     let latest = Launch::nats_server().expect("nats-server is installed");
     match minor {
         LATEST => latest,
-        _ => latest.program(format!("nats-server-2.{minor}")),
+        _ => latest.program(crate::support::require(&format!("nats-server-2.{minor}"))),
     }
 }
 

@@ -1,6 +1,6 @@
 //! A time of day for a server, which a test can step while the server runs. It needs `faketime`.
 
-use super::{Folder, Launch};
+use super::{Folder, Launch, require};
 use std::fs;
 
 #[derive(Debug)]
@@ -8,6 +8,7 @@ pub(crate) struct FakeClock(Folder);
 
 impl FakeClock {
     pub(crate) fn new() -> FakeClock {
+        require("faketime");
         let clock = FakeClock(Folder::create().expect("a folder"));
         clock.set_hours_ahead(0);
         clock

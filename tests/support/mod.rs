@@ -17,6 +17,7 @@
 //! - [`narrow_link`] is a network with a bandwidth and a delay, which can be cut or held.
 //! - [`clock`] is a time of day that a test can step.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
+//! - [`require`] checks that a third-party program is installed.
 //! - [`filter`] restricts a server as service managers and containers do.
 //!
 //! The dependencies are few, so that failures are easy to explain. Nothing here checks the
@@ -41,6 +42,7 @@ mod log;
 pub(crate) mod narrow_link;
 pub(crate) mod peer;
 mod port;
+mod programs;
 mod server;
 pub(crate) mod streaming;
 mod tls;
@@ -50,5 +52,6 @@ pub(crate) mod websocket;
 pub(crate) use client::{Message, RawClient};
 pub(crate) use delays::Delays;
 pub(crate) use port::ClosedPort;
+pub(crate) use programs::require;
 pub(crate) use server::{Folder, Launch, Server, wait_until};
 pub(crate) use tls::Certificates;

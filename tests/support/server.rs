@@ -8,7 +8,8 @@
 use super::RawClient;
 use super::filter::{self, Answer, Filter};
 use super::log::Log;
-use std::ffi::{CStr, OsString};
+use super::programs;
+use std::ffi::CStr;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -56,7 +57,7 @@ impl Launch {
     pub(crate) fn nats_server() -> Result<Self, String> {
         let program = match env::var_os("NATS_SERVER") {
             Some(named) => PathBuf::from(named),
-            None => on_path("nats-server").ok_or(NATS_SERVER_MISSING)?,
+            None => programs::find("nats-server").ok_or(NATS_SERVER_MISSING)?,
         };
         if !program.is_file() {
             return Err(format!(
@@ -528,13 +529,6 @@ impl Drop for Folder {
     fn drop(&mut self) {
         drop(fs::remove_dir_all(&self.path));
     }
-}
-
-fn on_path(name: &str) -> Option<PathBuf> {
-    let path: OsString = env::var_os("PATH")?;
-    env::split_paths(&path)
-        .map(|folder| folder.join(name))
-        .find(|file| file.is_file())
 }
 
 /// Waits until `done` returns true. Returns whether it did `within` that time.

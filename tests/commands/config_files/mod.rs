@@ -14,6 +14,7 @@
 //!
 //! `X.txt` contains the whole output for `X.conf`. `UPDATE_EXPECTED=1` updates existing ones.
 
+use crate::support::require;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -59,7 +60,9 @@ fn checked(program: &str, file: &str) -> (Option<i32>, String) {
 }
 
 /// The real server, from the `PATH`.
-const REFERENCE: &str = "nats-server";
+fn reference() -> &'static str {
+    require("nats-server")
+}
 
 fn files() -> Vec<String> {
     let entries = fs::read_dir(folder()).expect("a folder of files");
@@ -108,12 +111,12 @@ const WORKERS: usize = 4;
 /// nats-server's result for a file. nats-server reads maps in random order, so its result for a few
 /// files varies. This repeats until the wanted result appears.
 fn asked_until(file: &str, wanted: i32) -> (Option<i32>, String) {
-    let mut verdict = checked(REFERENCE, file);
+    let mut verdict = checked(reference(), file);
     for _ in 0..20 {
         if verdict.0 == Some(wanted) {
             break;
         }
-        verdict = checked(REFERENCE, file);
+        verdict = checked(reference(), file);
     }
     verdict
 }
@@ -245,7 +248,7 @@ fn bare_words_are_read_as_by_nats_server() {
     let verdict = |name: &str, text: &str| {
         let path = folder.join(name);
         fs::write(&path, text).expect("a file");
-        checked(REFERENCE, path.to_str().expect("a plain path"))
+        checked(reference(), path.to_str().expect("a plain path"))
     };
     for (name, text) in [("texts.conf", &texts), ("numbers.conf", &numbers)] {
         let ours = parse(name, &OneFile(text)).expect("each by itself was sound");
@@ -299,7 +302,7 @@ fn unreadable_files_have_nats_servers_errors() {
         let ours = run(BROKER, words);
         assert_eq!(ours.status.code(), Some(1), "{words:?}");
         let text = String::from_utf8_lossy(&ours.stderr).replace("trunkline: ", "nats-server: ");
-        let theirs = run(REFERENCE, words);
+        let theirs = run(reference(), words);
         assert_eq!(text, String::from_utf8_lossy(&theirs.stderr), "{words:?}");
     }
     let endless = run(BROKER, &["-t", "-c", "/dev/zero"]);

@@ -3,7 +3,7 @@
 use super::tools::*;
 use crate::support::filter::assert_root;
 use crate::support::jetstream::{ApiClient, StoringServer};
-use crate::support::{Folder, Launch, Server, http, wait_until};
+use crate::support::{Folder, Launch, Server, http, require, wait_until};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs;
@@ -161,9 +161,9 @@ fn a_new_relative_directory_has_the_limit_of_its_disk() {
     );
 }
 
-/// Needs `strace`.
 #[test]
 fn all_directories_that_lead_to_a_new_store_are_synced() {
+    require("strace");
     let folder = Folder::create().expect("a folder");
     let (trace, store) = (folder.path().join("trace"), folder.path().join("a/b/c"));
     let traced = format!(r#"exec strace -D -y -e trace=fsync -o {trace:?} "$0" "$@""#);

@@ -3,7 +3,7 @@
 
 use crate::links::mesh::{Config, Kind, links, poll};
 use crate::support::filter::assert_root;
-use crate::support::{Folder, Server};
+use crate::support::{Folder, Server, require};
 use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -41,7 +41,7 @@ fn with_name_server(delay: Option<Duration>, test: impl FnOnce(&Asked)) {
         return assert!(text.contains("ok. 1 passed"), "{text}");
     }
     let folder = Folder::create().expect("a folder");
-    run("ip", &["link", "set", "lo", "up"]);
+    run(require("ip"), &["link", "set", "lo", "up"]);
     for (file, text) in [
         (
             "resolv.conf",
