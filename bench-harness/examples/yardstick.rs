@@ -5,9 +5,7 @@
 //! are the sinks of this package. To measure a real one, use `trunkline-bench run`.
 
 use bench_harness::Scenario;
-use bench_harness::load::{
-    self, Credentials, Measurement, Observer, Progress, Protocol, Settings, Target,
-};
+use bench_harness::load::{self, Measurement, Observer, Progress, Protocol, Settings, Target};
 use bench_harness::scenario::{Length, Rate, Size};
 use bench_harness::sink::{Manner, Sink, ping_pong};
 use hdrhistogram::Histogram;
@@ -133,15 +131,7 @@ fn saturating(seconds: f64) -> Scenario {
 
 fn measure(scenario: &Scenario, sink: &Sink) -> Result<Measurement, Box<dyn Error>> {
     scenario.check()?;
-    let target = Target {
-        address: sink.address().into(),
-        protocol: Protocol::Nats,
-        credentials: Credentials::default(),
-        tls: None,
-        is_websocket: false,
-        others: Vec::new(),
-        pairs: Vec::new(),
-    };
+    let target = Target::new(sink.address().into(), Protocol::Nats);
     let settings = Settings {
         threads: Some(1),
         ..Settings::default()
@@ -154,6 +144,6 @@ struct Quiet;
 
 impl Observer for Quiet {
     fn measuring_begins(&mut self) {}
-    fn progress(&mut self, _progress: Progress) {}
+    fn progress(&mut self, _progress: Progress<'_>) {}
     fn measuring_ends(&mut self) {}
 }

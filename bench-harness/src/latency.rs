@@ -1,4 +1,4 @@
-//! Histograms of latencies. Each load thread has its own; they are merged at the end, and written
+//! Histograms of latencies. Each load thread has its own; they are merged every second, and written
 //! in the file formats of HdrHistogram.
 //!
 //! - They cover one nanosecond to one hour with three significant digits, in about 300 KiB each.
@@ -8,11 +8,14 @@
 //!   nanoseconds).
 
 use crate::record::{Distribution, Latency};
+use crate::timeline::Interval;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use hdrhistogram::Histogram;
-use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{
     IntervalLogWriterBuilder, IntervalLogWriterError, Tag,
 };
+use hdrhistogram::serialization::{Deserializer, V2DeflateSerializer};
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
@@ -51,9 +54,25 @@ impl Histograms {
         }
     }
 
-    pub fn reset(&mut self) {
-        self.corrected.reset();
-        self.service.reset();
+    /// Adds up recorded latencies. Returns `None` if there are none.
+    ///
+    /// # Errors
+    /// If a histogram cannot be decoded.
+    pub fn decode<'a>(
+        latencies: impl IntoIterator<Item = &'a Latency>,
+    ) -> Result<Option<Histograms>, String> {
+        let mut sum: Option<Histograms> = None;
+        for latency in latencies {
+            let sum = sum.get_or_insert_default();
+            for (own, recorded) in [
+                (&mut sum.corrected, &latency.corrected),
+                (&mut sum.service, &latency.service),
+            ] {
+                own.add(recorded.decode()?)
+                    .map_err(|error| error.to_string())?;
+            }
+        }
+        Ok(sum)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -66,30 +85,57 @@ impl Histograms {
             service: distribution(&self.service),
         }
     }
+}
 
-    /// Writes an interval log of one interval, with the tags `corrected` and `service`.
-    pub fn write_hlog(
-        &self,
-        began: SystemTime,
-        lasted: Duration,
-        out: &mut impl Write,
-    ) -> io::Result<()> {
-        let mut serializer = V2DeflateSerializer::new();
-        let mut log = IntervalLogWriterBuilder::new()
-            .add_comment("[Histogram log format version 1.3]")
-            .with_start_time(began)
-            .with_base_time(began)
-            .with_max_value_divisor(1e6)
-            .begin_log_with(out, &mut serializer)?;
-        for (name, histogram) in [("corrected", &self.corrected), ("service", &self.service)] {
-            log.write_histogram(histogram, Duration::ZERO, lasted, Tag::new(name))
+impl Distribution {
+    /// Decodes the whole histogram. The error is a reason in a few words.
+    pub(crate) fn decode(&self) -> Result<Histogram<u64>, String> {
+        let bytes = BASE64_STANDARD
+            .decode(&self.histogram)
+            .map_err(|error| format!("no base64: {error}"))?;
+        let histogram: Histogram<u64> = Deserializer::new()
+            .deserialize(&mut bytes.as_slice())
+            .map_err(|error| format!("no HdrHistogram: {error:?}"))?;
+        if histogram.len() != self.count {
+            return Err(format!(
+                "it has {} values instead of {}",
+                histogram.len(),
+                self.count
+            ));
+        }
+        Ok(histogram)
+    }
+}
+
+/// Writes an interval log with the tags `corrected` and `service`. An interval without deliveries
+/// has empty histograms.
+pub fn write_hlog(
+    timeline: &[Interval],
+    began: SystemTime,
+    out: &mut impl Write,
+) -> io::Result<()> {
+    let mut serializer = V2DeflateSerializer::new();
+    let mut log = IntervalLogWriterBuilder::new()
+        .add_comment("[Histogram log format version 1.3]")
+        .with_start_time(began)
+        .with_base_time(began)
+        .with_max_value_divisor(1e6)
+        .begin_log_with(out, &mut serializer)?;
+    let duration = |seconds| Duration::try_from_secs_f64(seconds).map_err(io::Error::other);
+    for interval in timeline {
+        let histograms = Histograms::decode(&interval.latency).map_err(io::Error::other)?;
+        let Histograms { corrected, service } = histograms.unwrap_or_default();
+        let start = duration(interval.start_s)?;
+        let length = duration(interval.duration_s)?;
+        for (name, histogram) in [("corrected", &corrected), ("service", &service)] {
+            log.write_histogram(histogram, start, length, Tag::new(name))
                 .map_err(|error| match error {
                     IntervalLogWriterError::IoError(error) => error,
                     IntervalLogWriterError::SerializeError(error) => io::Error::other(error),
                 })?;
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Writes the percentile file of a histogram.
@@ -177,7 +223,6 @@ const TICKS_PER_HALF_DISTANCE: u32 = 5;
 
 #[cfg(test)]
 mod tests {
-    use hdrhistogram::serialization::Deserializer;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
     use proptest::prelude::*;
 
@@ -225,9 +270,13 @@ mod tests {
         let histograms = of(&[100, 2_000, 30_000]);
         let mut log = Vec::new();
         let began = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
-        histograms
-            .write_hlog(began, Duration::from_secs(3), &mut log)
-            .unwrap();
+        let interval = Interval {
+            start_s: 0.0,
+            duration_s: 1.0,
+            counts: crate::timeline::Counts::default(),
+            latency: Some(histograms.latency()),
+        };
+        write_hlog(&[interval], began, &mut log).unwrap();
         let mut found = Vec::new();
         for entry in IntervalLogIterator::new(&log) {
             if let Ok(LogEntry::Interval(interval)) = entry {

@@ -6,6 +6,10 @@
 //! | `cli` | the command line | [`cli::main`] |
 //! | `run` | one run: loads a server and measures it | [`run::Run`] |
 //! | `compare` | several servers in turns, and their ratios | [`compare::compare`] |
+//! | `sweep` | one scenario at several rates or shard counts | [`sweep::rates`] |
+//! | `merge` | the records of several processes as one | [`merge::merge`] |
+//! | `timeline` | what happened in each second of a run | [`timeline::Interval`] |
+//! | `thresholds` | whether a run meets its rate and its limits | [`thresholds::Thresholds`] |
 //! | `disk` | how long the disk takes to make data durable |
 //! | `cost` | processor time and memory of the server | [`cost::Watch`] |
 //! | `crash` | kills a server again and again, and compares what it has kept |
@@ -24,9 +28,8 @@
 //! | `record` | results as JSON files | [`Record`], [`Comparison`] |
 //! | `report` | results as Markdown and HTML | [`report::run`] |
 //!
-//! Nothing here judges speed. A run fails only if messages are lost, duplicated, out of order or
-//! damaged. This package shares no code with the broker, so an error of the broker cannot hide an
-//! error in the measurement.
+//! A run fails for its speed only if the user sets a threshold. This package shares no code with
+//! the broker, so an error of the broker cannot hide an error in the measurement.
 
 pub mod cli;
 mod columns;
@@ -38,17 +41,22 @@ mod draft;
 pub mod latency;
 pub mod load;
 mod machine;
+pub mod merge;
 pub mod micro;
 pub mod record;
 pub mod report;
 pub mod rng;
 pub mod run;
 pub mod scenario;
+pub mod sequence_set;
 pub mod server;
 pub mod shares;
 pub mod sink;
 pub mod stamp;
+pub mod sweep;
 mod temporary;
+pub mod thresholds;
+pub mod timeline;
 pub mod trial;
 pub mod verification;
 pub mod wire;

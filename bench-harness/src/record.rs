@@ -1,12 +1,14 @@
-//! The JSON files with results: of a run ([`Record`]) or of a comparison ([`Comparison`]).
-//! `docs/records.md` of this package describes the fields for other programs. `schema` is increased
-//! when a field changes its meaning.
+//! The JSON files with results: of a run ([`Record`]), a comparison ([`Comparison`]) or a sweep
+//! ([`Sweep`]). `docs/records.md` of this package describes the fields for other programs. `schema`
+//! is increased when a field changes its meaning.
 //!
 //! Times are in nanoseconds unless the name says otherwise. "Messages in and out" counts a publish
 //! once, and each of its deliveries once. A figure that was not measured is absent, not zero.
 
+use crate::load::Role;
 use crate::scenario::Scenario;
 use crate::server::Topology;
+use crate::timeline::{self, Counts};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -23,6 +25,12 @@ pub struct Record {
     pub scenario: Scenario,
     /// Ended by the user.
     pub interrupted: bool,
+    /// Why the run ended early or could not be verified. Its verdict is then incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub aborted: Option<String>,
+    /// The start of the timeline: RFC 3339, UTC, with fractions of a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measurement_started: Option<String>,
     /// Seconds from the first measured publish to the last measured delivery.
     pub measured_s: f64,
     pub published: Traffic,
@@ -30,7 +38,19 @@ pub struct Record {
     pub delivered: Traffic,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latency: Option<Latency>,
+    /// Empty in records from before 0.7.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub timeline: Vec<timeline::Interval>,
+    /// The counts of the warm-up, which the verdict covers too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm_up: Option<Counts>,
     pub verdict: Verdict,
+    /// What the streams held after the run, if they were read back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<Stored>,
+    /// Set if this process ran only the publishers or only the subscribers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub part: Option<Part>,
     /// Absent if the server's process is not known or not on this machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server_cost: Option<ServerCost>,
@@ -43,6 +63,21 @@ pub struct Record {
     pub generator_cores: Vec<usize>,
     /// Why the figures may be misleading, as sentences.
     pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stored {
+    pub messages: u64,
+    /// Those of them whose publisher got an error or no reply.
+    pub unacknowledged: u64,
+}
+
+/// One half of a run. Its deliveries are verified when both halves are merged.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Part {
+    pub role: Role,
+    /// What the clients sent or received, in a format that only `merge` reads.
+    pub evidence: serde_json::Value,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -110,8 +145,12 @@ pub struct Verdict {
     pub damaged: u64,
     /// Deliveries that match no publish or no subscription.
     pub unexpected: u64,
-    /// Requests without an answer, or with the answer "no responders".
+    /// Requests and publishes to streams that got no answer, an error or "no responders".
     pub unanswered: u64,
+    /// Deliveries that were missing or out of order in a run with a failover, where NATS does not
+    /// promise them.
+    #[serde(default)]
+    pub uncertain: u64,
 }
 
 /// The server's process during the measurement. For a cluster, the sum of its servers.
@@ -183,7 +222,82 @@ pub struct Comparison {
     /// The names in [`Round::records`]. The first server is compared with the others.
     pub servers: Vec<String>,
     pub cases: Vec<Case>,
+    /// Only with `--max-regression`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gate: Option<GateResult>,
     pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct GateResult {
+    pub max_regression: f64,
+    pub findings: Vec<Finding>,
+}
+
+/// The gate's result for one case and one other server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    pub scenario: String,
+    pub against: String,
+    pub outcome: Outcome,
+    /// `--accept` names the scenario.
+    pub accepted: bool,
+    /// The figures that caused the outcome, in words.
+    pub details: Vec<String>,
+}
+
+/// Ordered from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Outcome {
+    Passed,
+    /// The rounds ran out before a regression was shown or ruled out.
+    Inconclusive,
+    Regressed,
+    /// A server failed, or there were too few rounds.
+    Unknown,
+}
+
+/// One scenario on one server, at several rates or shard counts.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Sweep {
+    pub schema: u32,
+    pub started: String,
+    pub machine: Machine,
+    pub sweep: SweepKind,
+    pub scenario: Scenario,
+    pub interrupted: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_p99_ns: Option<f64>,
+    /// The highest rate whose point has no `miss`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub highest_per_s: Option<f64>,
+    pub points: Vec<Point>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SweepKind {
+    Rate,
+    Shards,
+}
+
+/// One rate or one shard count of a sweep.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Point {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_per_s: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shards: Option<u16>,
+    /// Why this point failed, or missed its rate or the latency limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub miss: Option<String>,
+    /// What the shards shared their cores with.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sharing: Option<String>,
+    /// Empty if the run failed.
+    pub records: Vec<Record>,
 }
 
 /// One scenario, at saturation or at one rate.
@@ -197,7 +311,8 @@ pub struct Case {
     pub ratios: BTreeMap<String, Ratios>,
 }
 
-/// Every server once. Every second round has the reverse order.
+/// Every server once. Every second round has the reverse order. A round that the gate has added has
+/// only the servers that it compares.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Round {
     pub records: Vec<Record>,
@@ -215,6 +330,10 @@ pub struct Ratios {
     pub p99: Option<Spread>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_peak: Option<Spread>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switches_per_message: Option<Spread>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_calls_per_message: Option<Spread>,
 }
 
 /// The result of `storm` or `failover`: clusters of several servers, in turns.
@@ -281,4 +400,13 @@ pub struct Spread {
     pub median: f64,
     pub least: f64,
     pub greatest: f64,
+    /// For a ratio of at least two rounds, its 99 % confidence interval.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval: Option<Interval>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Interval {
+    pub low: f64,
+    pub high: f64,
 }

@@ -5,9 +5,10 @@ use crate::cost::{CallCounter, Calls, Watch};
 use crate::disk;
 use crate::latency::Histograms;
 use crate::load::{self, Address, LoadError, Measurement, Observer, Progress, Settings, Target};
-use crate::record::{Disk, Machine, Record, SCHEMA, ServerCost, ServerIdentity, Verdict};
-use crate::scenario::{Exchange, JetStream, Scenario, Storage};
+use crate::record::{Disk, Machine, Record, SCHEMA, ServerCost, ServerIdentity, Traffic, Verdict};
+use crate::scenario::{API_PREFIX, Exchange, JetStream, Scenario, Storage};
 use crate::server::Topology;
+use crate::timeline;
 use jiff::{Timestamp, Unit};
 use std::fmt;
 use std::path::Path;
@@ -37,10 +38,10 @@ pub struct Outcome {
 }
 
 impl Run<'_> {
-    /// Runs the scenario. Calls `show` several times a second.
+    /// Runs the scenario. Calls `show` once a second.
     pub fn measure(
         self,
-        show: &mut dyn FnMut(&Progress),
+        show: &mut dyn FnMut(&Progress<'_>),
         stop: &AtomicBool,
     ) -> Result<Outcome, LoadError> {
         let started = now();
@@ -53,7 +54,12 @@ impl Run<'_> {
             &mut watcher,
             stop,
         )?;
-        let (server_cost, complaints) = watcher.finish(messages(self.scenario, &measurement));
+        let messages = messages(self.scenario, measurement.published, measurement.delivered);
+        let (mut server_cost, mut complaints) = watcher.finish(messages);
+        if let Some(reason) = self.why_cost_is_partial(&measurement) {
+            server_cost = None;
+            complaints = vec![format!("the server's cost is not shown: {reason}")];
+        }
         let mut warnings = measurement.warnings;
         warnings.extend(complaints);
         warnings.extend(slow_disk);
@@ -67,11 +73,19 @@ impl Run<'_> {
             },
             scenario: self.scenario.clone(),
             interrupted: measurement.interrupted,
+            aborted: measurement.aborted,
+            measurement_started: Timestamp::try_from(measurement.began)
+                .ok()
+                .map(|it| it.to_string()),
             measured_s: measurement.measured_s,
             published: measurement.published,
             delivered: measurement.delivered,
             latency: measurement.latency.as_ref().map(Histograms::latency),
+            timeline: measurement.timeline,
+            warm_up: Some(measurement.warm_up),
             verdict: measurement.verdict,
+            stored: measurement.stored,
+            part: measurement.part,
             server_cost,
             disk,
             generator_cost: measurement.generator,
@@ -82,6 +96,25 @@ impl Run<'_> {
             record,
             histograms: measurement.latency,
         })
+    }
+
+    /// Why the measured processes did not do the work of exactly this run's messages, if so.
+    fn why_cost_is_partial(&self, measurement: &Measurement) -> Option<&'static str> {
+        let counts = timeline::totals(&measurement.timeline) + measurement.warm_up;
+        let has_unnamed = measurement.cluster_size > self.target.servers().count();
+        if self.pids.is_empty() {
+            None
+        } else if self.settings.start_at.is_some() {
+            Some("it also serves the other processes of a run with --start-at")
+        } else if counts.disconnects > 0 {
+            Some("clients have changed servers")
+        } else if self.scenario.jetstream.is_some() && self.target.api_prefix != API_PREFIX {
+            Some("the streams may be in another JetStream domain")
+        } else if has_unnamed && self.scenario.jetstream.is_some() {
+            Some("the streams may be on servers that --server does not name")
+        } else {
+            None
+        }
     }
 
     /// The disk, if the scenario needs it, or why it is not known.
@@ -109,10 +142,17 @@ pub(crate) fn now() -> String {
 
 /// The number of messages that the server's cost is divided by: messages in and out, or round
 /// trips.
-fn messages(scenario: &Scenario, measurement: &Measurement) -> u64 {
+fn messages(scenario: &Scenario, published: Traffic, delivered: Traffic) -> u64 {
     match scenario.exchange {
-        Exchange::Publish => measurement.published.messages + measurement.delivered.messages,
-        Exchange::Request { .. } => measurement.delivered.messages,
+        Exchange::Publish => published.messages.saturating_add(delivered.messages),
+        Exchange::Request { .. } => delivered.messages,
+    }
+}
+
+impl Record {
+    /// The number of messages that the server's cost is divided by.
+    pub(crate) fn messages(&self) -> u64 {
+        messages(&self.scenario, self.published, self.delivered)
     }
 }
 
@@ -123,11 +163,11 @@ struct Watcher<'a> {
     calls: Option<CallCounter>,
     /// Why a figure is missing.
     complaints: Vec<String>,
-    show: &'a mut dyn FnMut(&Progress),
+    show: &'a mut dyn FnMut(&Progress<'_>),
 }
 
 impl<'a> Watcher<'a> {
-    fn new(run: &Run<'_>, show: &'a mut dyn FnMut(&Progress)) -> Watcher<'a> {
+    fn new(run: &Run<'_>, show: &'a mut dyn FnMut(&Progress<'_>)) -> Watcher<'a> {
         let mut watcher = Watcher {
             watches: Vec::new(),
             calls: None,
@@ -178,7 +218,8 @@ impl<'a> Watcher<'a> {
             }
         };
         let watches = self.watches.iter();
-        let cost = ServerCost::sum(watches.map(|watch| watch.cost(messages, calls.as_ref())));
+        let costs = watches.map(|watch| watch.cost(messages, calls.as_ref()));
+        let cost = ServerCost::sum(costs).filter(|_| messages > 0);
         if !self.watches.is_empty() && cost.is_none() {
             self.complaints.push(
                 "the server's cost is not shown: its process ended, or nothing was measured"
@@ -200,7 +241,7 @@ impl Observer for Watcher<'_> {
         self.watches.iter_mut().for_each(Watch::measuring_begins);
     }
 
-    fn progress(&mut self, progress: Progress) {
+    fn progress(&mut self, progress: Progress<'_>) {
         self.watches.iter_mut().for_each(Watch::sample);
         (self.show)(&progress);
     }
@@ -240,15 +281,13 @@ impl ServerIdentity {
 }
 
 impl Verdict {
-    /// No lost, duplicated, disordered, damaged, unexpected or unanswered message.
+    /// Whether every count is zero.
     pub fn is_clean(&self) -> bool {
         *self == Verdict::default()
     }
-}
 
-/// The errors, such as `12 lost, 3 disordered`.
-impl fmt::Display for Verdict {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// The counts that are not zero, with their names.
+    pub(crate) fn errors(&self) -> impl Iterator<Item = (u64, &'static str)> {
         let parts = [
             (self.lost, "lost"),
             (self.duplicated, "duplicated"),
@@ -256,10 +295,20 @@ impl fmt::Display for Verdict {
             (self.damaged, "damaged"),
             (self.unexpected, "unexpected"),
             (self.unanswered, "unanswered"),
+            (
+                self.uncertain,
+                "missing, repeated or reordered around a failover",
+            ),
         ];
-        let wrong: Vec<String> = parts
-            .iter()
-            .filter(|(count, _)| *count > 0)
+        parts.into_iter().filter(|(count, _)| *count > 0)
+    }
+}
+
+/// The errors, such as `12 lost, 3 disordered`.
+impl fmt::Display for Verdict {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let wrong: Vec<String> = self
+            .errors()
             .map(|(count, what)| format!("{count} {what}"))
             .collect();
         if wrong.is_empty() {

@@ -3,7 +3,7 @@
 //!
 //! | bytes | what |
 //! |---|---|
-//! | 0–4 | intended time of sending: nanoseconds since the run began, modulo 2^40 (18 minutes) |
+//! | 0–4 | intended time of sending: nanoseconds of Unix time, modulo 2^40 (18 minutes) |
 //! | 5–7 | how much later it was written: a float, exact up to 0.5 ms, then to 2 millionths |
 //! | 8–11 | sequence of this publisher and class, wrapping |
 //! | 12–13 | publisher |
@@ -13,7 +13,7 @@
 //! - The checksum multiplies and rotates eight bytes at a time. Each step is reversible, so a
 //!   change within one word always changes the 64-bit state. After folding to 16 bits, 1 of 65,536
 //!   changes is not noticed. A CRC over the usual 14 bytes takes five times as long.
-//! - Times wrap: a latency of more than 18 minutes would look short. No run has such latencies.
+//! - Times wrap: a latency of more than 9 minutes would look negative. No run has such latencies.
 
 /// The content of a stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +30,9 @@ pub struct Damaged;
 
 /// A shorter payload has no room for a stamp.
 pub const LENGTH: usize = 16;
+
+/// A delay from this value on has wrapped around: the message arrived before its send time.
+pub const NEGATIVE_NS: u64 = 1 << (TIME_BITS - 1);
 
 impl Stamp {
     /// Writes the stamp into the beginning of the payload, which must have at least [`LENGTH`]

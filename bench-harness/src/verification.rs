@@ -12,17 +12,20 @@
 //! The sequence of a damaged delivery is not known. It is missing here, and the caller counts it.
 
 use crate::record::Verdict;
+use crate::sequence_set::SequenceSet;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 /// One publisher at one subscriber.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Track {
     /// The next sequence in order, without wrapping.
     next: u64,
     trouble: Option<Box<Trouble>>,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Trouble {
     /// Skipped sequences: the first of each gap, and the one after its last.
     gaps: BTreeMap<u64, u64>,
@@ -55,6 +58,17 @@ impl Track {
             Some(behind) => trouble.come_late(behind),
             None => trouble.unexpected += 1,
         }
+    }
+
+    /// Like [`verdict`](Self::verdict), but the `optional` sequences need not have arrived.
+    pub fn verdict_except(&self, sent: u64, optional: &SequenceSet, is_complete: bool) -> Verdict {
+        let gaps = self.trouble.iter().flat_map(|trouble| &trouble.gaps);
+        let tail = is_complete.then_some(self.next..sent.max(self.next));
+        let missing = gaps.map(|(first, end)| *first..*end).chain(tail);
+        let excused: u64 = missing.map(|range| optional.count_within(range)).sum();
+        let mut verdict = self.verdict(sent, is_complete);
+        verdict.lost = verdict.lost.saturating_sub(excused);
+        verdict
     }
 
     /// The result for `sent` messages. If the run was not complete, messages after the last
@@ -113,7 +127,7 @@ impl Trouble {
 }
 
 /// One publisher at one member of a queue group, or at several members together.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupTrack {
     /// One more than the highest sequence so far, without wrapping.
     above: u64,
@@ -150,6 +164,27 @@ impl GroupTrack {
         self.squares = self.squares.wrapping_add(other.squares);
         self.late += other.late;
         self.unexpected += other.unexpected;
+    }
+
+    /// The result of the whole group, given the set of sequences that it `received`. The `optional`
+    /// ones need not have arrived.
+    pub fn exact_verdict(
+        &self,
+        sent: u64,
+        received: &SequenceSet,
+        optional: &SequenceSet,
+        is_complete: bool,
+    ) -> Verdict {
+        let known = received.count_within(0..sent);
+        let missing = sent.saturating_sub(known + optional.difference_len(received));
+        let duplicated = self.count.saturating_sub(received.len());
+        Verdict {
+            lost: u64::from(is_complete) * missing,
+            duplicated,
+            disordered: self.late.saturating_sub(duplicated),
+            unexpected: self.unexpected + received.len() - known,
+            ..Verdict::default()
+        }
     }
 
     /// The result of the whole group for `sent` messages.
@@ -237,6 +272,16 @@ impl OpenRequests {
         self.count
     }
 
+    /// The number of requests without an answer whose sequences are in `range`.
+    pub fn count_within(&self, range: Range<u64>) -> u64 {
+        let index = |sequence: u64| {
+            let offset = sequence.saturating_sub(self.first);
+            usize::try_from(offset).map_or(self.waits.len(), |it| it.min(self.waits.len()))
+        };
+        let waits = self.waits.range(index(range.start)..index(range.end));
+        waits.filter(|is_waiting| **is_waiting).count() as u64
+    }
+
     /// The result. If the run was not complete, open requests do not count as unanswered.
     pub fn verdict(&self, is_complete: bool) -> Verdict {
         Verdict {
@@ -257,6 +302,7 @@ pub fn add(whole: &mut Verdict, part: &Verdict) {
         damaged,
         unexpected,
         unanswered,
+        uncertain,
     } = part;
     whole.lost = whole.lost.saturating_add(*lost);
     whole.duplicated = whole.duplicated.saturating_add(*duplicated);
@@ -264,6 +310,7 @@ pub fn add(whole: &mut Verdict, part: &Verdict) {
     whole.damaged = whole.damaged.saturating_add(*damaged);
     whole.unexpected = whole.unexpected.saturating_add(*unexpected);
     whole.unanswered = whole.unanswered.saturating_add(*unanswered);
+    whole.uncertain = whole.uncertain.saturating_add(*uncertain);
 }
 
 /// The sequence nearest to `near` that ends in these 32 bits. `None` if it would be negative.

@@ -6,6 +6,7 @@ use crate::scenario::jetstream::REPLICAS_MAX;
 use crate::server::table::TRUNKLINES;
 use crate::server::{Server, ServerTable, Topology};
 use clap::builder::RangedI64ValueParser;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
@@ -61,19 +62,27 @@ impl Choice {
         topology: Topology,
     ) -> Result<Vec<Server>, Failure> {
         let table = self.table()?;
-        let mut servers: Vec<Server> = Vec::new();
-        for name in std::iter::once(first).chain(against) {
-            if servers.iter().any(|server| server.name == *name) {
-                return Err(failure(format!(
-                    "{name} is named twice. To compare two builds of one server, give them different names in a \
-                     file for --servers"
-                )));
-            }
+        let names = || std::iter::once(first).chain(against).map(String::as_str);
+        check_distinct(names())?;
+        let mut servers = Vec::new();
+        for name in names() {
             let server = table.named(name)?.with_topology(topology);
             server.check(cluster_size)?;
             servers.push(server);
         }
         Ok(servers)
+    }
+}
+
+/// Rejects a comparison that has one server twice.
+pub(super) fn check_distinct<'a>(mut names: impl Iterator<Item = &'a str>) -> Result<(), Failure> {
+    let mut seen = BTreeSet::new();
+    match names.find(|name| !seen.insert(*name)) {
+        None => Ok(()),
+        Some(name) => Err(failure(format!(
+            "{name} is named twice. To compare two builds of one server, use `compare --baseline`, \
+             or give them different names in a file for --servers"
+        ))),
     }
 }
 

@@ -1,13 +1,17 @@
-//! `compare`: several servers in turns, with a new process for each run.
+//! `compare`: several servers in turns. A server that it starts gets a new process for each run.
 
-use super::choice::{Choice, Links, cluster_size, replicas, servers_for};
+use super::choice::{Choice, Links, check_distinct, cluster_size, replicas, servers_for};
+use super::endpoint::Endpoint;
+use super::generator::Generator;
+use super::login::Login;
+use super::output::{Place as OutputPlace, print_beside};
 use super::progress::ProgressLine;
-use super::run::{Generator, with_log};
-use super::{FAILED, Failure, INTERRUPTED, failure, listing, open_draft, print, publish, signals};
-use crate::compare::{At, PAIRS_MIN, Place, Plan, Runner, compare, text};
-use crate::load::{Credentials, Settings, spare_cores};
-use crate::record::Record;
-use crate::run::{Run, now};
+use super::site::{Site, server_processes};
+use super::{FAILED, Failure, INTERRUPTED, failure, listing, signals};
+use crate::compare::{At, Gate, PAIRS_MIN, Place, Plan, Runner, compare, text};
+use crate::load::{Credentials, Target, server_cores, spare_cores};
+use crate::record::{GateResult, Record};
+use crate::run::now;
 use crate::scenario::file::explained;
 use crate::scenario::form::Form;
 use crate::scenario::mqtt::Version;
@@ -15,8 +19,9 @@ use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::scenario::{Rate, Scenario};
 use crate::server::table::TRUNKLINE;
 use crate::server::{Cluster, Server};
+use crate::thresholds::percentage;
 use clap::ValueEnum;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -28,15 +33,31 @@ const QUICK_WARM_UP_S: f64 = 0.3;
 const ROUTED: &str = "routed";
 /// The built-in scenarios for `--replicas`.
 const REPLICATED: &str = "replicated";
+/// The name of the server that `--baseline` adds.
+const BASELINE: &str = "baseline";
+/// Defaults for `--max-pairs`.
+const PAIRS_MAX: usize = 10;
+const PAIRS_MAX_GATED: usize = 30;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
     /// The other servers, such as nats-server or nats-server,redis
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_delimiter = ',',
+        required_unless_present_any = ["baseline", "running"]
+    )]
     against: Vec<String>,
-    /// The server that is compared with the others
-    #[arg(long, value_name = "NAME", default_value = TRUNKLINE)]
-    first: String,
+    /// The server that is compared with the others [default: the first of --running, or trunkline]
+    #[arg(long, value_name = "NAME")]
+    first: Option<String>,
+    /// Also compare with this build of the first server's program
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
+    /// A running server or cluster, as NAME=URL,URL or NAME=context:CONTEXT; may be repeated
+    #[arg(long, value_name = "NAME=URLS")]
+    running: Vec<String>,
     /// Start so many of each server as a cluster: the publishers connect to the first one, and the
     /// subscribers to the others. CPU and memory are those of all servers together
     #[arg(long, value_name = "COUNT", value_parser = cluster_size(1))]
@@ -54,9 +75,26 @@ pub(super) struct Arguments {
     /// Only five scenarios, of 1 s each
     #[arg(long, conflicts_with_all = ["scenarios", "file"])]
     quick: bool,
-    /// Number of rounds; with fewer than 5, the ratios are not reliable
-    #[arg(long, value_name = "COUNT", default_value_t = PAIRS_MIN)]
-    pairs: usize,
+    /// Number of rounds; with fewer than 5, the ratios are not reliable [default: 5]
+    #[arg(long, value_name = "COUNT")]
+    pairs: Option<usize>,
+    /// Add rounds up to this number while a result is unclear [default: --pairs if it is given,
+    /// otherwise 10, or 30 with --max-regression]
+    #[arg(long, value_name = "COUNT")]
+    max_pairs: Option<usize>,
+    /// Exit with 1 if the first server is significantly slower than the baseline by more than this,
+    /// such as 5%. Without --baseline, it must keep up with all other servers
+    #[arg(long, value_name = "PERCENT", value_parser = percentage, help_heading = "Thresholds")]
+    max_regression: Option<f64>,
+    /// Scenarios whose regressions are reported, but do not change the exit code
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_delimiter = ',',
+        requires = "max_regression",
+        help_heading = "Thresholds"
+    )]
+    accept: Vec<String>,
     /// The load: as fast as each server can, or half of what the slowest one can
     #[arg(
         long,
@@ -83,6 +121,8 @@ pub(super) struct Arguments {
     choice: Choice,
     #[command(flatten)]
     generator: Generator,
+    #[command(flatten)]
+    login: Login,
     /// Write the result as JSON; - for standard output
     #[arg(long, value_name = "FILE", help_heading = "Results")]
     json: Option<PathBuf>,
@@ -98,38 +138,26 @@ enum Load {
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let plan = arguments.plan()?;
-    let is_printed = arguments.json.as_deref() == Some(Path::new("-"));
-    let draft = match &arguments.json {
-        Some(path) if !is_printed => Some(open_draft(path)?),
-        _ => None,
-    };
+    let running = arguments.running()?;
+    let plan = arguments.plan(&running)?;
+    let json = OutputPlace::open(arguments.json.as_deref())?;
     let stop = signals::stop_flag()?;
-    let mut runner = Fresh {
-        settings: arguments
-            .generator
-            .settings(|| spare_cores(&arguments.choice.pin_server)),
-        cluster: arguments.cluster(),
-        cores: &arguments.choice.pin_server,
-        is_counting_calls: arguments.count_calls,
+    let mut runner = Sites {
+        arguments,
+        running,
         line: ProgressLine::new(arguments.progress),
         stop: &stop,
     };
     let compared = compare(&plan, now(), &mut runner, &stop);
     runner.line.clear();
-    let json = serde_json::to_string_pretty(&compared.comparison)? + "\n";
-    if is_printed {
-        eprint!("{}", text(&compared.comparison));
-        print(&json)?;
-    } else {
-        print(&text(&compared.comparison))?;
-    }
-    if let Some(draft) = draft {
-        publish(draft, json.as_bytes())?;
-    }
-    Ok(if !compared.is_sound {
+    let comparison = &compared.comparison;
+    print_beside(&text(comparison), &[&json])?;
+    json.publish(|| Ok(serde_json::to_string_pretty(comparison)? + "\n"))?;
+    let has_regressed = comparison.gate.as_ref().is_some_and(GateResult::has_failed);
+    let is_stopped = stop.load(Ordering::Relaxed);
+    Ok(if !compared.is_sound || has_regressed && !is_stopped {
         ExitCode::from(FAILED)
-    } else if stop.load(Ordering::Relaxed) {
+    } else if is_stopped {
         ExitCode::from(INTERRUPTED)
     } else if compared.comparison.cases.is_empty() {
         return Err(failure("nothing was compared; the warnings say why"));
@@ -143,10 +171,112 @@ impl Arguments {
         self.links.size(self.cluster)
     }
 
-    fn plan(&self) -> Result<Plan, Failure> {
-        if self.pairs == 0 {
+    /// A server that the kernel moves on and off the generator's cores is too noisy for the gate.
+    fn server_cores(&self) -> Vec<usize> {
+        let has_chosen = !self.choice.pin_server.is_empty() || self.generator.has_cores();
+        if self.max_regression.is_some() && !has_chosen {
+            return server_cores();
+        }
+        self.choice.pin_server.clone()
+    }
+
+    fn running(&self) -> Result<Vec<(String, Target)>, Failure> {
+        let find = |text: &String| {
+            let named = text.split_once('=').filter(|(name, _)| !name.is_empty());
+            let Some((name, servers)) = named else {
+                return Err(failure(
+                    "--running needs a name, as in old=nats://host:4222",
+                ));
+            };
+            let target = Endpoint::new(servers, &self.login).target(self.generator.spread)?;
+            Ok((name.to_owned(), target))
+        };
+        self.running.iter().map(find).collect()
+    }
+
+    /// The least and the greatest number of rounds.
+    fn rounds(&self) -> Result<(usize, usize), Failure> {
+        let rounds = self.pairs.unwrap_or(PAIRS_MIN);
+        let default_max = match self.max_regression {
+            Some(_) => PAIRS_MAX_GATED,
+            None => PAIRS_MAX,
+        };
+        let rounds_max = self.max_pairs.or(self.pairs).unwrap_or(default_max);
+        if rounds == 0 {
             return Err(failure("--pairs 0: use at least 1"));
         }
+        if rounds_max < rounds {
+            return Err(failure(format!("--max-pairs must be at least {rounds}")));
+        }
+        if self.max_regression.is_some() && rounds < PAIRS_MIN {
+            return Err(failure(format!(
+                "--max-regression needs at least {PAIRS_MIN} pairs"
+            )));
+        }
+        Ok((rounds, rounds_max))
+    }
+
+    /// The first server, then the others. Fails before the first run if one cannot be started.
+    fn servers(&self, running: &[(String, Target)], size: u16) -> Result<Vec<Server>, Failure> {
+        let running_names = || running.iter().map(|(name, _)| name.as_str());
+        let first = self.first.as_deref().or_else(|| running_names().next());
+        let mut names = vec![first.unwrap_or(TRUNKLINE)];
+        names.extend(self.against.iter().map(String::as_str));
+        let unnamed: Vec<&str> = running_names().filter(|it| !names.contains(it)).collect();
+        names.extend(unnamed);
+        let table = self.choice.table()?;
+        let mut servers = Vec::new();
+        for name in names {
+            servers.push(if running_names().any(|other| other == name) {
+                Server::running(name)
+            } else {
+                table.named(name)?.with_topology(self.links.topology())
+            });
+        }
+        if let Some(path) = &self.baseline {
+            if servers[0].is_running() {
+                return Err(failure(
+                    "--baseline needs a first server that can be started",
+                ));
+            }
+            let baseline = Server {
+                name: BASELINE.to_owned(),
+                binary: Some(path.clone()),
+                ..servers[0].clone()
+            };
+            servers.insert(1, baseline);
+        }
+        check_distinct(running_names())?;
+        check_distinct(servers.iter().map(|server| server.name.as_str()))?;
+        if servers.len() < 2 {
+            return Err(failure("name a second server with --running or --against"));
+        }
+        for server in servers.iter().filter(|server| !server.is_running()) {
+            server.check(size)?;
+        }
+        Ok(servers)
+    }
+
+    fn gate(&self, servers: &[Server], scenarios: &[Scenario]) -> Result<Option<Gate>, Failure> {
+        let is_known = |name: &&String| scenarios.iter().any(|it| it.name == **name);
+        if let Some(name) = self.accept.iter().find(|name| !is_known(name)) {
+            return Err(failure(format!(
+                "--accept {name}: no such scenario is compared"
+            )));
+        }
+        let against = match self.baseline {
+            Some(_) => &servers[1..2],
+            None => &servers[1..],
+        };
+        Ok(self.max_regression.map(|max_regression| Gate {
+            max_regression,
+            against: against.iter().map(|server| server.name.clone()).collect(),
+            accepted: self.accept.clone(),
+        }))
+    }
+
+    fn plan(&self, running: &[(String, Target)]) -> Result<Plan, Failure> {
+        let (rounds, rounds_max) = self.rounds()?;
         let mut at: Vec<At> = Vec::new();
         for load in &self.at {
             let wanted = match load {
@@ -160,12 +290,13 @@ impl Arguments {
         let scenarios = self.scenarios()?;
         let replicas = scenarios.iter().map(Scenario::replicas).max();
         let size = servers_for(self.cluster(), replicas.unwrap_or(1))?;
+        let servers = self.servers(running, size)?;
         Ok(Plan {
-            servers: self
-                .choice
-                .sides(&self.first, &self.against, size, self.links.topology())?,
+            gate: self.gate(&servers, &scenarios)?,
+            servers,
             scenarios,
-            rounds: self.pairs,
+            rounds,
+            rounds_max,
             at,
         })
     }
@@ -209,16 +340,37 @@ impl Arguments {
 }
 
 /// Starts a new process for each run, so that no run influences the next.
-struct Fresh<'a> {
-    settings: Settings,
-    cluster: Option<u16>,
-    cores: &'a [usize],
-    is_counting_calls: bool,
+struct Sites<'a> {
+    arguments: &'a Arguments,
+    running: Vec<(String, Target)>,
     line: ProgressLine,
     stop: &'a AtomicBool,
 }
 
-impl Runner for Fresh<'_> {
+impl Sites<'_> {
+    fn site(&self, server: &Server, scenario: &Scenario) -> Result<Site, Failure> {
+        let arguments = self.arguments;
+        if let Some((name, target)) = self.running.iter().find(|(name, _)| *name == server.name) {
+            let pids = server_processes(target);
+            return Ok(Site::running(
+                name,
+                target.clone(),
+                pids,
+                arguments.count_calls,
+            ));
+        }
+        let cluster = Cluster::start(
+            &server.for_scenario(scenario),
+            arguments.cluster().unwrap_or_else(|| scenario.replicas()),
+            &arguments.server_cores(),
+            &Credentials::default(),
+            self.stop,
+        )?;
+        Ok(Site::started(cluster, arguments.count_calls))
+    }
+}
+
+impl Runner for Sites<'_> {
     fn run(
         &mut self,
         server: &Server,
@@ -226,29 +378,14 @@ impl Runner for Fresh<'_> {
         place: Place,
     ) -> Result<Record, String> {
         self.line.begin(prefix(server, scenario, place));
-        let server = &server.for_scenario(scenario);
-        let credentials = Credentials::default();
-        let started = Cluster::start(
-            server,
-            self.cluster.unwrap_or_else(|| scenario.replicas()),
-            self.cores,
-            &credentials,
-            self.stop,
-        )
-        .map_err(|error| error.to_string())?;
-        let run = Run {
-            scenario,
-            server: started.identity(),
-            target: started.target.clone(),
-            pids: &started.pids(),
-            directory: Some(started.servers[0].directory()),
-            is_counting_calls: self.is_counting_calls,
-            settings: &self.settings,
-        };
-        let line = &mut self.line;
-        run.measure(&mut |progress| line.show(progress), self.stop)
-            .map(|outcome| outcome.record)
-            .map_err(|error| with_log(&Failure::from(error), Some(&started)).text)
+        let cores = spare_cores(&self.arguments.choice.pin_server);
+        let settings = self
+            .arguments
+            .generator
+            .settings(!server.is_running(), cores);
+        self.site(server, scenario)
+            .and_then(|site| site.complete_run(scenario, &settings, &mut self.line, self.stop))
+            .map_err(|failure| failure.text)
     }
 }
 

@@ -1,46 +1,36 @@
-//! Options for a running server: its address, its protocol and the user.
+//! Turns the URLs or the context of running servers into a [`Target`].
 
-use super::security::Security;
+use super::context::{self, Context};
+use super::login::{Login, literal_subject};
 use super::{Failure, failure};
-use crate::load::{Address, Credentials, Protocol, Signer, Target};
+use crate::load::{Address, Credentials, Protocol, Target, WebSocketUrl};
 use clap::ValueEnum;
-use std::fs;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::path::{Path, PathBuf};
+use std::io::{BufRead, BufReader, Read};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+const DEFAULT_URL: &str = "127.0.0.1:4222";
+/// The connect timeout of the official clients.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const INFO_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "The server")]
 pub(super) struct Endpoint {
-    /// Address of a running server: localhost:4222, nats://name:word@host, ws://host:8080, or
+    /// URL of a running server: localhost:4222, nats://name:word@host, ws://host:8080, or
     /// unix:/path of a Unix socket. For a cluster, several with commas: the publishers connect to
-    /// the first one, and the subscribers to the others
-    #[arg(
-        long,
-        value_name = "ADDRESS",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:4222"
-    )]
+    /// the first one, and the subscribers to the others, unless --spread is set
+    /// [default: 127.0.0.1:4222]
+    #[arg(long, short, value_name = "URL", value_delimiter = ',')]
     server: Vec<String>,
-    /// Protocol [default: nats, or what the address says]
+    /// Use this context of the `nats` CLI. Options take precedence over its settings
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// Protocol [default: nats, or what the URL says]
     #[arg(long, value_name = "PROTOCOL")]
     protocol: Option<Speech>,
-    /// User name
-    #[arg(long, value_name = "NAME")]
-    user: Option<String>,
-    /// Password of the user
-    #[arg(long, value_name = "WORD")]
-    password: Option<String>,
-    /// Token
-    #[arg(long, value_name = "TOKEN")]
-    token: Option<String>,
-    /// File with the seed of the user's nkey
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["creds", "user", "password", "token"])]
-    nkey: Option<PathBuf>,
-    /// Credentials file with the user's JWT and nkey
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["user", "password", "token"])]
-    creds: Option<PathBuf>,
     #[command(flatten)]
-    tls: Security,
+    login: Login,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -53,13 +43,13 @@ enum Speech {
 
 impl Speech {
     const SCHEMES: [(&str, Speech); 7] = [
-        ("ws://", Speech::Nats),
-        ("wss://", Speech::Nats),
-        ("nats://", Speech::Nats),
-        ("tls://", Speech::Nats),
-        ("redis://", Speech::Resp),
-        ("resp://", Speech::Resp),
-        ("mqtt://", Speech::Mqtt),
+        ("ws", Speech::Nats),
+        ("wss", Speech::Nats),
+        ("nats", Speech::Nats),
+        ("tls", Speech::Nats),
+        ("redis", Speech::Resp),
+        ("resp", Speech::Resp),
+        ("mqtt", Speech::Mqtt),
     ];
 
     fn port(self) -> u16 {
@@ -80,111 +70,184 @@ impl Speech {
 }
 
 impl Endpoint {
-    pub(super) fn target(&self) -> Result<Target, Failure> {
-        let servers = self.server.iter().map(|written| self.one_target(written));
-        let servers = servers.collect::<Result<Vec<_>, _>>()?;
+    /// `servers` is a list of URLs with commas, or `context:NAME`.
+    pub(super) fn new(servers: &str, login: &Login) -> Endpoint {
+        let context = servers.strip_prefix("context:").map(str::to_owned);
+        let urls = servers.split(',').filter(|_| context.is_none());
+        Endpoint {
+            server: urls.map(str::to_owned).collect(),
+            context,
+            protocol: None,
+            login: login.clone(),
+        }
+    }
+
+    /// The login for a server that the generator starts.
+    pub(super) fn credentials(&self) -> Result<Credentials, Failure> {
+        self.login.credentials(None, Protocol::Nats)
+    }
+
+    /// Finds the running servers. With `is_spread` or a context's URLs, any of them will do, so
+    /// those that are down are left out with a warning.
+    pub(super) fn target(&self, is_spread: bool) -> Result<Target, Failure> {
+        let context = match &self.context {
+            Some(name) => Context::read(name)?,
+            None => Context::default(),
+        };
+        let login = self.login.with_context(&context);
+        let needs_all = !is_spread && !self.server.is_empty();
+        let mut servers = Vec::new();
+        let mut down = Vec::new();
+        for url in self.urls(&context) {
+            let url = Url::parse(url, self.protocol)?;
+            let mut target = url.target(&login)?;
+            if let Some(prefix) = context::text(&context.inbox_prefix) {
+                target.inbox_prefix = literal_subject("the inbox prefix", prefix)?;
+            }
+            if url.probe(&mut target, &login)? || needs_all {
+                servers.push(target);
+            } else {
+                down.push(target);
+            }
+        }
+        if servers.is_empty() {
+            // The run reports why it cannot connect.
+            servers.append(&mut down);
+        }
+        for Target { address, .. } in &down {
+            eprintln!("trunkline-bench: warning: {address} is unreachable, and gets no clients");
+        }
         Target::of_cluster(servers).ok_or_else(|| failure("--server names no server"))
     }
 
-    fn one_target(&self, written: &str) -> Result<Target, Failure> {
-        if let Some(path) = written.strip_prefix("unix:") {
-            return self.unix_target(path);
-        }
-        let (is_secure, web_port) = match written.split_once("://") {
-            Some(("tls", _)) => (true, None),
-            Some(("ws", _)) => (false, Some(80)),
-            Some(("wss", _)) => (true, Some(443)),
-            _ => (false, None),
+    fn urls<'a>(&'a self, context: &'a Context) -> Vec<&'a str> {
+        let urls: Vec<&str> = match (&self.server[..], context.url.as_str()) {
+            ([], "") => vec![DEFAULT_URL],
+            ([], urls) => urls.split(',').collect(),
+            (urls, _) => urls.iter().map(String::as_str).collect(),
         };
-        let scheme = Speech::SCHEMES
-            .iter()
-            .find_map(|(scheme, speech)| Some((written.strip_prefix(scheme)?, *speech)));
-        let (rest, spoken) = scheme.map_or((written, None), |(rest, speech)| (rest, Some(speech)));
-        let speech = self.protocol.or(spoken).unwrap_or(Speech::Nats);
-        let (who, place) = match rest.rsplit_once('@') {
-            Some((who, place)) => (Some(who), place),
-            None => (None, rest),
-        };
-        Ok(Target {
-            address: resolve(
-                place.trim_end_matches('/'),
-                web_port.unwrap_or_else(|| speech.port()),
-            )?
-            .into(),
-            is_websocket: web_port.is_some(),
-            others: Vec::new(),
-            pairs: Vec::new(),
-            protocol: speech.protocol(),
-            credentials: self.credentials(who)?,
-            tls: self.tls.wanted(is_secure, place)?,
-        })
+        let urls = urls.into_iter().map(str::trim);
+        urls.filter(|url| !url.is_empty()).collect()
     }
+}
 
-    fn unix_target(&self, path: &str) -> Result<Target, Failure> {
-        Ok(Target {
-            address: Address::Unix(path.trim_start_matches("//").into()),
-            protocol: self.protocol.unwrap_or(Speech::Nats).protocol(),
-            credentials: self.credentials(None)?,
-            is_websocket: false,
-            others: Vec::new(),
-            pairs: Vec::new(),
-            // The name of a server in a certificate is that of its machine.
-            tls: self.tls.wanted(false, "localhost")?,
-        })
-    }
+/// The parts of one server's URL.
+struct Url<'a> {
+    protocol: Protocol,
+    is_secure: bool,
+    userinfo: Option<&'a str>,
+    /// The host, with its port if the URL has one.
+    authority: &'a str,
+    websocket_path: Option<&'a str>,
+    /// At least one.
+    addresses: Vec<Address>,
+}
 
-    fn credentials(&self, written: Option<&str>) -> Result<Credentials, Failure> {
-        let signer = match (&self.nkey, &self.creds) {
-            (Some(file), _) => Some(signer(file, Signer::of_nkey)?),
-            (_, Some(file)) => Some(signer(file, Signer::of_credentials)?),
-            (None, None) => None,
-        };
-        if signer.is_some() {
-            return Ok(Credentials {
-                signer,
-                ..Credentials::default()
+impl<'a> Url<'a> {
+    fn parse(text: &'a str, chosen: Option<Speech>) -> Result<Url<'a>, Failure> {
+        if let Some(path) = text.strip_prefix("unix:") {
+            return Ok(Url {
+                protocol: chosen.unwrap_or(Speech::Nats).protocol(),
+                is_secure: false,
+                userinfo: None,
+                // For the name in the server's certificate.
+                authority: "localhost",
+                websocket_path: None,
+                addresses: vec![Address::Unix(path.trim_start_matches("//").into())],
             });
         }
-        let (user, password) = match written.and_then(|who| who.split_once(':')) {
-            Some((user, password)) => (Some(user.to_owned()), Some(password.to_owned())),
-            None => (None, None),
+        let (scheme, rest) = text.split_once("://").unwrap_or(("nats", text));
+        let scheme = scheme.to_ascii_lowercase();
+        let Some((_, spoken)) = Speech::SCHEMES.iter().find(|(name, _)| *name == scheme) else {
+            let known = Speech::SCHEMES.map(|(name, _)| name).join(", ");
+            return Err(failure(format!(
+                "unknown URL scheme {scheme:?}; use {known}"
+            )));
         };
-        // Without a colon, the text before the @ is a token.
-        let token = written
-            .filter(|who| !who.contains(':'))
-            .map(ToOwned::to_owned);
-        Ok(Credentials {
-            user: self.user.clone().or(user),
-            password: self.password.clone().or(password),
-            token: self.token.clone().or(token),
-            signer: None,
-            is_leaf: false,
+        let speech = chosen.unwrap_or(*spoken);
+        let (userinfo, rest) = match rest.rsplit_once('@') {
+            Some((userinfo, rest)) => (Some(userinfo), rest),
+            None => (None, rest),
+        };
+        let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
+        let web_port = match scheme.as_str() {
+            "ws" => Some(80),
+            "wss" => Some(443),
+            _ => None,
+        };
+        Ok(Url {
+            protocol: speech.protocol(),
+            is_secure: scheme == "tls" || scheme == "wss",
+            userinfo,
+            authority,
+            websocket_path: web_port.map(|_| path),
+            addresses: resolve(authority, web_port.unwrap_or_else(|| speech.port()))?,
         })
+    }
+
+    fn target(&self, login: &Login) -> Result<Target, Failure> {
+        Ok(Target {
+            credentials: login.credentials(self.userinfo, self.protocol)?,
+            tls: login.tls.wanted(self.is_secure, self.authority)?,
+            is_websocket: self.websocket_path.is_some(),
+            websocket_url: self.websocket_path.map(|path| WebSocketUrl {
+                host: self.authority.to_owned(),
+                path: path.to_owned(),
+            }),
+            api_prefix: login.api_prefix()?,
+            ..Target::new(self.addresses[0].clone(), self.protocol)
+        })
+    }
+
+    /// Selects the first address that accepts a connection, and turns on TLS if the server requires
+    /// it. Returns `false` if no address does.
+    fn probe(&self, target: &mut Target, login: &Login) -> Result<bool, Failure> {
+        for address in &self.addresses {
+            let Address::Port(socket_address) = address else {
+                return Ok(true);
+            };
+            let Ok(socket) = TcpStream::connect_timeout(socket_address, PROBE_TIMEOUT) else {
+                continue;
+            };
+            target.address = address.clone();
+            let has_greeting = target.protocol == Protocol::Nats && !target.is_websocket;
+            if has_greeting && target.tls.is_none() && requires_tls(socket) == Some(true) {
+                target.tls = login.tls.wanted(true, self.authority)?;
+            }
+            return Ok(true);
+        }
+        Ok(false)
     }
 }
 
-fn signer(file: &Path, read: fn(&str) -> Result<Signer, String>) -> Result<Signer, Failure> {
-    let name = file.display();
-    let text = fs::read_to_string(file).map_err(|error| failure(format!("{name}: {error}")))?;
-    read(&text).map_err(|fault| failure(format!("{name} {fault}")))
+/// Reads `tls_required` from the server's `INFO`.
+fn requires_tls(socket: TcpStream) -> Option<bool> {
+    socket.set_read_timeout(Some(PROBE_TIMEOUT)).ok()?;
+    let mut line = String::new();
+    let mut reader = BufReader::new(socket.take(INFO_BYTES_MAX));
+    reader.read_line(&mut line).ok()?;
+    let info: serde_json::Value = serde_json::from_str(line.strip_prefix("INFO ")?).ok()?;
+    info["tls_required"].as_bool()
 }
 
-fn resolve(place: &str, port: u16) -> Result<SocketAddr, Failure> {
-    let has_port = place
+fn resolve(authority: &str, port: u16) -> Result<Vec<Address>, Failure> {
+    let has_port = authority
         .rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-        && !place.ends_with(']');
+        && !authority.ends_with(']');
     let found = if has_port {
-        place.to_socket_addrs()
+        authority.to_socket_addrs()
     } else {
-        let host = place.trim_start_matches('[').trim_end_matches(']');
+        let host = authority.trim_start_matches('[').trim_end_matches(']');
         (host, port).to_socket_addrs()
     };
-    let mut addresses =
-        found.map_err(|error| failure(format!("cannot find the server {place}: {error}")))?;
-    addresses
-        .next()
-        .ok_or_else(|| failure(format!("the server {place} has no address")))
+    let found: Vec<SocketAddr> = found
+        .map_err(|error| failure(format!("cannot find the server {authority}: {error}")))?
+        .collect();
+    if found.is_empty() {
+        return Err(failure(format!("the server {authority} has no address")));
+    }
+    Ok(found.into_iter().map(Address::from).collect())
 }
 
 #[cfg(test)]
@@ -197,8 +260,9 @@ mod tests {
         let command = Endpoint::augment_args(Command::new("test").no_binary_name(true));
         let matches = command.try_get_matches_from(arguments).unwrap();
         let arguments = Endpoint::from_arg_matches(&matches).unwrap();
-        arguments
-            .target()
+        let context = Context::default();
+        let url = Url::parse(arguments.urls(&context)[0], arguments.protocol);
+        url.and_then(|url| url.target(&arguments.login))
             .unwrap_or_else(|failure| panic!("{}", failure.text))
     }
 
@@ -217,6 +281,14 @@ mod tests {
         assert_eq!(target.protocol, Protocol::Resp);
         assert_eq!(target.credentials.user.as_deref(), Some("me"));
         assert_eq!(target.credentials.password.as_deref(), Some("secret"));
+    }
+
+    #[test]
+    fn a_url_may_have_escapes_and_a_websocket_path() {
+        let target = target(&["-s", " WS://me:p%40ss@127.0.0.1/nats"]);
+        assert_eq!(target.address.to_string(), "127.0.0.1:80");
+        assert_eq!(target.credentials.password.as_deref(), Some("p@ss"));
+        assert_eq!(target.websocket_url.unwrap().path, "/nats");
     }
 
     #[test]

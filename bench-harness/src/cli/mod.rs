@@ -2,34 +2,45 @@
 //!
 //! | module | what is in it |
 //! |---|---|
-//! | `run` | `run`: one scenario against one server |
+//! | `run` | `run` and `merge`: one scenario against one server, and its thresholds |
 //! | `compare` | `compare`: several servers in turns |
+//! | `sweep` | `sweep`: one scenario at several rates or shard counts |
 //! | `crash` | `crash`: a server that is killed again and again |
 //! | `trial` | `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and `order` |
 //! | `shares` | `shares`: the busiest thread's share under each kind of load |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
-//! | `endpoint` | which server is meant, and how to speak to it |
+//! | `setup`, `generator` | options for the scenario, the server and the load threads |
+//! | `endpoint`, `login`, `security`, `context` | how to reach a running server |
+//! | `site` | the servers of one run |
+//! | `output` | result files |
 //! | `outcome` | the result of a run as text |
 //! | `histogram` | the latencies of a run as bars |
 //! | `progress` | the line that tells how far a run is |
 //! | `signals` | Ctrl-C |
 //!
-//! Exit codes: 0 for success, 1 if verification failed or `micro` found a regression, 2 if the
-//! command could not run, 130 if the user ended it.
+//! Exit codes: 0 for success, 1 if verification or a threshold failed, 2 if the command could not
+//! run to its end, 130 if the user ended it.
 
 mod choice;
 mod compare;
+mod context;
 mod crash;
 mod endpoint;
+mod generator;
 mod histogram;
 mod listing;
+mod login;
 mod outcome;
+mod output;
 mod progress;
 mod run;
 mod security;
+mod setup;
 mod shares;
 mod signals;
+mod site;
+mod sweep;
 mod trial;
 
 use crate::draft::Draft;
@@ -43,15 +54,19 @@ const FAILED: u8 = 1;
 const CANNOT: u8 = 2;
 const INTERRUPTED: u8 = 130;
 
+/// The hidden commands.
+const EXPERIMENTS: &str = "Experiments of the Trunkline project (see `trunkline-bench help NAME`):
+  crash, failover, idle, leaves, micro, mqtt, order, outage, shares, storm, streaming";
+
 /// Load generator for NATS servers, with Redis and MQTT brokers to compare with
 ///
-/// One run against a running server:  trunkline-bench run
-/// Start a server for it:             trunkline-bench run fan-out-8 --start nats-server
-/// Compare two brokers:               trunkline-bench compare --against nats-server
-/// Compare two clusters:              trunkline-bench compare --against nats-server --cluster 3
-/// Compare replicated streams:        trunkline-bench compare --against nats-server --replicas 3
+/// Load a running server:        trunkline-bench run -s localhost:4222 --json run.json
+/// Compare two brokers:          trunkline-bench compare --against nats-server --quick
+/// Plot the results:             trunkline-bench report run.json --html run.html
+/// Find the highest rate:        trunkline-bench sweep --max-p99 1ms
+/// Check how Trunkline scales:   trunkline-bench sweep --shards
 #[derive(Debug, Parser)]
-#[command(name = "trunkline-bench", version, verbatim_doc_comment)]
+#[command(name = "trunkline-bench", version, verbatim_doc_comment, after_help = EXPERIMENTS)]
 struct CommandLine {
     #[command(subcommand)]
     command: Command,
@@ -63,40 +78,55 @@ enum Command {
     Run(Box<run::Arguments>),
     /// Run several servers in turns, and compare them
     Compare(Box<compare::Arguments>),
-    /// Kill a server again and again under load, and verify that it keeps acknowledged messages
-    Crash(Box<crash::Arguments>),
-    /// Make many subscriptions on one server of a cluster, and measure another server
-    Storm(Box<trial::StormArguments>),
-    /// Kill a server of a cluster, and measure when its client receives messages again; with
-    /// --replicas, when a stream acknowledges again
-    Failover(Box<trial::FailoverArguments>),
-    /// Measure the CPU and memory of a cluster with many streams that do nothing
-    Idle(Box<trial::IdleArguments>),
-    /// Measure a hub with many leaf nodes that do nothing, and their return after it was killed
-    Leaves(Box<trial::LeavesArguments>),
-    /// Measure how soon a leaf node is back after a long outage of its hub
-    Outage(Box<trial::OutageArguments>),
-    /// Measure an MQTT server with many idle devices, persistent sessions or retained messages
-    Mqtt(Box<trial::MqttArguments>),
-    /// Measure a publisher and a durable subscriber of NATS Streaming
-    Streaming(Box<trial::StreamingArguments>),
-    /// Measure workers that keep each key in order: their CPU, and the other keys beside a hot one
-    Order(Box<trial::OrderArguments>),
-    /// Measure the busiest thread's share of a server's CPU, under each kind of load
-    Shares(Box<shares::Arguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
-    /// Count the instructions of the broker's pure parts
-    Micro(micro::Arguments),
+    /// Run a scenario at rising rates, or on several shard counts
+    Sweep(Box<sweep::Arguments>),
+    /// Combine the records of runs on several machines
+    Merge(run::MergeArguments),
     /// List the scenarios, or show one
     Scenarios(listing::ScenarioArguments),
     /// List the servers that can be started
     Servers(listing::ServerArguments),
+    /// Kill a server again and again under load, and verify that it keeps acknowledged messages
+    #[command(hide = true)]
+    Crash(Box<crash::Arguments>),
+    /// Make many subscriptions on one server of a cluster, and measure another server
+    #[command(hide = true)]
+    Storm(Box<trial::StormArguments>),
+    /// Kill a server of a cluster, and measure when its client receives messages again; with
+    /// --replicas, when a stream acknowledges again
+    #[command(hide = true)]
+    Failover(Box<trial::FailoverArguments>),
+    /// Measure the CPU and memory of a cluster with many streams that do nothing
+    #[command(hide = true)]
+    Idle(Box<trial::IdleArguments>),
+    /// Measure a hub with many leaf nodes that do nothing, and their return after it was killed
+    #[command(hide = true)]
+    Leaves(Box<trial::LeavesArguments>),
+    /// Measure how soon a leaf node is back after a long outage of its hub
+    #[command(hide = true)]
+    Outage(Box<trial::OutageArguments>),
+    /// Measure an MQTT server with many idle devices, persistent sessions or retained messages
+    #[command(hide = true)]
+    Mqtt(Box<trial::MqttArguments>),
+    /// Measure a publisher and a durable subscriber of NATS Streaming
+    #[command(hide = true)]
+    Streaming(Box<trial::StreamingArguments>),
+    /// Measure workers that keep each key in order: their CPU, and the other keys beside a hot one
+    #[command(hide = true)]
+    Order(Box<trial::OrderArguments>),
+    /// Measure the busiest thread's share of a server's CPU, under each kind of load
+    #[command(hide = true)]
+    Shares(Box<shares::Arguments>),
+    /// Count the instructions of the broker's pure parts
+    #[command(hide = true)]
+    Micro(micro::Arguments),
 }
 
 #[derive(Debug, clap::Args)]
 struct ReportArguments {
-    /// JSON files of `run` and `compare`
+    /// JSON files of `run`, `compare` and `sweep`
     #[arg(value_name = "JSON", required = true)]
     inputs: Vec<PathBuf>,
     /// Print only a table for each comparison: CPU per message, and latencies
@@ -155,6 +185,8 @@ pub fn main() -> ExitCode {
     let done = match command_line.command {
         Command::Run(arguments) => run::run(&arguments),
         Command::Compare(arguments) => compare::run(&arguments),
+        Command::Sweep(arguments) => sweep::run(*arguments),
+        Command::Merge(arguments) => run::merge(&arguments),
         Command::Crash(arguments) => crash::run(&arguments),
         Command::Storm(arguments) => trial::storm(&arguments),
         Command::Failover(arguments) => trial::failover(&arguments),

@@ -5,11 +5,17 @@ use crate::columns::{Row, align, row};
 use crate::latency::Histograms;
 use crate::record::{Disk, Distribution, GeneratorCost, Latency, Record, ServerCost, Traffic};
 use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
-use crate::report::threads;
+use crate::report::{threads, timeline};
 use crate::scenario::{Exchange, Work};
 
-/// The whole result. `pids` are the processes of the servers.
-pub(super) fn text(record: &Record, histograms: Option<&Histograms>, pids: &[u32]) -> String {
+/// The whole result. `pids` are the processes of the servers. `is_tolerated` says that the
+/// verdict is within the user's limit.
+pub(super) fn text(
+    record: &Record,
+    histograms: Option<&Histograms>,
+    pids: &[u32],
+    is_tolerated: bool,
+) -> String {
     let mut text = head(record, pids);
     text += &traffic(record);
     if let Some(latency) = &record.latency {
@@ -21,7 +27,21 @@ pub(super) fn text(record: &Record, histograms: Option<&Histograms>, pids: &[u32
         text += &histogram::text("corrected", &histograms.corrected);
     }
     text.push('\n');
-    text += &format!("  verified    {}\n", verdict(record));
+    text += &format!("  verified    {}\n", verdict(record, is_tolerated));
+    let problems = timeline::problems(&record.totals().unwrap_or_default());
+    if !problems.is_empty() {
+        text += &format!("  problems    {problems}\n");
+    }
+    if let Some(stored) = record.stored.filter(|it| it.unacknowledged > 0) {
+        text += &format!(
+            "  stored      {} messages, including the warm-up; {} of them without an ack\n",
+            count(stored.messages),
+            count(stored.unacknowledged)
+        );
+    }
+    if let Some(missed) = record.missed_rate() {
+        text += &format!("  rate        MISSED: {missed}\n");
+    }
     if let Some(cost) = &record.server_cost {
         text += &server(record, cost);
     }
@@ -128,7 +148,14 @@ fn latencies(record: &Record, latency: &Latency) -> String {
     align(&rows, "  ")
 }
 
-fn verdict(record: &Record) -> String {
+fn verdict(record: &Record, is_tolerated: bool) -> String {
+    if let Some(reason) = &record.aborted {
+        let found = &record.verdict;
+        return format!("UNKNOWN, with {found} so far: {reason}");
+    }
+    if record.part.is_some() && record.verdict.is_clean() {
+        return "unknown until `merge` has the records of both roles".to_owned();
+    }
     let jetstream = record.scenario.jetstream.as_ref();
     let is_answered = jetstream.is_some_and(|jetstream| jetstream.work.is_answered());
     if let (Some(jetstream), true) = (jetstream, is_answered && record.verdict.is_clean()) {
@@ -138,6 +165,9 @@ fn verdict(record: &Record) -> String {
         Exchange::Publish => "deliveries",
         Exchange::Request { .. } => "answers",
     };
+    if !record.verdict.is_clean() && is_tolerated {
+        return format!("{}, which --max-errors tolerates", record.verdict);
+    }
     if !record.verdict.is_clean() {
         return format!("FAILED: {}", record.verdict);
     }
@@ -145,7 +175,10 @@ fn verdict(record: &Record) -> String {
         return "not applicable: there were no subscribers".to_owned();
     }
     let many = count(record.delivered.messages);
-    if record.scenario.verify {
+    let has_failover = record.totals().is_some_and(|totals| totals.has_failover());
+    if record.scenario.verify && jetstream.is_some() && has_failover {
+        format!("{many} {expected}, including redeliveries: none is missing or damaged")
+    } else if record.scenario.verify {
         format!("{many} {expected}: each once, in order, undamaged")
     } else {
         format!("{many} {expected} counted; order and content not verified")

@@ -1,10 +1,9 @@
-//! The progress line: on a terminal it is rewritten in place; otherwise there is one line a second,
-//! if the user wants it.
+//! The progress line, which shows the last interval of the timeline. On a terminal it is rewritten in
+//! place. Otherwise there is one line a second, if the user asks for it.
 
 use crate::load::{Phase, Progress};
-use crate::report::quantity;
+use crate::report::{quantity, timeline};
 use std::io::{self, IsTerminal, Write};
-use std::time::{Duration, Instant};
 
 /// Writes to standard error. Dropping it clears the line.
 #[derive(Debug)]
@@ -12,7 +11,6 @@ pub(super) struct ProgressLine {
     style: Style,
     /// The beginning of the line, such as which run of a comparison this is.
     prefix: String,
-    last: Option<Instant>,
     is_showing: bool,
 }
 
@@ -22,9 +20,6 @@ enum Style {
     InPlace,
     Lines,
 }
-
-const LINE_EVERY: Duration = Duration::from_secs(1);
-const REWRITE_EVERY: Duration = Duration::from_millis(200);
 
 impl ProgressLine {
     pub(super) fn new(is_asked_for: bool) -> ProgressLine {
@@ -36,7 +31,6 @@ impl ProgressLine {
         ProgressLine {
             style,
             prefix: String::new(),
-            last: None,
             is_showing: false,
         }
     }
@@ -44,19 +38,12 @@ impl ProgressLine {
     /// Begins another run.
     pub(super) fn begin(&mut self, prefix: String) {
         self.prefix = prefix;
-        self.last = None;
     }
 
-    pub(super) fn show(&mut self, progress: &Progress) {
-        let every = match self.style {
-            Style::Silent => return,
-            Style::InPlace => REWRITE_EVERY,
-            Style::Lines => LINE_EVERY,
-        };
-        if self.last.is_some_and(|last| last.elapsed() < every) {
+    pub(super) fn show(&mut self, progress: &Progress<'_>) {
+        if self.style == Style::Silent {
             return;
         }
-        self.last = Some(Instant::now());
         let text = format!("{}{}", self.prefix, line(progress));
         // Ignored: a run does not fail because of its progress line.
         let mut out = io::stderr().lock();
@@ -85,23 +72,31 @@ impl Drop for ProgressLine {
     }
 }
 
-fn line(progress: &Progress) -> String {
+fn line(progress: &Progress<'_>) -> String {
     let phase = match progress.phase {
-        Phase::Connecting => return "connecting".to_owned(),
+        Phase::Connecting => "connecting",
         Phase::WarmUp => "warm-up",
         Phase::Measuring => "measuring",
         Phase::Draining => "waiting for deliveries",
     };
+    let Some(interval) = progress.interval else {
+        return phase.to_owned();
+    };
     let mut text = format!(
         "{phase} {:.1} s  published {} ({})  delivered {} ({})",
-        progress.elapsed_s,
-        quantity::count(progress.published),
-        quantity::rate(progress.published_per_s),
-        quantity::count(progress.delivered),
-        quantity::rate(progress.delivered_per_s),
+        interval.end_s(),
+        quantity::count(progress.totals.sent),
+        quantity::rate(interval.per_s(interval.counts.sent)),
+        quantity::count(progress.totals.delivered),
+        quantity::rate(interval.per_s(interval.counts.delivered)),
     );
-    if let Some(p99_ns) = progress.p99_ns {
-        text += &format!("  p99 {}", quantity::time(p99_ns as f64));
+    if let Some(latency) = &interval.latency {
+        let p99_ns = latency.corrected.p99_ns as f64;
+        text += &format!("  p99 {}", quantity::time(p99_ns));
+    }
+    let problems = timeline::problems(&interval.counts);
+    if !problems.is_empty() {
+        text += &format!("  {problems}");
     }
     text
 }
@@ -109,23 +104,34 @@ fn line(progress: &Progress) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::latency::Histograms;
+    use crate::timeline::{Counts, Interval};
 
     #[test]
-    fn the_line_has_rates_and_the_99th_percentile() {
-        let mut progress = Progress {
+    fn the_line_shows_the_last_interval_and_its_problems() {
+        let mut histograms = Histograms::default();
+        histograms.record(12_300, 12_300);
+        let counts = Counts {
+            sent: 500_000,
+            delivered: 499_500,
+            rejected: 7,
+            ..Counts::default()
+        };
+        let interval = Interval {
+            start_s: 1.0,
+            duration_s: 1.0,
+            counts,
+            latency: Some(histograms.latency()),
+        };
+        let progress = Progress {
             phase: Phase::Measuring,
-            elapsed_s: 2.0,
-            published: 1_000_000,
-            delivered: 999_000,
-            published_per_s: 500_000.0,
-            delivered_per_s: 499_500.0,
-            p99_ns: Some(12_300),
+            totals: counts + counts,
+            interval: Some(&interval),
         };
         assert_eq!(
             line(&progress),
-            "measuring 2.0 s  published 1,000,000 (500 k/s)  delivered 999,000 (500 k/s)  p99 12.3 µs"
+            "measuring 2.0 s  published 1,000,000 (500 k/s)  delivered 999,000 (500 k/s)  \
+             p99 12.3 µs  7 rejected"
         );
-        progress.phase = Phase::Connecting;
-        assert_eq!(line(&progress), "connecting");
     }
 }

@@ -1,397 +1,192 @@
-//! `run`: one scenario against a running server, or against one that is started for it.
+//! `run`: one scenario against one server or cluster. `merge` ends the same way, with the combined
+//! record of several runs.
 
-use super::choice::{Choice, Links, cluster_size, servers_for};
-use super::endpoint::Endpoint;
+use super::output::{Drafts, Output};
 use super::progress::ProgressLine;
-use super::{
-    FAILED, Failure, INTERRUPTED, failure, listing, open_draft, outcome, print, publish, signals,
-};
-use crate::cost::process_listening_at;
-use crate::draft::Draft;
-use crate::latency::write_hgrm;
-use crate::load::{Settings, Target};
-use crate::record::{Record, ServerIdentity};
-use crate::report::csv;
-use crate::run::{Outcome, Run};
-use crate::scenario::Scenario;
-use crate::scenario::file::explained;
-use crate::scenario::form::Form;
-use crate::server::Cluster;
-use std::iter::once;
-use std::path::{Path, PathBuf};
+use super::setup::Setup;
+use super::{FAILED, Failure, INTERRUPTED, failure, outcome, signals};
+use crate::latency::Histograms;
+use crate::load::{Role, Settings};
+use crate::record::Record;
+use crate::report::{Content, Input};
+use crate::scenario::quantity::{Number, Seconds, Written};
+use crate::thresholds::{Allowance, Thresholds};
+use jiff::Timestamp;
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::str::FromStr;
-use std::sync::atomic::AtomicBool;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
-    /// Name of a scenario (see `trunkline-bench scenarios`) [default: one publisher and one
-    /// subscriber]
-    #[arg(value_name = "SCENARIO")]
-    scenario: Option<String>,
-    /// A file of scenarios, instead of the built-in ones
-    #[arg(long, value_name = "FILE")]
-    file: Option<PathBuf>,
     #[command(flatten)]
-    endpoint: Endpoint,
-    /// Start this server for the run (see `trunkline-bench servers`)
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["server", "protocol", "pid"], help_heading = "The server")]
-    start: Option<String>,
-    /// Start so many servers as a cluster: the publishers connect to the first one, and the
-    /// subscribers to the others
-    #[arg(long, value_name = "COUNT", requires = "start", value_parser = cluster_size(1), help_heading = "The server")]
-    cluster: Option<u16>,
-    /// The server's process, to measure its CPU and memory; for a cluster, several with commas
-    /// [default: the process that listens]
+    setup: Setup,
+    /// Start the load at this time: Unix seconds, or RFC 3339 such as 2027-01-04T12:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = start_time, help_heading = "Several machines")]
+    start_at: Option<SystemTime>,
+    /// Run only these clients. Another process with the same options runs the others, and `merge`
+    /// verifies the deliveries
     #[arg(
         long,
-        value_name = "PID",
-        value_delimiter = ',',
-        help_heading = "The server"
+        requires = "start_at",
+        conflicts_with = "start",
+        help_heading = "Several machines"
     )]
-    pid: Vec<u32>,
-    /// Count system calls and their bytes; needs root and `perf`, and slows the server down
-    #[arg(long, help_heading = "The server")]
-    count_calls: bool,
+    role: Option<Role>,
     #[command(flatten)]
-    load: Load,
+    limits: Limits,
     #[command(flatten)]
-    generator: Generator,
+    output: Output,
+    /// Print progress every second, also without a terminal
+    #[arg(long, help_heading = "Results")]
+    progress: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct MergeArguments {
+    /// JSON files of runs with the same options and the same --start-at
+    #[arg(value_name = "JSON", required = true, num_args = 2..)]
+    inputs: Vec<PathBuf>,
     #[command(flatten)]
-    links: Links,
-    #[command(flatten)]
-    choice: Choice,
+    limits: Limits,
     #[command(flatten)]
     output: Output,
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "The load")]
-struct Load {
-    #[command(flatten)]
-    form: Form,
-    /// Send requests, which a subscriber answers
-    #[arg(long)]
-    request: bool,
-    /// All subjects are equally likely; the same as --pick uniform
-    #[arg(long)]
-    uniform: bool,
-    /// Count deliveries, but do not verify their order and checksums
-    #[arg(long)]
-    no_verify: bool,
-    /// Do not record latencies
-    #[arg(long)]
-    no_latency: bool,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(next_help_heading = "The generator")]
-pub(super) struct Generator {
-    /// Number of load threads
+#[command(next_help_heading = "Thresholds")]
+struct Limits {
+    /// Exit with 1 if fewer messages per second are delivered or acknowledged
+    #[arg(long, value_name = "RATE", value_parser = positive_rate)]
+    min_rate: Option<f64>,
+    /// Exit with 1 if the corrected p99 latency is higher, or if --rate is not reached
+    #[arg(long, value_name = "TIME", value_parser = positive_ns)]
+    max_p99: Option<f64>,
+    /// Exit with 1 if the server needs more CPU time per message, or if --rate is not reached
+    #[arg(long, value_name = "TIME", value_parser = positive_ns)]
+    max_cpu: Option<f64>,
+    /// Tolerate so many messages without an ack, or undelivered in a failover, such as 100 or 1%.
+    /// The loss of an acknowledged message always fails the run
     #[arg(long, value_name = "COUNT")]
-    threads: Option<u32>,
-    /// Connections per load thread
-    #[arg(long, value_name = "COUNT")]
-    connections_per_thread: Option<u32>,
-    /// Cores for the load threads, such as 1 or 1,2; none: the kernel selects them
-    /// [default: none for `run`, half of the cores for `compare`]
-    #[arg(long, value_name = "CORES", visible_alias = "pin-load")]
-    pin: Option<Cores>,
-}
-
-/// The cores of `--pin`.
-#[derive(Debug, Clone, PartialEq)]
-struct Cores(Vec<usize>);
-
-impl FromStr for Cores {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Cores, String> {
-        if text == "none" {
-            return Ok(Cores(Vec::new()));
-        }
-        let cores = text.split(',').map(str::parse);
-        cores
-            .collect::<Result<_, _>>()
-            .map(Cores)
-            .map_err(|_| "write numbers of cores, such as 1 or 1,2, or none".to_owned())
-    }
-}
-
-#[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Results")]
-struct Output {
-    /// Write the result as JSON; - for standard output
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// Write the figures as comma-separated values, with a line of names; - for standard output
-    #[arg(long, value_name = "FILE")]
-    csv: Option<PathBuf>,
-    /// Write the corrected latencies as an HdrHistogram percentile file
-    #[arg(long, value_name = "FILE", conflicts_with = "no_latency")]
-    hgrm: Option<PathBuf>,
-    /// Write both latencies as an HdrHistogram interval log
-    #[arg(long, value_name = "FILE", conflicts_with = "no_latency")]
-    hlog: Option<PathBuf>,
-    /// Print progress every second, also without a terminal
-    #[arg(long)]
-    progress: bool,
+    max_errors: Option<Allowance>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
-    let scenario = arguments.scenario()?;
-    let settings = arguments.generator.settings(Vec::new);
-    let target_wanted = arguments.endpoint.target()?;
-    let drafts = Drafts::open(&arguments.output)?;
+    let scenario = arguments.setup.scenario()?;
+    let output = &arguments.output;
+    let needs_latency = output.hgrm.is_some() || output.hlog.is_some();
+    if !scenario.latency && (needs_latency || arguments.limits.max_p99.is_some()) {
+        return Err(failure(
+            "--hgrm, --hlog and --max-p99 cannot be used with --no-latency",
+        ));
+    }
+    let settings = Settings {
+        start_at: arguments.start_at,
+        role: arguments.role,
+        ..arguments.setup.settings()
+    };
+    let drafts = Drafts::open(output)?;
     let stop = signals::stop_flag()?;
-    let started = arguments.start(&target_wanted, &scenario, &stop)?;
-    let (server, target, pids) = match &started {
-        Some(cluster) => (cluster.identity(), cluster.target.clone(), cluster.pids()),
-        None => {
-            let server = ServerIdentity::new("given", &target_wanted, Vec::new());
-            let pids = arguments.pids(&target_wanted)?;
-            (server, target_wanted, pids)
-        }
-    };
-    let run = Run {
-        scenario: &scenario,
-        server,
-        target,
-        pids: &pids,
-        is_counting_calls: arguments.count_calls,
-        directory: started
-            .as_ref()
-            .map(|cluster| cluster.servers[0].directory()),
-        settings: &settings,
-    };
-    let began = SystemTime::now();
-    let outcome = measure(run, arguments.output.progress, &stop)
-        .map_err(|error| with_log(&error, started.as_ref()))?;
-    drop(started);
-    let text = outcome::text(&outcome.record, outcome.histograms.as_ref(), &pids);
-    if drafts.takes_standard_output() {
-        eprint!("{text}");
-    } else {
-        print(&text)?;
-    }
-    drafts.publish(&outcome, began)?;
-    Ok(exit_code(&outcome.record))
+    let site = arguments.setup.site(&scenario, &[], &stop)?;
+    let mut line = ProgressLine::new(arguments.progress);
+    let measured = site.measure(&scenario, &settings, &mut line, &stop)?;
+    line.clear();
+    let record = &measured.record;
+    let histograms = measured.histograms.as_ref();
+    let is_tolerated = arguments.limits.tolerates(record);
+    let text = outcome::text(record, histograms, &site.pids, is_tolerated);
+    let aborted = record.aborted.as_ref().map(|reason| site.with_log(reason));
+    drop(site);
+    let published = drafts.publish(&text, record, histograms);
+    aborted.map_or(published, Err)?;
+    Ok(arguments.limits.judge(record))
 }
 
-fn measure(run: Run<'_>, is_progress_wanted: bool, stop: &AtomicBool) -> Result<Outcome, Failure> {
-    let mut line = ProgressLine::new(is_progress_wanted);
-    Ok(run.measure(&mut |progress| line.show(progress), stop)?)
-}
-
-/// Adds the server's output: it usually says why the server failed.
-pub(super) fn with_log(error: &Failure, started: Option<&Cluster>) -> Failure {
-    let log = started.map(Cluster::log).unwrap_or_default();
-    if log.is_empty() {
-        return failure(error.text.clone());
-    }
-    failure(format!("{}\nOutput of the server:\n{log}", error.text))
-}
-
-fn exit_code(record: &Record) -> ExitCode {
-    if !record.verdict.is_clean() {
-        ExitCode::from(FAILED)
-    } else if record.interrupted {
-        ExitCode::from(INTERRUPTED)
-    } else {
-        ExitCode::SUCCESS
-    }
-}
-
-impl Arguments {
-    fn scenario(&self) -> Result<Scenario, Failure> {
-        let form = self.load.form()?;
-        // A scenario with another duration keeps its name.
-        let shape = Form {
-            duration: None,
-            messages: None,
-            warm_up: None,
-            ..form.clone()
+pub(super) fn merge(arguments: &MergeArguments) -> Result<ExitCode, Failure> {
+    let mut records = Vec::new();
+    for path in &arguments.inputs {
+        let Content::Run(record) = Input::read(path)?.content else {
+            return Err(failure(format!(
+                "{} is not the record of a run",
+                path.display()
+            )));
         };
-        let mut scenario = self.named_scenario(shape != Form::default())?;
-        form.apply(&mut scenario).map_err(failure)?;
-        scenario
-            .check()
-            .map_err(|error| failure(explained(&error)))?;
-        Ok(scenario)
+        records.push(*record);
+    }
+    let record = crate::merge::merge(&records).map_err(failure)?;
+    let histograms = Histograms::decode(&record.latency).map_err(failure)?;
+    let is_tolerated = arguments.limits.tolerates(&record);
+    let text = outcome::text(&record, histograms.as_ref(), &[], is_tolerated);
+    Drafts::open(&arguments.output)?.publish(&text, &record, histograms.as_ref())?;
+    match &record.aborted {
+        Some(reason) => Err(failure(reason)),
+        None => Ok(arguments.limits.judge(&record)),
+    }
+}
+
+impl Limits {
+    /// Whether the verdict is clean, or within `--max-errors`.
+    fn tolerates(&self, record: &Record) -> bool {
+        let thresholds = Thresholds {
+            max_errors: self.max_errors,
+            ..Thresholds::default()
+        };
+        thresholds.violations(record).is_empty()
     }
 
-    fn named_scenario(&self, is_changed: bool) -> Result<Scenario, Failure> {
-        if let Some(name) = &self.scenario {
-            return Ok(listing::read(self.file.as_ref())?.named(name)?.clone());
+    /// Prints each threshold that the run misses, and returns the exit code.
+    fn judge(&self, record: &Record) -> ExitCode {
+        if record.interrupted && self.tolerates(record) {
+            return ExitCode::from(INTERRUPTED);
         }
-        let Some(file) = &self.file else {
-            let mut scenario = Scenario::default();
-            if is_changed {
-                "custom".clone_into(&mut scenario.name);
+        let thresholds = Thresholds {
+            min_per_s: self.min_rate,
+            max_p99_ns: self.max_p99,
+            max_server_ns_per_message: self.max_cpu,
+            max_errors: self.max_errors,
+        };
+        let violations = thresholds.violations(record);
+        if thresholds != Thresholds::default() {
+            for violation in &violations {
+                eprintln!("trunkline-bench: FAILED: {violation}");
             }
-            return Ok(scenario);
-        };
-        let file = listing::read(Some(file))?;
-        match file.scenarios() {
-            [only] => Ok(only.clone()),
-            _ => Err(failure(format!(
-                "name one of the scenarios in the file: {}",
-                file.names().collect::<Vec<_>>().join(", ")
-            ))),
         }
-    }
-
-    fn start(
-        &self,
-        given: &Target,
-        scenario: &Scenario,
-        stop: &AtomicBool,
-    ) -> Result<Option<Cluster>, Failure> {
-        let Some(name) = &self.start else {
-            return match self.links.topology().is_routes() {
-                true => Ok(None),
-                false => Err(failure(
-                    "--leaf and --gateway need --start. For running servers, name both in --server",
-                )),
-            };
-        };
-        self.links.check(scenario)?;
-        let server = self.choice.table()?.named(name)?.for_scenario(scenario);
-        let server = server.with_topology(self.links.topology());
-        let size = servers_for(self.links.size(self.cluster), scenario.replicas())?;
-        let cores = &self.choice.pin_server;
-        let cluster = Cluster::start(&server, size, cores, &given.credentials, stop)?;
-        Ok(Some(cluster))
-    }
-
-    /// The processes of all servers, or none: a part of a cluster's cost would mislead.
-    fn pids(&self, given: &Target) -> Result<Vec<u32>, Failure> {
-        if self.pid.is_empty() {
-            let listening = |server: &Target| process_listening_at(&server.address);
-            let pids: Option<Vec<u32>> = given.servers().map(listening).collect();
-            return Ok(pids.unwrap_or_default());
-        }
-        if self.pid.len() != given.servers().count() {
-            return Err(failure(
-                "--pid needs one process for each address of --server",
-            ));
-        }
-        Ok(self.pid.clone())
-    }
-}
-
-impl Load {
-    fn form(&self) -> Result<Form, Failure> {
-        let mut form = self.form.clone();
-        if self.uniform {
-            form.pick = Some("uniform".parse().map_err(|error: String| failure(error))?);
-        }
-        form.request = self.request.then_some(true);
-        form.verify = self.no_verify.then_some(false);
-        form.latency = self.no_latency.then_some(false);
-        Ok(form)
-    }
-}
-
-impl Generator {
-    /// `default_cores`: those without `--pin`.
-    pub(super) fn settings(&self, default_cores: impl FnOnce() -> Vec<usize>) -> Settings {
-        Settings {
-            threads: self.threads,
-            connections_per_thread: self.connections_per_thread,
-            pin: match &self.pin {
-                Some(Cores(cores)) => cores.clone(),
-                None => default_cores(),
-            },
+        if violations.is_empty() {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(FAILED)
         }
     }
 }
 
-/// The result files, opened before the run.
-struct Drafts {
-    json: Place,
-    csv: Place,
-    hgrm: Option<Draft>,
-    hlog: Option<Draft>,
+pub(super) fn positive_rate(text: &str) -> Result<f64, String> {
+    let Written(Number(rate)) = text.parse()?;
+    positive(rate)
 }
 
-/// The target of a result.
-pub(super) enum Place {
-    Nowhere,
-    StandardOutput,
-    File(Draft),
+pub(super) fn positive_ns(text: &str) -> Result<f64, String> {
+    let Written(Seconds(seconds)) = text.parse()?;
+    positive(seconds * 1e9)
 }
 
-impl Place {
-    pub(super) fn open(path: Option<&Path>) -> Result<Place, Failure> {
-        Ok(match path {
-            None => Place::Nowhere,
-            Some(path) if path == Path::new("-") => Place::StandardOutput,
-            Some(path) => Place::File(open_draft(path)?),
-        })
+fn positive(number: f64) -> Result<f64, String> {
+    if number > 0.0 && number.is_finite() {
+        return Ok(number);
     }
-
-    pub(super) fn publish(
-        self,
-        content: impl FnOnce() -> Result<String, Failure>,
-    ) -> Result<(), Failure> {
-        match self {
-            Place::Nowhere => Ok(()),
-            Place::StandardOutput => print(&content()?),
-            Place::File(draft) => publish(draft, content()?.as_bytes()),
-        }
-    }
+    Err("use a value above 0".to_owned())
 }
 
-impl Drafts {
-    fn open(output: &Output) -> Result<Drafts, Failure> {
-        let open = |path: &Option<PathBuf>| path.as_deref().map(open_draft).transpose();
-        let (json, csv) = (output.json.as_deref(), output.csv.as_deref());
-        if json.is_some() && json == csv {
-            return Err(failure(
-                "--json and --csv name the same file; nothing was run",
-            ));
-        }
-        Ok(Drafts {
-            json: Place::open(json)?,
-            csv: Place::open(csv)?,
-            hgrm: open(&output.hgrm)?,
-            hlog: open(&output.hlog)?,
-        })
+fn start_time(text: &str) -> Result<SystemTime, String> {
+    let time = match text.parse() {
+        Ok(seconds) => Timestamp::from_second(seconds),
+        Err(_) => text.parse(),
+    };
+    let time = time.map_err(|_| "write Unix seconds, or a time such as 2027-01-04T12:00:00Z")?;
+    let wait = time.duration_since(Timestamp::now());
+    if wait.is_negative() {
+        return Err("this time has passed".to_owned());
     }
-
-    fn takes_standard_output(&self) -> bool {
-        [&self.json, &self.csv]
-            .iter()
-            .any(|place| matches!(place, Place::StandardOutput))
+    if wait.as_hours() >= 24 {
+        return Err("this time is more than a day away".to_owned());
     }
-
-    fn publish(self, outcome: &Outcome, began: SystemTime) -> Result<(), Failure> {
-        let record = &outcome.record;
-        self.json
-            .publish(|| Ok(serde_json::to_string_pretty(record)? + "\n"))?;
-        self.csv.publish(|| Ok(csv::table(once(record))))?;
-        let asked_for = self.hgrm.is_some() || self.hlog.is_some();
-        let Some(histograms) = &outcome.histograms else {
-            if asked_for {
-                return Err(failure(
-                    "nothing was delivered, so there is no latency histogram to write",
-                ));
-            }
-            return Ok(());
-        };
-        if let Some(draft) = self.hgrm {
-            let mut content = Vec::new();
-            write_hgrm(&histograms.corrected, &mut content)?;
-            publish(draft, &content)?;
-        }
-        if let Some(draft) = self.hlog {
-            let lasted = Duration::from_secs_f64(outcome.record.measured_s);
-            let mut content = Vec::new();
-            histograms.write_hlog(began, lasted, &mut content)?;
-            publish(draft, &content)?;
-        }
-        Ok(())
-    }
+    Ok(SystemTime::UNIX_EPOCH + time.as_duration().unsigned_abs())
 }

@@ -1,5 +1,6 @@
 //! Options for TLS with a running server.
 
+use super::context::{self, Context};
 use super::{Failure, failure};
 use crate::load::Tls;
 use crate::server::certificate::client;
@@ -23,11 +24,24 @@ pub(super) struct Security {
     #[arg(long, value_name = "FILE", requires = "tlscert")]
     tlskey: Option<PathBuf>,
     /// Start TLS before the server's greeting (the server's option `handshake_first`)
-    #[arg(long)]
+    #[arg(long, visible_alias = "tlsfirst")]
     tls_first: bool,
 }
 
 impl Security {
+    /// Takes from the context what the command line does not set.
+    pub(super) fn with_context(&self, context: &Context) -> Security {
+        let either =
+            |own: &Option<PathBuf>, setting| own.clone().or_else(|| context::file(setting));
+        Security {
+            tls: self.tls,
+            tlsca: either(&self.tlsca, &context.ca),
+            tlscert: either(&self.tlscert, &context.cert),
+            tlskey: either(&self.tlskey, &context.key),
+            tls_first: self.tls_first || context.tls_first,
+        }
+    }
+
     /// `is_secure`: the address asks for TLS. `place` is the host, with or without its port.
     pub(super) fn wanted(&self, is_secure: bool, place: &str) -> Result<Option<Tls>, Failure> {
         let is_wanted = is_secure

@@ -1,7 +1,7 @@
 //! `shares`: the busiest thread's share under each kind of load, with several numbers of shards.
 
 use super::choice::Choice;
-use super::run::Place;
+use super::output::Place;
 use super::trial::{OTHER_FILES, count, time};
 use super::{FAILED, Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;

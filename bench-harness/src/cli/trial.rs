@@ -2,7 +2,7 @@
 //! turns, new ones for each trial.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
-use super::run::Place;
+use super::output::Place;
 use super::{Failure, INTERRUPTED, failure, print, signals};
 use crate::compare::PAIRS_MIN;
 use crate::load::{Protocol, allow_files};

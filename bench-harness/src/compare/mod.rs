@@ -5,29 +5,38 @@
 //! |---|---|
 //! | `schedule` | the order of servers, and a rate that all can sustain |
 //! | `ratios` | the ratios over the rounds |
+//! | `statistics` | their confidence intervals |
+//! | `gate` | whether the first server has regressed |
 //! | `table` | the result as text |
 //!
 //! - A round runs every server once. Every second round has the reverse order. Incomplete rounds
-//!   are left out.
+//!   are left out. A case gets more rounds while its result is unclear, up to a limit.
 //! - A server has no ratios in a scenario that it does not support, or in which it failed or lost
 //!   messages. A warning says why.
 //! - A [`Runner`] runs the servers: nothing here starts a process or reads a clock.
 
+mod gate;
 pub(crate) mod ratios;
 pub(crate) mod schedule;
+mod statistics;
 mod table;
 
-use crate::record::{Case, Comparison, Machine, Record, Round, SCHEMA, Spread};
+use crate::record::{
+    Case, Comparison, Finding, GateResult, Machine, Record, Round, SCHEMA, Spread,
+};
 use crate::scenario::{Rate, Scenario};
 use crate::server::Server;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use gate::Gate;
 pub use table::text;
 
-/// With fewer rounds, the range of the ratios says little.
+/// With fewer rounds, the confidence intervals are too wide to say much.
 pub const PAIRS_MIN: usize = 5;
+/// Without a gate, a result is clear once it is significant, or known to be within this factor.
+const PRECISION: f64 = 1.05;
 
 /// The settings of a comparison.
 #[derive(Debug, Clone)]
@@ -35,8 +44,11 @@ pub struct Plan {
     /// The first server is compared with the others.
     pub servers: Vec<Server>,
     pub scenarios: Vec<Scenario>,
+    /// Each case has at least `rounds` rounds, and at most `rounds_max`.
     pub rounds: usize,
+    pub rounds_max: usize,
     pub at: Vec<At>,
+    pub gate: Option<Gate>,
 }
 
 /// The load of a case.
@@ -81,6 +93,7 @@ pub fn compare(
         runner,
         stop,
         cases: Vec::new(),
+        findings: Vec::new(),
         warnings: Vec::new(),
         is_sound: true,
     };
@@ -107,6 +120,10 @@ pub fn compare(
                 .map(|server| server.name.clone())
                 .collect(),
             cases: work.cases,
+            gate: plan.gate.as_ref().map(|gate| GateResult {
+                max_regression: gate.max_regression,
+                findings: work.findings,
+            }),
             warnings: work.warnings,
         },
         is_sound: work.is_sound,
@@ -118,6 +135,7 @@ struct Work<'a> {
     runner: &'a mut dyn Runner,
     stop: &'a AtomicBool,
     cases: Vec<Case>,
+    findings: Vec<Finding>,
     warnings: Vec<String>,
     is_sound: bool,
 }
@@ -128,15 +146,24 @@ impl Work<'_> {
         if able.len() < 2 {
             return;
         }
+        let judged = self.findings.len();
+        self.cases_of(scenario, &able);
+        // A failure before the first round must not let the gate pass.
+        if self.findings.len() == judged && scenario.publishers > 0 {
+            self.judge(scenario, None);
+        }
+    }
+
+    fn cases_of(&mut self, scenario: &Scenario, able: &[usize]) {
         // A scenario with a rate runs only at this rate.
         if let Rate::PerSecond(_) = scenario.rate {
-            self.case(scenario, &able);
+            self.case(scenario, able);
             return;
         }
         let saturation = if self.plan.at.contains(&At::Saturation) {
-            self.case(scenario, &able)
+            self.case(scenario, able)
         } else {
-            self.probe(scenario, &able)
+            self.probe(scenario, able)
         };
         // Subscribers read stored messages as fast as they can.
         let has_rate = scenario.publishers > 0;
@@ -184,12 +211,20 @@ impl Work<'_> {
     fn case(&mut self, scenario: &Scenario, able: &[usize]) -> BTreeMap<usize, f64> {
         let mut able = able.to_vec();
         let mut rounds = Vec::new();
-        for round in 0..self.plan.rounds {
+        for round in 0..self.plan.rounds_max {
+            let wanted = if round < self.plan.rounds {
+                able.clone()
+            } else {
+                self.needing_more(&rounds, &able)
+            };
+            if wanted.len() < 2 {
+                break;
+            }
             let place = Place {
                 round: round + 1,
-                rounds: self.plan.rounds,
+                rounds: self.plan.rounds.max(round + 1),
             };
-            let turns = schedule::turns(round, &able);
+            let turns = schedule::turns(round, &wanted);
             let records = self.round(scenario, &turns, place, &mut able);
             if self.is_stopped() || able.len() < 2 || able.first() != Some(&0) {
                 break;
@@ -197,16 +232,48 @@ impl Work<'_> {
             rounds.push(Round { records });
         }
         if rounds.is_empty() {
+            self.judge(scenario, None);
             return BTreeMap::new();
         }
         let published = self.published(&rounds, &able);
         let ratios = self.ratios(scenario, &rounds, &able);
-        self.cases.push(Case {
+        let case = Case {
             scenario: scenario.clone(),
             rounds,
             ratios,
-        });
+        };
+        self.judge(scenario, Some(&case));
+        self.cases.push(case);
         published
+    }
+
+    /// The servers for one more round, starting with the first. Fewer than two if none is needed.
+    fn needing_more(&self, rounds: &[Round], able: &[usize]) -> Vec<usize> {
+        let name = |index: usize| self.plan.servers[index].name.as_str();
+        let mut wanted = able.to_vec();
+        if let Some(gate) = &self.plan.gate {
+            let is_gated = |index| gate.against.iter().any(|other| other == name(index));
+            wanted.retain(|&it| {
+                it == 0 || is_gated(it) && gate.is_undecided(rounds, name(0), name(it))
+            });
+        } else if !able[1..]
+            .iter()
+            .any(|&it| is_unclear(rounds, name(0), name(it)))
+        {
+            wanted.clear();
+        }
+        wanted
+    }
+
+    fn judge(&mut self, scenario: &Scenario, case: Option<&Case>) {
+        let Some(gate) = &self.plan.gate else {
+            return;
+        };
+        let first = &self.plan.servers[0].name;
+        for other in &gate.against {
+            self.findings
+                .push(gate.judge(&scenario.name, case, first, other));
+        }
     }
 
     /// Runs each server once. A server that fails is removed from `able`. If the first one fails,
@@ -309,6 +376,44 @@ impl Work<'_> {
     }
 }
 
+/// Whether throughput or CPU time may or may not differ by more than [`PRECISION`].
+fn is_unclear(rounds: &[Round], first: &str, other: &str) -> bool {
+    let ratios = ratios::ratios(rounds, first, other);
+    let figures = [ratios.delivered_per_s, ratios.server_ns_per_message];
+    figures.into_iter().flatten().any(|ratio| {
+        ratio.interval.is_none_or(|interval| {
+            let is_precise = interval.low >= PRECISION.recip() && interval.high <= PRECISION;
+            !interval.is_significant() && !is_precise
+        })
+    })
+}
+
+impl GateResult {
+    pub fn has_failed(&self) -> bool {
+        self.findings.iter().any(Finding::fails)
+    }
+
+    /// `The regression gate passed: …`.
+    pub fn sentence(&self) -> String {
+        let limit = format!(
+            "{} %",
+            crate::report::quantity::plain(self.max_regression * 100.0)
+        );
+        let failed = self.findings.iter().filter(|it| it.fails()).count();
+        let remarked = self.findings.iter().filter_map(Finding::sentence).count();
+        let all = self.findings.len();
+        match failed {
+            0 if remarked == 0 => {
+                format!("The regression gate passed: no case is slower by more than {limit}.")
+            }
+            0 => format!(
+                "The regression gate of {limit} passed, with remarks on {remarked} of {all} cases."
+            ),
+            _ => format!("The regression gate of {limit} FAILED in {failed} of {all} cases."),
+        }
+    }
+}
+
 impl fmt::Display for At {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
@@ -319,4 +424,4 @@ impl fmt::Display for At {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -2,47 +2,37 @@
 //! seconds of each other, so a slow moment of the machine hardly changes a ratio.
 
 use crate::record::{Ratios, Record, Round, Spread};
+use crate::report::difference::{
+    CONTEXT_SWITCHES, CPU_PER_MESSAGE, Figure, P50_LATENCY, P99_LATENCY, PEAK_MEMORY, SYSTEM_CALLS,
+    THROUGHPUT,
+};
 
 /// The ratios over the rounds that have both servers.
 pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
-    let pairs: Vec<(&Record, &Record)> = rounds
-        .iter()
-        .filter_map(|round| Some((of(round, first)?, of(round, other)?)))
-        .collect();
-    let spread = |figure: fn(&Record) -> Option<f64>, is_more_better: bool| {
-        let each: Vec<f64> = pairs
-            .iter()
-            .filter_map(|(first, other)| {
-                let (first, other) = (figure(first)?, figure(other)?);
-                let (above, below) = if is_more_better {
-                    (first, other)
-                } else {
-                    (other, first)
-                };
-                (above > 0.0 && below > 0.0).then(|| above / below)
-            })
-            .collect();
-        Spread::of(&each)
-    };
+    let spread = |figure| Spread::of_ratios(&each_round(rounds, first, other, &figure));
     Ratios {
-        server_ns_per_message: spread(
-            |record| Some(record.server_cost.as_ref()?.ns_per_message),
-            false,
-        ),
-        delivered_per_s: spread(throughput, true),
-        p50: spread(
-            |record| Some(record.latency.as_ref()?.corrected.p50_ns as f64),
-            false,
-        ),
-        p99: spread(
-            |record| Some(record.latency.as_ref()?.corrected.p99_ns as f64),
-            false,
-        ),
-        memory_peak: spread(
-            |record| Some(record.server_cost.as_ref()?.memory_peak_bytes as f64),
-            false,
-        ),
+        server_ns_per_message: spread(CPU_PER_MESSAGE),
+        delivered_per_s: spread(THROUGHPUT),
+        p50: spread(P50_LATENCY),
+        p99: spread(P99_LATENCY),
+        memory_peak: spread(PEAK_MEMORY),
+        switches_per_message: spread(CONTEXT_SWITCHES),
+        system_calls_per_message: spread(SYSTEM_CALLS),
     }
+}
+
+/// A figure's ratio in each round that has it for both servers. Above 1, the first one is better.
+pub(super) fn each_round(rounds: &[Round], first: &str, other: &str, figure: &Figure) -> Vec<f64> {
+    let ratio = |round| {
+        let value = |name| (figure.value)(of(round, name)?).filter(|value| *value > 0.0);
+        let ratio = value(first)? / value(other)?;
+        Some(if figure.is_higher_better {
+            ratio
+        } else {
+            ratio.recip()
+        })
+    };
+    rounds.iter().filter_map(ratio).collect()
 }
 
 fn of<'a>(round: &'a Round, name: &str) -> Option<&'a Record> {
@@ -50,16 +40,6 @@ fn of<'a>(round: &'a Round, name: &str) -> Option<&'a Record> {
         .records
         .iter()
         .find(|record| record.server.name == name)
-}
-
-/// Deliveries per second, or publishes if there are no subscribers.
-pub(crate) fn throughput(record: &Record) -> Option<f64> {
-    let traffic = if record.scenario.subscribers == 0 {
-        record.published
-    } else {
-        record.delivered
-    };
-    Some(traffic.messages_per_s)
 }
 
 impl Spread {
@@ -78,6 +58,7 @@ impl Spread {
             median,
             least,
             greatest,
+            interval: None,
         })
     }
 }
@@ -95,6 +76,7 @@ mod tests {
                 median,
                 least,
                 greatest,
+                interval: None,
             })
         };
         assert_eq!(odd, spread(2.0, 1.0, 3.0));

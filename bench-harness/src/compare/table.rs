@@ -1,9 +1,8 @@
 //! A comparison as text for a terminal: the figures of each case, then a summary.
 
-use super::ratios::throughput;
 use crate::columns::{Row, align, row};
-use crate::record::{Case, Comparison, Ratios, Record, Spread};
-use crate::report::difference::{Difference, FIGURES};
+use crate::record::{Case, Comparison, Finding, Ratios, Record, Spread};
+use crate::report::difference::{Difference, FIGURES, Figure};
 use crate::report::quantity;
 use crate::scenario::{Exchange, Rate};
 use std::iter::once;
@@ -26,7 +25,8 @@ pub fn text(comparison: &Comparison) -> String {
     }
     if comparison.cases.iter().any(|case| !case.ratios.is_empty()) {
         text += &format!(
-            "\n\"{first}'s is\": compared with the server above the line, median of the rounds.\n"
+            "\n\"{first}'s is\": compared with the server above the line, median of the rounds. A difference\n\
+             is named only if its 99 % confidence interval excludes equality.\n"
         );
     }
     if comparison.cases.len() > 1 {
@@ -36,6 +36,12 @@ pub fn text(comparison: &Comparison) -> String {
     }
     for warning in &comparison.warnings {
         text += &format!("warning: {warning}\n");
+    }
+    if let Some(gate) = &comparison.gate {
+        text += &format!("\n{}\n", gate.sentence());
+        for sentence in gate.findings.iter().filter_map(Finding::sentence) {
+            text += &format!("  {sentence}\n");
+        }
     }
     text
 }
@@ -119,9 +125,13 @@ fn title(case: &Case) -> String {
 /// The first warning of one server's runs: most runs have the same ones.
 fn note(case: &Case, server: &str) -> Option<String> {
     let records = of(case, server);
-    let warned: Vec<&String> = records
+    let warned: Vec<String> = records
         .iter()
-        .filter_map(|record| record.warnings.first())
+        .filter_map(|record| {
+            record
+                .missed_rate()
+                .or_else(|| record.warnings.first().cloned())
+        })
         .collect();
     Some(format!(
         "  warning: {server}, {} of {}: {}\n",
@@ -139,46 +149,25 @@ fn of<'a>(case: &'a Case, server: &str) -> Vec<&'a Record> {
         .collect()
 }
 
-/// A figure of a run, and how to write it.
-type Column = (fn(&Record) -> Option<f64>, fn(f64) -> String);
-
-/// In the order of [`FIGURES`].
-const COLUMNS: [Column; FIGURES.len()] = [
-    (throughput, quantity::rate),
-    (
-        |record| Some(record.server_cost.as_ref()?.ns_per_message),
-        quantity::time,
-    ),
-    (
-        |record| Some(record.latency.as_ref()?.corrected.p50_ns as f64),
-        quantity::time,
-    ),
-    (
-        |record| Some(record.latency.as_ref()?.corrected.p99_ns as f64),
-        quantity::time,
-    ),
-    (
-        |record| Some(record.server_cost.as_ref()?.memory_peak_bytes as f64),
-        quantity::bytes,
-    ),
-];
-
 /// The medians of one server, if it has runs.
 fn figures(case: &Case, server: &str) -> Option<Row> {
     let records = of(case, server);
     if records.is_empty() {
         return None;
     }
-    let medians = COLUMNS.iter().map(|column| median(&records, column));
+    let medians = FIGURES.iter().map(|figure| median(&records, figure));
     Some(once(server.to_owned()).chain(medians).collect())
 }
 
-fn median(records: &[&Record], (figure, show): &Column) -> String {
-    let each: Vec<f64> = records.iter().filter_map(|record| figure(record)).collect();
-    Spread::of(&each).map_or_else(|| quantity::ABSENT.to_owned(), |spread| show(spread.median))
+fn median(records: &[&Record], figure: &Figure) -> String {
+    let each: Vec<f64> = records.iter().copied().filter_map(figure.value).collect();
+    Spread::of(&each).map_or_else(
+        || quantity::ABSENT.to_owned(),
+        |spread| (figure.unit)(spread.median),
+    )
 }
 
-/// How the first server's figures differ, and the ranges of the rounds.
+/// How the first server's figures differ, and the confidence intervals.
 fn ratio_rows(first: &str, ratios: &Ratios) -> [Row; 2] {
     let row = |name: String, cell: fn(&Difference) -> String| {
         let cells = FIGURES.iter().map(|figure| {
@@ -188,9 +177,11 @@ fn ratio_rows(first: &str, ratios: &Ratios) -> [Row; 2] {
         once(name).chain(cells).collect()
     };
     [
-        row(format!("  {first}'s is"), Difference::words),
-        row("    (range)".to_owned(), |difference| {
-            difference.range.clone()
+        row(format!("  {first}'s is"), |difference| {
+            difference.words.clone()
+        }),
+        row("    (99 % interval)".to_owned(), |difference| {
+            difference.interval.clone()
         }),
     ]
 }
@@ -205,10 +196,10 @@ fn summary(cases: &[Case], first: &str, other: &str) -> String {
         };
         let records = of(case, first);
         let mut row = vec![title(case)];
-        for (column, figure) in COLUMNS.iter().zip(&FIGURES).skip(1).take(3) {
+        for figure in FIGURES.iter().skip(1).take(3) {
             let difference = figure.difference(ratios);
-            row.push(median(&records, column));
-            row.push(difference.map_or_else(|| quantity::ABSENT.to_owned(), |found| found.words()));
+            row.push(median(&records, figure));
+            row.push(difference.map_or_else(|| quantity::ABSENT.to_owned(), |found| found.words));
         }
         rows.push(row);
     }

@@ -1,7 +1,8 @@
 //! Comparisons with fake servers.
 
 use super::*;
-use crate::record::{GeneratorCost, ServerCost, ServerIdentity, Traffic, Verdict};
+use crate::record::{GeneratorCost, Outcome, ServerCost, ServerIdentity, Traffic, Verdict};
+use crate::rng::Rng;
 use crate::scenario::{Exchange, Sharing};
 use crate::server::{Ability, ServerTable};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +69,12 @@ impl Runner for Fake<'_> {
     }
 }
 
-fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: f64) -> Record {
+pub(crate) fn record(
+    scenario: &Scenario,
+    name: &str,
+    messages_per_s: f64,
+    ns_per_message: f64,
+) -> Record {
     let traffic = Traffic {
         messages: 1,
         payload_bytes: 1,
@@ -88,11 +94,17 @@ fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: 
         },
         scenario: scenario.clone(),
         interrupted: false,
+        aborted: None,
+        measurement_started: None,
         measured_s: 1.0,
         published: traffic,
         delivered: traffic,
         latency: None,
+        timeline: Vec::new(),
+        warm_up: None,
         verdict: Verdict::default(),
+        stored: None,
+        part: None,
         server_cost: Some(ServerCost {
             user_ns: 0,
             system_ns: 0,
@@ -132,6 +144,8 @@ fn plan(names: &[&str], rounds: usize, at: &[At]) -> Plan {
             .collect(),
         scenarios: vec![Scenario::default()],
         rounds,
+        rounds_max: rounds,
+        gate: None,
         at: at.to_vec(),
     }
 }
@@ -299,11 +313,11 @@ fn the_text_has_figures_and_ratios() {
         "{text}"
     );
     assert!(
-        text.contains("trunkline's is  3.00 times higher  4.00 times lower"),
+        text.contains("trunkline's is     3.00 times higher  4.00 times lower"),
         "{text}"
     );
     assert!(
-        text.contains("(range)               3.00–3.00         4.00–4.00"),
+        text.contains("(99 % interval)          3.00–3.00         4.00–4.00"),
         "{text}"
     );
 }
@@ -319,4 +333,108 @@ fn the_text_has_the_warnings_of_the_runs() {
     let text = text(&comparison);
     assert!(text.contains(&expected), "{text}");
     assert_eq!(text.matches("warning").count(), 1, "{text}");
+}
+
+/// The first server is `slowdown` times slower than the others, and each figure has its own noise.
+struct Noisy {
+    rng: Rng,
+    sigma: f64,
+    slowdown: f64,
+}
+
+impl Runner for Noisy {
+    fn run(&mut self, server: &Server, scenario: &Scenario, _: Place) -> Result<Record, String> {
+        let slowdown = if server.name == "trunkline" {
+            self.slowdown
+        } else {
+            1.0
+        };
+        let mut cost = || slowdown * statistics::tests::noise(&mut self.rng, self.sigma);
+        Ok(record(scenario, &server.name, 1e6 / cost(), 100.0 * cost()))
+    }
+}
+
+fn gated(names: &[&str], accepted: &[&str]) -> Plan {
+    let gate = Gate {
+        max_regression: 0.05,
+        against: vec![names[1].to_owned()],
+        accepted: accepted.iter().map(|name| (*name).to_owned()).collect(),
+    };
+    Plan {
+        rounds_max: 30,
+        gate: Some(gate),
+        ..plan(names, 5, &[At::Saturation])
+    }
+}
+
+fn compared_with_noise(plan: &Plan, runner: &mut dyn Runner) -> Comparison {
+    compare(plan, String::new(), runner, &AtomicBool::new(false)).comparison
+}
+
+/// How many of 100 jobs fail the gate, if each has this many cases.
+fn failed_jobs(cases: usize, slowdown: f64) -> usize {
+    let mut plan = gated(&["trunkline", "nats-server"], &[]);
+    plan.scenarios = vec![Scenario::default(); cases];
+    let mut runner = Noisy {
+        rng: Rng::new(7),
+        sigma: 0.04,
+        slowdown,
+    };
+    let fails = |_: &u32| {
+        compared_with_noise(&plan, &mut runner)
+            .gate
+            .unwrap()
+            .has_failed()
+    };
+    (0..100).filter(fails).count()
+}
+
+#[test]
+fn the_gate_passes_equal_servers_and_catches_a_slowdown_of_a_tenth() {
+    assert!(failed_jobs(12, 1.0) <= 3);
+    assert!(failed_jobs(1, 1.1) >= 97);
+    assert_eq!(failed_jobs(1, 0.9), 0);
+}
+
+#[test]
+fn only_an_unclear_result_gets_more_rounds_and_only_with_the_gated_server() {
+    let runs = |plan: &Plan, sigma, name: &str| {
+        let mut runner = Noisy {
+            rng: Rng::new(1),
+            sigma,
+            slowdown: 1.0,
+        };
+        let case = compared_with_noise(plan, &mut runner).cases.remove(0);
+        let records = case.rounds.iter().flat_map(|round| &round.records);
+        records.filter(|record| record.server.name == name).count()
+    };
+    let mut plan = gated(&["trunkline", "trunkline-epoll", "nats-server"], &[]);
+    assert_eq!(runs(&plan, 0.001, "trunkline-epoll"), 5);
+    assert_eq!(runs(&plan, 0.5, "trunkline-epoll"), 30);
+    assert_eq!(runs(&plan, 0.5, "nats-server"), 5);
+    plan.gate = None;
+    assert_eq!(runs(&plan, 0.001, "nats-server"), 5);
+    assert_eq!(runs(&plan, 0.5, "nats-server"), 30);
+}
+
+#[test]
+fn a_regression_or_a_failed_baseline_fails_the_gate_unless_it_is_accepted() {
+    let strength = [("trunkline", 500.0, 10.0), ("nats-server", 1000.0, 10.0)];
+    let names = ["trunkline", "nats-server"];
+    let name = plan(&names, 1, &[]).scenarios[0].name.clone();
+    for (failing, outcome) in [
+        (None, Outcome::Regressed),
+        (Some(("nats-server", 1)), Outcome::Unknown),
+        (Some(("nats-server", 3)), Outcome::Unknown),
+    ] {
+        for accepted in [&[][..], &[name.as_str()]] {
+            let mut runner = Fake::new(&strength);
+            runner.failing = failing;
+            let gate = compared_with_noise(&gated(&names, accepted), &mut runner)
+                .gate
+                .unwrap();
+            assert_eq!(gate.findings[0].outcome, outcome);
+            assert_eq!(gate.has_failed(), accepted.is_empty());
+        }
+    }
 }

@@ -11,6 +11,7 @@ use super::jetstream::Puller;
 use super::pacing::Clock;
 use super::plan::{Purpose, ThreadPlan};
 use super::publisher::Publisher;
+use super::reconnect::Outage;
 use super::subscriber::{Ignore, Responder, Subscriber};
 use crate::scenario::{Exchange, Scenario};
 use crate::wire::Wire;
@@ -20,6 +21,10 @@ use std::sync::Arc;
 pub(super) struct Client<W> {
     pub(super) connection: Connection<W>,
     pub(super) role: Role,
+    /// Index of its server in the pool.
+    pub(super) server: usize,
+    /// Set while the client is reconnecting. It then counts as blocked.
+    pub(super) outage: Option<Box<Outage>>,
     /// Whether the worker's lists have this client.
     pub(super) is_readable_listed: bool,
     pub(super) is_runnable_listed: bool,
@@ -42,10 +47,12 @@ pub(super) enum Role {
 }
 
 impl<W: Wire> Client<W> {
-    pub(super) fn new(connection: Connection<W>, role: Role) -> Client<W> {
+    pub(super) fn new(connection: Connection<W>, role: Role, server: usize) -> Client<W> {
         Client {
             connection,
             role,
+            server,
+            outage: None,
             is_readable_listed: false,
             is_runnable_listed: false,
             is_blocked: false,
@@ -130,9 +137,49 @@ impl<W: Wire> Client<W> {
         Ok(has_more)
     }
 
+    /// Gives up the replies and deliveries that the broken connection was waiting for.
+    pub(super) fn disconnect(&mut self, outage: Outage, counters: &mut Counters) {
+        counters.counts.disconnects += 1;
+        self.outage = Some(Box::new(outage));
+        self.is_blocked = true;
+        self.connection.is_readable = false;
+        match &mut self.role {
+            Role::Publisher(publisher) => publisher.abandon_in_flight(counters),
+            Role::Puller(puller) => puller.forget_requests(),
+            Role::Subscriber(_) | Role::Responder | Role::Churn(_) | Role::Idle => {}
+        }
+    }
+
+    /// Continues on the new connection. A flush that was pending is sent again.
+    pub(super) fn resume(&mut self, counters: &mut Counters) {
+        let outage = self.outage.take().expect("the client was reconnecting");
+        counters.counts.reconnects += 1;
+        self.server = outage.server;
+        self.is_blocked = false;
+        if self.is_flushing {
+            let connection = &mut self.connection;
+            connection.wire.flush(&mut connection.out.bytes);
+        }
+    }
+
+    /// Handles timeouts. Returns `true` if the client may now have something to send.
+    pub(super) fn tick(&mut self, now_ns: u64, counters: &mut Counters) -> bool {
+        match &mut self.role {
+            Role::Publisher(publisher) => {
+                publisher.tick(now_ns, counters);
+                self.may_publish()
+            }
+            Role::Puller(puller) => self.outage.is_none() && puller.tick(now_ns, counters),
+            Role::Subscriber(_) | Role::Responder | Role::Churn(_) | Role::Idle => false,
+        }
+    }
+
     /// Asks the server to answer once it has handled everything so far.
     pub(super) fn flush(&mut self) -> Result<(), LoadError> {
         self.is_flushing = true;
+        if self.outage.is_some() {
+            return Ok(());
+        }
         let connection = &mut self.connection;
         connection.wire.flush(&mut connection.out.bytes);
         if !self.is_blocked {
@@ -161,7 +208,9 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
     let role = |(purpose, spec): (&Purpose, &Spec)| match (*purpose, &frames) {
         (Purpose::Publish(id), Some(frames)) => {
             let batch = batch_bytes(scenario, publishers);
-            let publisher = Publisher::new(scenario, id, Arc::clone(frames), &context.names, batch);
+            let frames = Arc::clone(frames);
+            let publisher =
+                Publisher::new(scenario, id, frames, &context.names, batch, context.timeout);
             Role::Publisher(Box::new(publisher))
         }
         (Purpose::Subscribe(index), _) => match (scenario.exchange, &scenario.jetstream) {

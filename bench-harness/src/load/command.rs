@@ -1,7 +1,7 @@
 //! What the coordinator and the load threads tell each other.
 
 use super::cost::Spent;
-use super::counters::Counters;
+use super::counters::{Counters, Slice};
 use super::pacing::Clock;
 use super::publisher::Sent;
 use super::subscriber::Findings;
@@ -10,12 +10,19 @@ use crate::scenario::Scenario;
 use crate::scenario::subjects::Names;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 /// What every load thread knows from its start.
 #[derive(Debug, Clone)]
 pub(super) struct RunContext {
     pub(super) scenario: Arc<Scenario>,
     pub(super) target: Target,
+    /// The servers that a client may reconnect to. It starts with those of `target`.
+    pub(super) pool: Arc<[Target]>,
+    /// How long a client tries to reconnect. With `None`, a broken connection ends the run.
+    pub(super) reconnect: Option<Duration>,
+    /// How long a publish or request waits for its reply before it gives up its slot in the window.
+    pub(super) timeout: Duration,
     pub(super) names: Names,
     pub(super) clock: Clock,
     /// The thread has a core of its own, and may spin instead of sleeping.
@@ -29,8 +36,8 @@ pub(super) enum Command {
     Begin(PhasePlan),
     /// Flush all connections that receive messages.
     Flush,
-    /// The warm-up is over: forget its latencies.
-    ResetLatency,
+    /// Report the last slice of the warm-up.
+    EndWarmUp,
     End,
 }
 
@@ -54,9 +61,16 @@ pub(super) enum Report {
     /// All connections are open and have subscribed.
     Connected,
     /// All messages of the phase are published and flushed, or a [`Command::Flush`] or
-    /// [`Command::ResetLatency`] is done.
+    /// [`Command::EndWarmUp`] is done.
     Done,
-    /// The thread has ended.
+    /// The thread's share of the interval with this index.
+    Slice {
+        /// Identifies the phase.
+        phase_begin_ns: u64,
+        index: usize,
+        slice: Box<Slice>,
+    },
+    /// The thread has stopped its load.
     Failed(LoadError),
 }
 
@@ -66,8 +80,8 @@ pub(super) struct ThreadResult {
     pub(super) counters: Counters,
     pub(super) sent: Vec<Sent>,
     pub(super) findings: Vec<Findings>,
-    /// Messages that were due and not sent.
-    pub(super) unsent: u64,
+    /// Why the first of the thread's connections broke.
+    pub(super) disconnect: Option<String>,
     /// Since the last phase began.
     pub(super) spent: Spent,
     /// The share of time that the thread was on a processor, until its last delivery.

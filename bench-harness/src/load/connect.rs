@@ -1,15 +1,13 @@
-//! Opens connections: TCP, TLS, the protocol's handshake, and subscriptions. Several at a time, but
-//! not more than the server's accept queue holds.
+//! Opens the connections of a run: several at a time, but not more than the server's accept queue
+//! holds.
 
-use super::connection::{Connection, wrong_protocol};
+use super::connection::Connection;
 use super::counters::Counters;
+use super::handshake::{Attempt, Opener, Stage, dial};
 use super::pacing::Clock;
-use super::socket::Socket;
-use super::subscriber::Ignore;
-use super::websocket::WebSocket;
-use super::{Address, LoadError, Target};
-use crate::wire::{Greeting, Handshake, Protocol, Wire, mqtt};
-use mio::{Events, Interest, Poll, Token};
+use super::{LoadError, Target};
+use crate::wire::{Greeting, Protocol, Wire, mqtt};
+use mio::{Events, Poll, Token};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -116,23 +114,7 @@ struct Batch<'a, W> {
 
 struct Opening<W> {
     connection: Connection<W>,
-    stage: Stage,
-    /// Bytes of the handshake that have not been parsed yet.
-    held: Vec<u8>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Connecting,
-    /// Waits for the server's greeting before TLS.
-    Greeting,
-    Tls,
-    Handshake,
-    /// With the index of the next pattern.
-    Subscribing(usize),
-    /// Waits for the answer to a flush.
-    Flushing,
-    Finished,
+    opener: Opener,
 }
 
 impl<'a, W: Wire> Batch<'a, W> {
@@ -149,232 +131,39 @@ impl<'a, W: Wire> Batch<'a, W> {
             && self.opening.len() - self.finished < at_a_time
         {
             let index = self.opening.len();
-            let spec = &self.specs[index];
             let target = self.server_of(index);
-            let address = &target.address;
-            let mut socket = match Socket::connect(address, spec.source) {
-                // The accept queue of a Unix socket is full. The next tick tries again.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                socket => socket.map_err(unreachable(address))?,
+            let registry = self.poll.registry();
+            // If the accept queue of a Unix socket is full, the next tick tries again.
+            let Some(connection) = dial(registry, Token(index), target, &self.specs[index])? else {
+                return Ok(());
             };
-            self.poll
-                .registry()
-                .register(
-                    &mut socket,
-                    Token(index),
-                    Interest::READABLE | Interest::WRITABLE,
-                )
-                .map_err(machine("watch a socket"))?;
-            let mut wire = W::new(&target.credentials, &spec.name);
-            if let Some(options) = &spec.mqtt {
-                wire.configure(options);
-            }
-            self.opening.push(Opening {
-                connection: Connection::new(socket, address.clone(), wire),
-                stage: Stage::Connecting,
-                held: Vec::new(),
-            });
+            let opener = Opener::new(true);
+            self.opening.push(Opening { connection, opener });
         }
         Ok(())
     }
 
     /// Continues with one connection until it has to wait.
     fn advance(&mut self, index: usize, is_ending: bool) -> Result<(), LoadError> {
-        let connection = &mut self.opening[index].connection;
-        connection.is_readable = true;
+        let target = self.server_of(index);
+        let Opening { connection, opener } = &mut self.opening[index];
         connection.is_ending |= is_ending;
-        loop {
-            let before = self.opening[index].stage;
-            match before {
-                Stage::Connecting => self.connected(index)?,
-                Stage::Greeting => self.greeted(index).map_err(unanswered::<W>)?,
-                Stage::Tls => self.secure(index)?,
-                Stage::Handshake => self.handshake(index).map_err(unanswered::<W>)?,
-                Stage::Subscribing(next) => self.subscribe(index, next)?,
-                Stage::Flushing => self.finish(index)?,
-                Stage::Finished => return Ok(()),
-            }
-            if self.opening[index].stage == before {
-                return Ok(());
-            }
-            self.progress_ns = self.clock.now_ns();
-        }
-    }
-
-    fn connected(&mut self, index: usize) -> Result<(), LoadError> {
-        let target = self.server_of(index);
-        let opening = &mut self.opening[index];
-        let socket = &opening.connection.pipe.transport.socket;
-        let connected = socket.is_connected();
-        if !connected.map_err(unreachable(&target.address))? {
-            return Ok(());
-        }
-        socket.send_at_once().map_err(machine("set up a socket"))?;
-        match &target.tls {
-            None => self.open(index),
-            Some(tls) if tls.is_first || target.is_websocket => self.begin_tls(index),
-            Some(_) => {
-                opening.stage = Stage::Greeting;
-                Ok(())
-            }
-        }
-    }
-
-    /// Sends the driver's first bytes.
-    fn open(&mut self, index: usize) -> Result<(), LoadError> {
-        let target = self.server_of(index);
-        let opening = &mut self.opening[index];
-        if target.is_websocket {
-            opening.connection.pipe.websocket = Some(Box::new(WebSocket::new(&target.address)));
-        }
-        opening
-            .connection
-            .wire
-            .open(&mut opening.connection.out.bytes);
-        opening.connection.send()?;
-        opening.stage = Stage::Handshake;
-        Ok(())
-    }
-
-    /// Reads the server's greeting, which is a line. TLS begins after it.
-    fn greeted(&mut self, index: usize) -> Result<(), LoadError> {
-        let Opening {
-            connection, held, ..
-        } = &mut self.opening[index];
-        while connection.is_readable && !held.ends_with(b"\n") {
-            connection.receive_raw(held)?;
-        }
-        if held.ends_with(b"\n") {
-            return self.begin_tls(index);
-        }
-        Ok(())
-    }
-
-    fn begin_tls(&mut self, index: usize) -> Result<(), LoadError> {
-        let target = self.server_of(index);
-        let opening = &mut self.opening[index];
-        if let Some(tls) = &target.tls {
-            let begun = opening.connection.pipe.transport.secure(tls);
-            begun.map_err(insecure(&target.address))?;
-        }
-        opening.connection.wire.secured();
-        opening.stage = Stage::Tls;
-        Ok(())
-    }
-
-    fn secure(&mut self, index: usize) -> Result<(), LoadError> {
-        let target = self.server_of(index);
-        let connection = &mut self.opening[index].connection;
-        let is_over = connection
-            .pipe
-            .transport
-            .handshake()
-            .map_err(insecure(&target.address))?;
-        if is_over {
-            return self.open(index);
-        }
-        Ok(())
-    }
-
-    fn handshake(&mut self, index: usize) -> Result<(), LoadError> {
-        let target = self.server_of(index);
-        let address = || target.address.clone();
-        let Opening {
+        let before = opener.stage;
+        opener.advance(&mut Attempt {
             connection,
-            stage,
-            held,
-        } = &mut self.opening[index];
-        connection.send()?;
-        // The greeting from before TLS is already there.
-        let mut has_more = !held.is_empty();
-        while has_more || connection.is_readable && connection.receive_raw(held)? {
-            has_more = false;
-            let (consumed, state) = connection.wire.handshake(held, &mut connection.out.bytes);
-            match state {
-                Handshake::More => {
-                    held.drain(..consumed);
-                    connection.send()?;
-                }
-                Handshake::Ready(greeting) => {
-                    held.drain(..consumed);
-                    connection.put_back(held);
-                    held.clear();
-                    self.greeting.get_or_insert(greeting);
-                    *stage = Stage::Subscribing(0);
-                    return Ok(());
-                }
-                Handshake::Refused(said) => {
-                    let address = address();
-                    return Err(LoadError::Refused { address, said });
-                }
-                Handshake::WrongProtocol => {
-                    return Err(wrong_protocol::<W>(&target.address, &held[consumed..]));
-                }
-                Handshake::Unable(what) => {
-                    let address = address();
-                    return Err(LoadError::Unable { address, what });
-                }
-            }
+            target,
+            spec: &self.specs[index],
+            buffer: &mut self.buffer,
+            counters: &mut self.counters,
+        })?;
+        if opener.stage != before {
+            self.progress_ns = self.clock.now_ns();
+            self.finished += usize::from(opener.is_finished());
+        }
+        if let Some(greeting) = opener.greeting.take() {
+            self.greeting.get_or_insert(greeting);
         }
         Ok(())
-    }
-
-    fn subscribe(&mut self, index: usize, mut next: usize) -> Result<(), LoadError> {
-        let spec = &self.specs[index];
-        let opening = &mut self.opening[index];
-        let connection = &mut opening.connection;
-        while connection.send()? {
-            let Some(pattern) = spec.patterns.get(next) else {
-                connection.wire.flush(&mut connection.out.bytes);
-                connection.send()?;
-                opening.stage = Stage::Flushing;
-                return Ok(());
-            };
-            let out = &mut connection.out.bytes;
-            next += 1;
-            connection
-                .wire
-                .subscribe(out, next as u64, pattern, spec.group.as_deref());
-            for pattern in &spec.patterns[next..] {
-                if out.len() > BUFFER_BYTES {
-                    break;
-                }
-                next += 1;
-                connection
-                    .wire
-                    .subscribe(out, next as u64, pattern, spec.group.as_deref());
-            }
-        }
-        opening.stage = Stage::Subscribing(next);
-        // Some protocols acknowledge subscriptions. Without reading, both sides would wait for each
-        // other.
-        self.receive(index)?;
-        Ok(())
-    }
-
-    fn finish(&mut self, index: usize) -> Result<(), LoadError> {
-        self.opening[index].connection.send()?;
-        if self.receive(index)? {
-            self.opening[index].stage = Stage::Finished;
-            self.finished += 1;
-        }
-        Ok(())
-    }
-
-    /// Returns whether a flush was answered.
-    fn receive(&mut self, index: usize) -> Result<bool, LoadError> {
-        let connection = &mut self.opening[index].connection;
-        let mut is_flushed = false;
-        while connection.is_readable && !is_flushed {
-            let flushed = connection.receive(
-                &mut self.buffer,
-                &self.clock,
-                &mut self.counters,
-                &mut Ignore,
-            )?;
-            is_flushed = flushed > 0;
-        }
-        Ok(is_flushed)
     }
 
     /// Fails if no connection has made progress for a while.
@@ -383,13 +172,13 @@ impl<'a, W: Wire> Batch<'a, W> {
         if waited_ns < self.timeout_s * 1_000_000_000 {
             return Ok(());
         }
-        let is_waiting = |opening: &Opening<W>| opening.stage != Stage::Finished;
+        let is_waiting = |opening: &Opening<W>| !opening.opener.is_finished();
         let waiting = self.opening.iter().position(is_waiting).unwrap_or(0);
         let address = self.server_of(waiting).address.clone();
         let is_connecting = self
             .opening
             .iter()
-            .all(|opening| opening.stage == Stage::Connecting);
+            .all(|opening| opening.opener.stage == Stage::Connecting);
         Err(match is_connecting {
             true => LoadError::Unreachable {
                 address,
@@ -412,32 +201,6 @@ fn timeout_s(specs: &[Spec]) -> u64 {
         false => TIMEOUT_S,
     };
     least_s + (most.unwrap_or(0) as u64 / 1000).min(SUBSCRIBING_S_MAX)
-}
-
-fn unreachable(address: &Address) -> impl Fn(io::Error) -> LoadError {
-    |source| LoadError::Unreachable {
-        address: address.clone(),
-        source,
-    }
-}
-
-fn insecure(address: &Address) -> impl Fn(io::Error) -> LoadError {
-    |source| LoadError::Tls {
-        address: address.clone(),
-        source,
-    }
-}
-
-/// If the server closes the connection during the handshake, it may speak another protocol.
-fn unanswered<W: Wire>(error: LoadError) -> LoadError {
-    match error {
-        LoadError::Closed { address, source } => LoadError::Unanswered {
-            address,
-            protocol: W::PROTOCOL,
-            source,
-        },
-        other => other,
-    }
 }
 
 pub(super) fn machine(what: &'static str) -> impl Fn(io::Error) -> LoadError {

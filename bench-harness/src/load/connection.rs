@@ -40,7 +40,7 @@ pub(super) trait Listener<W> {
 
     /// The server has acknowledged so many publishes of MQTT.
     #[inline]
-    fn acknowledged(&mut self, _count: u64) {}
+    fn acknowledged(&mut self, _count: u64, _counters: &mut Counters) {}
 }
 
 impl<W: Wire> Connection<W> {
@@ -110,7 +110,7 @@ impl<W: Wire> Connection<W> {
                 Event::Other => {}
             }
         }
-        listener.acknowledged(wire.settle(out));
+        listener.acknowledged(wire.settle(out), counters);
         self.rest.keep(buffer, kept + read, taken);
         Ok(flushed)
     }

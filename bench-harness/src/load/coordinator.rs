@@ -3,26 +3,26 @@
 //!
 //! - It sends no load to the server, and sleeps nearly all the time.
 //! - A phase is over when all messages are delivered, or when none has arrived for a while.
+//! - Once the measurement has begun, a lost server ends the run but does not discard its record.
 
-use super::command::{Command, PhasePlan, Report};
-use super::connect::{self, Spec, machine};
+use super::command::{Command, PhasePlan, Report, RunContext};
 use super::counters::Totals;
-use super::envelope::HEADER_BYTES_MAX;
-use super::jetstream::{Findings, Streams};
+use super::jetstream::Streams;
+use super::pacing::{Clock, duration_ns, unix_ns};
+use super::preflight::{self, allow_files};
+use super::recorder::Recorder;
 use super::summary::{Summary, seconds};
-use super::threads::{LoadThreads, tag};
-use super::{LoadError, Measurement, Observer, Phase, Progress, Settings, Target};
-use super::{cores, plan, propagation};
+use super::threads::{LoadThreads, tag, tag_of};
+use super::{LoadError, Measurement, Observer, Phase, Progress, Role, Settings, Target};
+use super::{cores, plan, propagation, reconnect};
 use crate::scenario::subjects::{self, Names};
-use crate::scenario::{Exchange, Length, Rate, Scenario, Sharing, Work};
-use crate::verification;
-use crate::wire::{Greeting, Protocol, Wire};
-use mio::Poll;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use crate::scenario::{Exchange, Length, Rate, Scenario};
+use crate::timeline::Counts;
+use crate::wire::{Protocol, Wire};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::RecvTimeoutError;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 pub(super) fn run<W: Wire>(
     scenario: &Scenario,
@@ -31,57 +31,97 @@ pub(super) fn run<W: Wire>(
     observer: &mut dyn Observer,
     stop: &AtomicBool,
 ) -> Result<Measurement, LoadError> {
-    check_protocol::<W>(scenario, target)?;
+    preflight::check_protocol::<W>(scenario, target)?;
+    preflight::check_role(scenario, settings)?;
     let count = plan::thread_count(scenario, settings)?;
     cores::check(&settings.pin)?;
     allow_files(plan::connections(scenario), 8 * u64::from(count) + 64)?;
-    let greeting = greet::<W>(target)?;
-    check_payloads(scenario, target, &greeting)?;
-    let names = Names::new(scenario, &tag());
+    let target = &target.with_inbox_prefix(&scenario.subjects.inbox_prefix);
+    let greeting = preflight::greet::<W>(target)?;
+    preflight::check_payloads(scenario, target, &greeting)?;
+    let names = Names::new(scenario, &tag_for(scenario, settings))
+        .with_prefixes(&target.inbox_prefix, &target.api_prefix);
     // A new route gets the existing subscriptions in any order, so the routes must be there first.
-    propagation::wait(target, &names.silent("routes", 0), ROUTES_WITHIN, stop)?;
-    let marker = names.silent("interest", 0);
+    propagation::wait(target, &marker(&names, "routes"), ROUTES_WITHIN, stop)?;
     let streams = match &scenario.jetstream {
-        Some(jetstream) => Some(Streams::create(scenario, jetstream, target, &names, stop)?),
+        Some(jetstream) => {
+            let pool = reconnect::pool(target, &greeting);
+            let streams = Streams::new(scenario, jetstream, &names, pool, settings, stop);
+            Some(streams.create(target)?)
+        }
         None => None,
     };
-    let target = &match &streams {
-        Some(streams) => streams.leader_first(stop)?,
+    let target = match &streams {
+        Some(streams) => streams.leader_first(target)?,
         None => target.clone(),
     };
-    let threads = LoadThreads::start::<W>(scenario, target, settings, count, names)?;
+    let context = RunContext {
+        scenario: Arc::new(scenario.clone()),
+        pool: reconnect::pool(&target, &greeting).into(),
+        target,
+        // MQTT and Redis clients would have to restore sessions that the generator does not keep.
+        reconnect: settings.reconnect.filter(|_| W::PROTOCOL == Protocol::Nats),
+        timeout: settings.timeout,
+        names,
+        clock: Clock::start_at_unix_time(),
+        may_spin: settings.pin.len() >= count as usize,
+        stop: Arc::default(),
+    };
+    let plans = plan::threads(scenario, &context.target, &context.names, settings, count);
+    let threads = LoadThreads::start::<W>(&context, settings, plans)?;
     let coordinator = Coordinator {
         scenario,
-        target,
+        settings,
+        context: &context,
+        recorder: Recorder::new(threads.count()),
         streams,
         threads,
         observer,
         stop,
         phase: Phase::Connecting,
-        phase_began_ns: 0,
-        base: Totals::default(),
-        shown: (0, Totals::default()),
-        stalled: false,
+        plan: None,
+        stalled_ns: None,
     };
-    coordinator.measure(greeting.version, &marker)
+    let measurement = coordinator.measure()?;
+    Ok(Measurement {
+        server_version: greeting.version,
+        cluster_size: greeting.connect_urls.len().max(1),
+        ..measurement
+    })
+}
+
+/// The two processes of a split run need the same subjects, so their tag follows from the settings
+/// that they share. Any other run gets a random one.
+fn tag_for(scenario: &Scenario, settings: &Settings) -> String {
+    match (settings.role, settings.start_at) {
+        (Some(_), Some(start)) => {
+            let mix = |seed: u64, byte: u8| seed.rotate_left(7) ^ u64::from(byte);
+            tag_of(scenario.subjects.prefix.bytes().fold(unix_ns(start), mix))
+        }
+        _ => tag(),
+    }
+}
+
+/// A subject for probes. It is unique even if another process has the same names.
+fn marker(names: &Names, purpose: &str) -> String {
+    names.silent(&format!("{purpose}-{}", tag()), 0)
 }
 
 struct Coordinator<'a> {
     scenario: &'a Scenario,
-    target: &'a Target,
+    settings: &'a Settings,
+    context: &'a RunContext,
     threads: LoadThreads,
     /// After the threads, so that they end before the streams are deleted.
     streams: Option<Streams<'a>>,
     observer: &'a mut dyn Observer,
     stop: &'a AtomicBool,
     phase: Phase,
-    phase_began_ns: u64,
-    /// At the beginning of the phase.
-    base: Totals,
-    /// At the last call of the observer.
-    shown: (u64, Totals),
-    /// The server has stopped receiving and delivering.
-    stalled: bool,
+    /// The plan and the timeline of the current phase.
+    plan: Option<PhasePlan>,
+    recorder: Recorder,
+    /// Set if the server made no progress for this long, which ended a phase.
+    stalled_ns: Option<u64>,
 }
 
 /// How a wait ended.
@@ -89,180 +129,290 @@ struct Coordinator<'a> {
 enum Waited {
     Reached,
     Stopped,
-    /// No message was sent or delivered for the whole time-out.
+    /// The run made no progress for the whole timeout.
     Stalled,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Until {
+    /// Each thread has reported that it is connected, or that its command is done.
+    Reported,
+    Delivered,
+    /// The clock reaches this time.
+    Time(u64),
+    /// Nothing: only the timeout ends the wait.
+    Quiet,
+}
+
 impl Coordinator<'_> {
-    fn measure(mut self, server_version: String, marker: &str) -> Result<Measurement, LoadError> {
-        let mut is_stopped = self.wait(Until::Connected, FOREVER)? == Waited::Stopped;
-        if !is_stopped {
-            propagation::wait(self.target, marker, propagation::WITHIN, self.stop)?;
-        }
-        // Stored messages can be read only once, so none are left for a warm-up.
-        if !is_stopped && self.scenario.warm_up_s > 0.0 && self.stored() == 0 {
-            let length = Length::Seconds(self.scenario.warm_up_s);
-            is_stopped = self.run_phase(Phase::WarmUp, length)? == Waited::Stopped;
-            // All threads reset before one begins to publish. A late thread would otherwise forget
-            // measured latencies.
-            self.threads.send(Command::ResetLatency);
-            is_stopped |= self.wait(Until::Done, DRAIN_NS)? == Waited::Stopped;
-        }
-        let mut interval_ns = (0, 0);
-        if !is_stopped {
+    fn measure(mut self) -> Result<Measurement, LoadError> {
+        self.show_progress();
+        let mut waited = self.prepare()?;
+        let warm_up = self.recorder.counts();
+        self.recorder = Recorder::new(self.threads.count());
+        self.plan = None;
+        let mut failure = None;
+        if waited != Waited::Stopped {
             self.observer.measuring_begins();
-            is_stopped = self.run_phase(Phase::Measuring, self.scenario.length)? == Waited::Stopped;
-            self.observer.measuring_ends();
-            interval_ns = (self.phase_began_ns, self.last_ns());
-        }
-        let is_measured = interval_ns.1 > 0;
-        let mut results = self.threads.results(!is_stopped)?;
-        if let (Some(streams), Some(first)) = (&self.streams, results.first_mut()) {
-            first.sent.extend(streams.filled());
-        }
-        let stored = match &self.streams {
-            Some(streams) => {
-                let sent: Vec<_> = results.iter().flat_map(|result| &result.sent).collect();
-                streams.audit(&sent, !is_stopped)?
+            let begin_ns = self.scheduled_ns(self.measurement_offset_ns());
+            match self.run_phase(Phase::Measuring, self.scenario.length, begin_ns) {
+                Ok(ended) => waited = ended,
+                Err(error) => failure = Some(error),
             }
-            None => Findings::default(),
+            self.observer.measuring_ends();
+        }
+        let interrupted = waited == Waited::Stopped;
+        let end_ns = self.end_ns(warm_up, !interrupted && failure.is_none());
+        let results = self.threads.results(!interrupted && failure.is_none());
+        // A thread may also have failed just before its end.
+        while let Ok(report) = self.threads.reports.try_recv() {
+            if let Err(error) = self.handle_report(report) {
+                failure.get_or_insert(error);
+            }
+        }
+        self.recorder.finish();
+        let aborted = match failure {
+            Some(error) if !error.is_disconnect() || self.settings.reconnect.is_none() => {
+                return Err(error);
+            }
+            failure => failure.map(|error| error.to_string()),
         };
+        let begin_ns = self.plan.map_or(end_ns, |plan| plan.begin_ns);
         let summary = Summary {
             scenario: self.scenario,
-            server_version,
-            interrupted: is_stopped,
-            interval_ns,
-            base: self.base,
-            end: self.threads.totals(),
-            stalled: self.stalled,
+            role: self.settings.role,
+            began: SystemTime::UNIX_EPOCH + Duration::from_nanos(begin_ns),
+            measured_s: seconds(end_ns.saturating_sub(begin_ns)),
+            interrupted,
+            aborted,
+            stalled_ns: self.stalled_ns,
+            warm_up,
+            recorder: self.recorder,
         };
-        let mut measurement = summary.measurement(results, is_measured);
-        verification::add(&mut measurement.verdict, &stored.verdict);
-        measurement.warnings.extend(stored.complaints);
-        Ok(measurement)
+        Ok(summary.measurement(results, self.streams))
+    }
+
+    /// Waits for the connections and for the start time, and runs the warm-up.
+    fn prepare(&mut self) -> Result<Waited, LoadError> {
+        if self.wait(Until::Reported, FOREVER)? == Waited::Stopped {
+            return Ok(Waited::Stopped);
+        }
+        let RunContext { target, names, .. } = self.context;
+        let marker = marker(names, "interest");
+        propagation::wait(target, &marker, propagation::WITHIN, self.stop)?;
+        if let Some(start_ns) = self.scheduled_ns(0) {
+            let late_ns = self.threads.clock.now_ns().saturating_sub(start_ns);
+            if late_ns > 0 {
+                return Err(LoadError::Settings(format!(
+                    "the clients were ready {:.1} s after --start-at. Choose a later time",
+                    seconds(late_ns)
+                )));
+            }
+            if self.wait(Until::Time(start_ns), FOREVER)? == Waited::Stopped {
+                return Ok(Waited::Stopped);
+            }
+        }
+        if !self.has_warm_up() {
+            return Ok(Waited::Reached);
+        }
+        let length = Length::Seconds(self.scenario.warm_up_s);
+        let mut waited = self.run_phase(Phase::WarmUp, length, self.scheduled_ns(0))?;
+        // All threads end the warm-up before one publishes again. A late thread would otherwise
+        // count measured deliveries for the warm-up.
+        self.threads.send(Command::EndWarmUp);
+        if waited != Waited::Stopped {
+            waited = self.wait(Until::Reported, FOREVER)?;
+        }
+        self.recorder.finish();
+        match self.scheduled_ns(self.measurement_offset_ns()) {
+            Some(begin_ns) if waited != Waited::Stopped => {
+                self.wait(Until::Time(begin_ns), FOREVER)
+            }
+            _ => Ok(waited),
+        }
+    }
+
+    /// Stored messages can be read only once, so none are left for a warm-up.
+    fn has_warm_up(&self) -> bool {
+        self.scenario.warm_up_s > 0.0 && self.stored() == 0
+    }
+
+    /// The time from `--start-at` to the measurement.
+    fn measurement_offset_ns(&self) -> u64 {
+        u64::from(self.has_warm_up()) * (nanoseconds(self.scenario.warm_up_s) + WARM_UP_PAUSE_NS)
+    }
+
+    /// The clock's value at this offset from `--start-at`, if that is set.
+    fn scheduled_ns(&self, offset_ns: u64) -> Option<u64> {
+        Some(unix_ns(self.settings.start_at?) + offset_ns)
     }
 
     /// One phase, from its first publish to its last delivery.
-    fn run_phase(&mut self, phase: Phase, length: Length) -> Result<Waited, LoadError> {
-        self.base = self.threads.totals();
-        let plan = self.plan(length);
-        self.enter(phase, plan.begin_ns);
+    fn run_phase(
+        &mut self,
+        phase: Phase,
+        length: Length,
+        begin_ns: Option<u64>,
+    ) -> Result<Waited, LoadError> {
+        let begin_ns = begin_ns.unwrap_or_else(|| self.threads.clock.now_ns() + LEAD_NS);
+        let plan = phase_plan(self.scenario.rate, length, begin_ns);
+        self.phase = phase;
+        self.plan = Some(plan);
         self.threads.send(Command::Begin(plan));
+        self.show_progress();
+        let reconnect_ns = self.settings.reconnect.map_or(0, duration_ns);
+        let stall_ns = STALL_NS.max(reconnect_ns);
         let timeout_ns = match plan.rate_per_s {
             // At a low rate there may be seconds between two messages.
-            Some(_) => plan
-                .give_up_ns
-                .saturating_sub(plan.begin_ns)
-                .saturating_add(STALL_NS),
-            None => STALL_NS,
+            Some(_) => (plan.give_up_ns - plan.begin_ns).saturating_add(stall_ns),
+            None => stall_ns,
         };
-        match self.wait(Until::Done, timeout_ns)? {
+        match self.wait(Until::Reported, timeout_ns)? {
             Waited::Stopped => return Ok(Waited::Stopped),
-            Waited::Stalled => self.stalled = true,
+            Waited::Stalled => self.stalled_ns = Some(stall_ns),
             Waited::Reached => {}
         }
-        if phase == Phase::Measuring {
-            self.phase = Phase::Draining;
-        }
-        if self.wait(Until::Delivered, DRAIN_NS)? == Waited::Stopped {
+        if self.drain(plan)? == Waited::Stopped {
             return Ok(Waited::Stopped);
         }
-        if self.stalled {
+        if self.stalled_ns.is_some() {
             return Ok(Waited::Stalled);
         }
         // A duplicate would arrive before the answer to a flush.
         self.threads.send(Command::Flush);
-        self.wait(Until::Done, DRAIN_NS)
+        self.wait(Until::Reported, DRAIN_NS)
     }
 
-    fn plan(&self, length: Length) -> PhasePlan {
-        let begin_ns = self.threads.clock.now_ns() + LEAD_NS;
-        let rate_per_s = match self.scenario.rate {
-            Rate::Saturate => None,
-            Rate::PerSecond(rate) => Some(rate),
-        };
-        let length_ns = match (length, rate_per_s) {
-            (Length::Seconds(seconds), _) => nanoseconds(seconds),
-            #[expect(clippy::cast_precision_loss, reason = "up to 10^12")]
-            (Length::Messages(messages), Some(rate)) => nanoseconds(messages as f64 / rate),
-            (Length::Messages(_), None) => u64::MAX,
-        };
-        let end_ns = begin_ns.saturating_add(length_ns);
-        let grace_ns = match rate_per_s {
-            Some(_) => (length_ns / 2).max(GRACE_NS),
-            None => 0,
-        };
-        PhasePlan {
-            begin_ns,
-            end_ns,
-            give_up_ns: end_ns.saturating_add(grace_ns),
-            quota: match length {
-                Length::Seconds(_) => u64::MAX,
-                Length::Messages(messages) => messages,
-            },
-            rate_per_s,
+    /// Waits for the outstanding deliveries and replies of a phase.
+    fn drain(&mut self, plan: PhasePlan) -> Result<Waited, LoadError> {
+        let is_warm_up = self.phase == Phase::WarmUp;
+        // These subscribers cannot know how much the other process has published.
+        let is_remote = self.settings.role == Some(Role::Subscribers);
+        if is_remote {
+            let end_ns = plan.end_ns + WARM_UP_PAUSE_NS / 2;
+            let waited = self.wait(Until::Time(end_ns), FOREVER)?;
+            if is_warm_up || waited == Waited::Stopped {
+                return Ok(waited);
+            }
         }
+        if !is_warm_up && self.stored() == 0 {
+            self.phase = Phase::Draining;
+        }
+        let waited = if is_remote {
+            self.wait(Until::Quiet, duration_ns(self.settings.timeout))?
+        } else {
+            self.wait(Until::Delivered, DRAIN_NS)?
+        };
+        // A failover pauses a consumer, and redeliveries inflate the count. Only the server knows
+        // then whether more will come.
+        let is_in_doubt = waited == Waited::Stalled || self.threads.totals().failovers > 0;
+        if is_warm_up || waited == Waited::Stopped || !is_in_doubt {
+            return Ok(waited);
+        }
+        let mut backlog = self.streams.as_ref().and_then(Streams::backlog);
+        while let Some(backlog) = &mut backlog
+            && backlog.is_draining()
+        {
+            let until = Until::Time(self.threads.clock.now_ns() + BACKLOG_POLL_NS);
+            if self.wait(until, FOREVER)? == Waited::Stopped {
+                return Ok(Waited::Stopped);
+            }
+        }
+        Ok(waited)
     }
 
-    fn enter(&mut self, phase: Phase, begin_ns: u64) {
-        self.phase = phase;
-        self.phase_began_ns = begin_ns;
-        self.shown = (begin_ns, self.base);
-    }
-
-    fn last_ns(&self) -> u64 {
+    /// The end of the measured time. Normally that is the last delivery, but an outage or a run of
+    /// rejections at the end must not shorten the time by which the counts are divided.
+    fn end_ns(&self, warm_up: Counts, is_complete: bool) -> u64 {
+        let now_ns = self.threads.clock.now_ns();
         let totals = self.threads.totals();
-        match totals.delivered > self.base.delivered {
-            true => totals.last_delivery_ns,
-            false => self.threads.clock.now_ns(),
+        let is_responder = self.settings.role == Some(Role::Subscribers)
+            && self.scenario.exchange != Exchange::Publish;
+        if totals.delivered == warm_up.delivered && !is_responder {
+            return now_ns;
+        }
+        let last_ns = totals.last_delivery_ns.max(totals.last_activity_ns);
+        let is_troubled = totals.timed_out + totals.failovers > 0 || self.stalled_ns.is_some();
+        match self.plan {
+            // The schedule ends one interval after its last message.
+            Some(plan) if is_complete && plan.rate_per_s.is_some() => last_ns.max(plan.end_ns),
+            Some(plan) if is_troubled && plan.end_ns != u64::MAX => {
+                last_ns.max(plan.end_ns.min(now_ns))
+            }
+            _ => last_ns,
         }
     }
 
     fn wait(&mut self, until: Until, timeout_ns: u64) -> Result<Waited, LoadError> {
         let mut reports = 0;
-        let mut moved = (self.threads.clock.now_ns(), self.threads.totals());
+        let mut advanced_ns = self.threads.clock.now_ns();
+        let mut earlier = self.threads.totals();
         loop {
             let totals = self.threads.totals();
             let now_ns = self.threads.clock.now_ns();
-            if self.is_reached(until, reports, &totals) {
+            let (is_reached, tick) = match until {
+                Until::Reported => (reports == self.threads.count(), TICK),
+                Until::Delivered => (self.is_delivered(&totals), SHORT_TICK),
+                Until::Time(time_ns) => {
+                    let left = Duration::from_nanos(time_ns.saturating_sub(now_ns));
+                    (left.is_zero(), left.min(TICK))
+                }
+                Until::Quiet => (false, TICK),
+            };
+            if is_reached {
                 return Ok(Waited::Reached);
             }
             if self.stop.load(Relaxed) {
                 return Ok(Waited::Stopped);
             }
-            if totals != moved.1 {
-                moved = (now_ns, totals);
+            if totals.has_advanced(&earlier) {
+                advanced_ns = now_ns;
+                earlier = totals;
             }
-            if now_ns.saturating_sub(moved.0) > timeout_ns {
+            if now_ns.saturating_sub(advanced_ns) > timeout_ns {
                 return Ok(Waited::Stalled);
             }
-            self.show(now_ns, &totals);
-            let tick = if until == Until::Delivered {
-                SHORT_TICK
-            } else {
-                TICK
-            };
             match self.threads.reports.recv_timeout(tick) {
-                Ok(Report::Connected | Report::Done) => reports += 1,
-                Ok(Report::Failed(error)) => return Err(error),
+                Ok(report) => reports += usize::from(self.handle_report(report)?),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Ok(Waited::Stopped),
             }
         }
     }
 
-    fn is_reached(&self, until: Until, reports: usize, totals: &Totals) -> bool {
-        match until {
-            Until::Connected | Until::Done => reports == self.threads.count(),
-            Until::Delivered => match self.scenario.exchange {
-                Exchange::Request { .. } => {
-                    totals.delivered + totals.no_responders >= totals.published
+    /// Returns `true` if the report says that a thread is connected or done.
+    fn handle_report(&mut self, report: Report) -> Result<bool, LoadError> {
+        match report {
+            Report::Connected | Report::Done => Ok(true),
+            Report::Slice {
+                phase_begin_ns,
+                index,
+                slice,
+            } => {
+                // A warm-up that was interrupted or has stalled may report after its end.
+                let is_current = self.plan.is_some_and(|it| it.begin_ns == phase_begin_ns);
+                if is_current && self.recorder.add(index, *slice) {
+                    self.show_progress();
                 }
-                Exchange::Publish => {
-                    let published = totals.published + self.stored();
-                    totals.delivered >= published * subjects::deliveries(self.scenario)
-                }
-            },
+                Ok(false)
+            }
+            Report::Failed(error) => Err(error),
+        }
+    }
+
+    fn is_delivered(&self, totals: &Totals) -> bool {
+        let scenario = self.scenario;
+        let is_answered = totals.acknowledged + totals.rejected >= totals.sent;
+        let copies = match self.settings.role {
+            Some(Role::Publishers) => 0,
+            _ => subjects::deliveries(scenario),
+        };
+        match (scenario.exchange, &scenario.jetstream) {
+            (Exchange::Request { .. }, _) => is_answered,
+            (Exchange::Publish, None) => totals.delivered >= totals.sent * copies,
+            (Exchange::Publish, Some(_)) => {
+                is_answered && totals.delivered >= (totals.acknowledged + self.stored()) * copies
+            }
         }
     }
 
@@ -273,131 +423,41 @@ impl Coordinator<'_> {
         reading.map_or(0, |jetstream| u64::from(jetstream.stored))
     }
 
-    fn show(&mut self, now_ns: u64, totals: &Totals) {
-        let (before_ns, before) = &self.shown;
-        if now_ns < before_ns + PROGRESS_NS {
-            return;
-        }
-        let seconds = seconds(now_ns - before_ns);
-        #[expect(clippy::cast_precision_loss, reason = "a rate to look at")]
-        let rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds;
-        let progress = Progress {
+    fn show_progress(&mut self) {
+        self.observer.progress(Progress {
             phase: self.phase,
-            elapsed_s: self::seconds(now_ns.saturating_sub(self.phase_began_ns)),
-            published: totals.published - self.base.published,
-            delivered: totals.delivered - self.base.delivered,
-            published_per_s: rate(totals.published, before.published),
-            delivered_per_s: rate(totals.delivered, before.delivered),
-            p99_ns: (totals.p99_ns > 0).then_some(totals.p99_ns),
-        };
-        self.shown = (now_ns, *totals);
-        self.observer.progress(progress);
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Until {
-    Connected,
-    Done,
-    Delivered,
-}
-
-fn check_protocol<W: Wire>(scenario: &Scenario, target: &Target) -> Result<(), LoadError> {
-    if target.credentials.signer.is_some() && !W::HAS_SIGNATURES {
-        return Err(LoadError::Settings(format!(
-            "{} has no nkeys and no credentials files; use --user, --password or --token",
-            W::PROTOCOL
-        )));
-    }
-    let lacks = |what| {
-        Err(LoadError::Unsupported {
-            protocol: W::PROTOCOL,
-            what,
-        })
-    };
-    if scenario.mqtt.is_some() && W::PROTOCOL != Protocol::Mqtt {
-        return Err(LoadError::Settings(format!(
-            "the scenario is for MQTT, but the server speaks {}. Use mqtt://HOST, or start a server such as trunkline-mqtt",
-            W::PROTOCOL
-        )));
-    }
-    match (&scenario.jetstream, W::PROTOCOL) {
-        (None, _) | (_, Protocol::Nats) => {}
-        (Some(_), Protocol::Mqtt) => return lacks("streams"),
-        (Some(jetstream), Protocol::Resp) if jetstream.work != Work::Publish => {
-            return lacks("JetStream consumers or buckets");
-        }
-        // The key of such a stream could be one of the user's, and it is deleted after the run.
-        (Some(_), Protocol::Resp) if scenario.subjects.name.is_some() => {
-            return lacks("streams for a fixed subject");
-        }
-        (Some(_), Protocol::Resp) => {}
-    }
-    let is_nats = |server: &Target| server.protocol == Protocol::Nats;
-    if !target.others.is_empty() && !target.servers().all(is_nats) {
-        return Err(LoadError::Settings(
-            "only NATS servers can be loaded as a cluster. Name one server".to_owned(),
-        ));
-    }
-    match (scenario.exchange, scenario.sharing) {
-        (Exchange::Request { .. }, _) if !W::HAS_REQUESTS => lacks("requests"),
-        (_, Sharing::Groups(_)) if !W::HAS_QUEUE_GROUPS => lacks("queue groups"),
-        _ if scenario.has_headers() && !W::HAS_HEADERS => lacks("NATS headers"),
-        _ if scenario.reply_share > 0.0 && !W::HAS_REQUESTS => lacks("reply subjects"),
-        _ => Ok(()),
-    }
-}
-
-/// Opens one connection, to find errors before the load begins.
-fn greet<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
-    let mut poll = Poll::new().map_err(machine("make an epoll"))?;
-    let spec = Spec::single("greeting", Arc::default());
-    let never = AtomicBool::new(false);
-    let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;
-    Ok(opened
-        .and_then(|opened| opened.greeting)
-        .unwrap_or_default())
-}
-
-fn check_payloads(
-    scenario: &Scenario,
-    target: &Target,
-    greeting: &Greeting,
-) -> Result<(), LoadError> {
-    let header_bytes = u64::from(scenario.has_headers()) * HEADER_BYTES_MAX;
-    let bytes = u64::from(scenario.size.greatest()) + header_bytes;
-    match greeting.payload_bytes_max {
-        Some(bytes_max) if bytes > bytes_max => Err(LoadError::PayloadTooLong {
-            address: target.address.clone(),
-            bytes,
-            bytes_max,
-        }),
-        _ => Ok(()),
-    }
-}
-
-/// Raises the limit of open files to the hard limit, if it is too low for the connections and some
-/// other files.
-pub(crate) fn allow_files(connections: u64, others: u64) -> Result<(), LoadError> {
-    let limit = getrlimit(Resource::Nofile);
-    let wanted = connections + others;
-    if limit.current.is_none_or(|current| current >= wanted) {
-        return Ok(());
-    }
-    if let Some(allowed) = limit.maximum.filter(|maximum| *maximum < wanted) {
-        return Err(LoadError::TooManyConnections {
-            wanted: connections,
-            allowed: allowed.saturating_sub(others),
+            totals: self.recorder.counts(),
+            interval: self.recorder.timeline.last(),
         });
     }
-    let raised = Rlimit {
-        current: limit.maximum,
-        maximum: limit.maximum,
+}
+
+fn phase_plan(rate: Rate, length: Length, begin_ns: u64) -> PhasePlan {
+    let rate_per_s = match rate {
+        Rate::Saturate => None,
+        Rate::PerSecond(rate) => Some(rate),
     };
-    setrlimit(Resource::Nofile, raised).map_err(|error| LoadError::Machine {
-        what: "open more files",
-        source: error.into(),
-    })
+    let length_ns = match (length, rate_per_s) {
+        (Length::Seconds(seconds), _) => nanoseconds(seconds),
+        #[expect(clippy::cast_precision_loss, reason = "up to 10^12")]
+        (Length::Messages(messages), Some(rate)) => nanoseconds(messages as f64 / rate),
+        (Length::Messages(_), None) => u64::MAX,
+    };
+    let end_ns = begin_ns.saturating_add(length_ns);
+    let grace_ns = match rate_per_s {
+        Some(_) => (length_ns / 2).max(GRACE_NS),
+        None => 0,
+    };
+    PhasePlan {
+        begin_ns,
+        end_ns,
+        give_up_ns: end_ns.saturating_add(grace_ns),
+        quota: match length {
+            Length::Seconds(_) => u64::MAX,
+            Length::Messages(messages) => messages,
+        },
+        rate_per_s,
+    }
 }
 
 #[expect(
@@ -413,12 +473,15 @@ const FOREVER: u64 = u64::MAX;
 /// Time for the threads to wake up before the first message is due.
 const LEAD_NS: u64 = 1_000_000;
 /// If no message was sent or delivered for this time, the server hangs.
-pub(super) const STALL_NS: u64 = 10_000_000_000;
+const STALL_NS: u64 = 10_000_000_000;
 /// After the last publish, a delivery that takes longer is lost.
 const DRAIN_NS: u64 = 2_000_000_000;
 /// The least time for overdue messages after the end of a phase.
 const GRACE_NS: u64 = 1_000_000_000;
-const PROGRESS_NS: u64 = 250_000_000;
+/// With `--start-at`, the pause between warm-up and measurement. Subscribers in another process
+/// switch phases in its middle.
+const WARM_UP_PAUSE_NS: u64 = 1_000_000_000;
+const BACKLOG_POLL_NS: u64 = 100_000_000;
 /// The servers of a cluster that is already running have their routes.
 const ROUTES_WITHIN: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(20);

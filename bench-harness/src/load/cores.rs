@@ -8,6 +8,14 @@ pub fn spare_cores(of_server: &[usize]) -> Vec<usize> {
     spare(&allowed().unwrap_or_default(), of_server)
 }
 
+/// The cores of this process that [`spare_cores`] leaves to an unpinned server.
+pub fn server_cores() -> Vec<usize> {
+    let mut cores = allowed().unwrap_or_default();
+    let of_load = spare(&cores, &[]);
+    cores.retain(|core| !of_load.contains(core));
+    cores
+}
+
 /// Refuses cores that this process may not use.
 pub(super) fn check(pin: &[usize]) -> Result<(), LoadError> {
     let Some(allowed) = allowed().filter(|_| !pin.is_empty()) else {

@@ -1,59 +1,59 @@
-//! The counters of a load thread, and the copy that other threads read.
+//! The counters of a load thread, and the copy that the coordinator reads.
 //!
-//! A thread counts in plain numbers, and copies them to atomics once in each turn of its loop. So
-//! reading them costs nothing per message.
+//! A thread counts in plain integers. Once per turn it copies a few of them to atomics, which tell
+//! the coordinator when a phase is over. Once per second it cuts a [`Slice`] for the timeline.
 
 use crate::latency::Histograms;
+use crate::timeline::Counts;
 use hdrhistogram::Histogram;
+use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 #[derive(Debug)]
 pub(super) struct Counters {
-    pub(super) published: u64,
-    pub(super) published_bytes: u64,
-    pub(super) delivered: u64,
-    pub(super) delivered_bytes: u64,
-    /// Requests that were answered with "no responders".
-    pub(super) no_responders: u64,
+    /// Totals since the thread started, including the warm-up.
+    pub(super) counts: Counts,
+    /// The value of `counts` when the last slice was cut.
+    sliced: Counts,
     pub(super) last_delivery_ns: u64,
-    /// If the scenario records it.
+    /// When a message was last sent, rejected or echoed.
+    pub(super) last_activity_ns: u64,
+    /// Latencies since the last slice, if the scenario records them.
     pub(super) latency: Option<Histograms>,
-    /// How late messages were written although the socket was not full. This delay is the
-    /// generator's fault.
+    /// How late messages were written although the socket had room. The generator causes this
+    /// delay, not the server.
     pub(super) lag: Histogram<u64>,
-    /// When the percentile was shared last.
-    percentile_ns: u64,
+}
+
+/// One thread's share of an interval.
+#[derive(Debug, Default)]
+pub(super) struct Slice {
+    pub(super) counts: Counts,
+    pub(super) latency: Option<Histograms>,
 }
 
 impl Counters {
     pub(super) fn new(is_latency_recorded: bool) -> Counters {
         Counters {
-            published: 0,
-            published_bytes: 0,
-            delivered: 0,
-            delivered_bytes: 0,
-            no_responders: 0,
+            counts: Counts::default(),
+            sliced: Counts::default(),
             last_delivery_ns: 0,
+            last_activity_ns: 0,
             latency: is_latency_recorded.then(Histograms::default),
             lag: Histograms::default().service,
-            percentile_ns: 0,
         }
-    }
-
-    /// Forgets the latencies of the warm-up. The counters go on, because verification covers the
-    /// whole run.
-    pub(super) fn reset_latency(&mut self) {
-        if let Some(latency) = &mut self.latency {
-            latency.reset();
-        }
-        self.lag.reset();
     }
 
     #[inline]
     pub(super) fn deliver(&mut self, length: usize, now_ns: u64) {
-        self.delivered += 1;
-        self.delivered_bytes += length as u64;
+        self.counts.delivered += 1;
+        self.counts.delivered_bytes += length as u64;
         self.last_delivery_ns = now_ns;
+    }
+
+    pub(super) fn reject(&mut self, now_ns: u64) {
+        self.counts.rejected += 1;
+        self.last_activity_ns = now_ns;
     }
 
     #[inline]
@@ -63,22 +63,42 @@ impl Counters {
         }
     }
 
-    pub(super) fn share(&mut self, shared: &SharedCounters, now_ns: u64) {
-        shared.published.store(self.published, Relaxed);
-        shared.published_bytes.store(self.published_bytes, Relaxed);
-        shared.delivered.store(self.delivered, Relaxed);
-        shared.delivered_bytes.store(self.delivered_bytes, Relaxed);
-        shared.no_responders.store(self.no_responders, Relaxed);
+    /// Returns everything that was counted since the previous call.
+    pub(super) fn cut(&mut self) -> Slice {
+        let latency = self.latency.as_mut();
+        Slice {
+            counts: self.counts - mem::replace(&mut self.sliced, self.counts),
+            latency: latency.filter(|latency| !latency.is_empty()).map(mem::take),
+        }
+    }
+
+    pub(super) fn share(&self, shared: &SharedCounters) {
+        let counts = &self.counts;
+        shared.sent.store(counts.sent, Relaxed);
+        shared.acknowledged.store(counts.acknowledged, Relaxed);
+        shared.delivered.store(counts.delivered, Relaxed);
+        shared.rejected.store(counts.rejected, Relaxed);
+        shared.timed_out.store(counts.timed_out, Relaxed);
+        let failovers = counts.disconnects + counts.pull_retries;
+        shared.failovers.store(failovers, Relaxed);
+        let disconnected = counts.disconnects - counts.reconnects;
+        shared.disconnected.store(disconnected, Relaxed);
         shared
             .last_delivery_ns
             .store(self.last_delivery_ns, Relaxed);
-        // Computing a percentile takes microseconds.
-        if now_ns > self.percentile_ns + PERCENTILE_INTERVAL_NS
-            && let Some(latency) = &self.latency
-        {
-            self.percentile_ns = now_ns;
-            let p99_ns = latency.corrected.value_at_quantile(0.99);
-            shared.p99_ns.store(p99_ns, Relaxed);
+        shared
+            .last_activity_ns
+            .store(self.last_activity_ns, Relaxed);
+    }
+}
+
+impl Slice {
+    pub(super) fn merge(&mut self, other: Slice) {
+        self.counts += other.counts;
+        match (&mut self.latency, other.latency) {
+            (Some(own), Some(other)) => own.merge(&other),
+            (own @ None, other) => *own = other,
+            (Some(_), None) => {}
         }
     }
 }
@@ -86,44 +106,59 @@ impl Counters {
 /// The copy of a thread's [`Counters`] that the coordinator reads.
 #[derive(Debug, Default)]
 pub(super) struct SharedCounters {
-    published: AtomicU64,
-    published_bytes: AtomicU64,
+    sent: AtomicU64,
+    acknowledged: AtomicU64,
     delivered: AtomicU64,
-    delivered_bytes: AtomicU64,
-    no_responders: AtomicU64,
+    rejected: AtomicU64,
+    timed_out: AtomicU64,
+    failovers: AtomicU64,
+    disconnected: AtomicU64,
     last_delivery_ns: AtomicU64,
-    p99_ns: AtomicU64,
+    last_activity_ns: AtomicU64,
 }
 
-/// The sum over all threads.
+/// The sum over all threads, since the start of the run. Times are the latest of any thread.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
-    pub(super) published: u64,
-    pub(super) published_bytes: u64,
+    pub(super) sent: u64,
+    pub(super) acknowledged: u64,
     pub(super) delivered: u64,
-    pub(super) delivered_bytes: u64,
-    pub(super) no_responders: u64,
-    /// The latest of all threads.
+    pub(super) rejected: u64,
+    pub(super) timed_out: u64,
+    /// Broken connections and repeated pull requests.
+    pub(super) failovers: u64,
+    /// Clients that are reconnecting now.
+    pub(super) disconnected: u64,
     pub(super) last_delivery_ns: u64,
-    /// The highest of all threads.
-    pub(super) p99_ns: u64,
+    pub(super) last_activity_ns: u64,
 }
 
 impl Totals {
     pub(super) fn of<'a>(threads: impl IntoIterator<Item = &'a SharedCounters>) -> Totals {
         let mut sum = Totals::default();
         for shared in threads {
-            sum.published += shared.published.load(Relaxed);
-            sum.published_bytes += shared.published_bytes.load(Relaxed);
+            sum.sent += shared.sent.load(Relaxed);
+            sum.acknowledged += shared.acknowledged.load(Relaxed);
             sum.delivered += shared.delivered.load(Relaxed);
-            sum.delivered_bytes += shared.delivered_bytes.load(Relaxed);
-            sum.no_responders += shared.no_responders.load(Relaxed);
-            let last_ns = shared.last_delivery_ns.load(Relaxed);
-            sum.last_delivery_ns = sum.last_delivery_ns.max(last_ns);
-            sum.p99_ns = sum.p99_ns.max(shared.p99_ns.load(Relaxed));
+            sum.rejected += shared.rejected.load(Relaxed);
+            sum.timed_out += shared.timed_out.load(Relaxed);
+            sum.failovers += shared.failovers.load(Relaxed);
+            sum.disconnected += shared.disconnected.load(Relaxed);
+            let delivery_ns = shared.last_delivery_ns.load(Relaxed);
+            sum.last_delivery_ns = sum.last_delivery_ns.max(delivery_ns);
+            let activity_ns = shared.last_activity_ns.load(Relaxed);
+            sum.last_activity_ns = sum.last_activity_ns.max(activity_ns);
         }
         sum
     }
-}
 
-const PERCENTILE_INTERVAL_NS: u64 = 500_000_000;
+    /// Whether the run has advanced since `earlier`. Messages that are only sent to replace others
+    /// that timed out are no progress. Reconnecting is, because it has a time limit of its own.
+    pub(super) fn has_advanced(&self, earlier: &Totals) -> bool {
+        let is_active = self.last_activity_ns != earlier.last_activity_ns;
+        self.delivered != earlier.delivered
+            || self.acknowledged != earlier.acknowledged
+            || self.disconnected > 0
+            || is_active && self.timed_out == earlier.timed_out
+    }
+}

@@ -38,6 +38,8 @@ pub enum LoadError {
         address: Address,
         source: Option<io::Error>,
     },
+    /// A client could not reconnect in time. `last` is the error of its last attempt.
+    NoReconnect { waited_s: f64, last: String },
     /// The server sent an error, with this text.
     ServerError { address: Address, said: String },
     /// The server did not do what a request to the JetStream API asked for.
@@ -67,6 +69,22 @@ pub enum LoadError {
         what: &'static str,
         source: io::Error,
     },
+}
+
+impl LoadError {
+    /// Whether the server closed the connection, or announced that it will. A client library
+    /// reconnects after such an error, and reports any other one to the application.
+    pub(super) fn is_disconnect(&self) -> bool {
+        match self {
+            LoadError::Closed { .. } | LoadError::NoReconnect { .. } => true,
+            LoadError::ServerError { said, .. } => {
+                let said = said.to_lowercase();
+                let causes = ["stale connection", "slow consumer", "expired", "shutdown"];
+                causes.iter().any(|cause| said.contains(cause))
+            }
+            _ => false,
+        }
+    }
 }
 
 impl fmt::Display for LoadError {
@@ -123,6 +141,12 @@ impl fmt::Display for LoadError {
                     write!(f, ": {source}")?;
                 }
                 f.write_str(". The server's log may say more")
+            }
+            LoadError::NoReconnect { waited_s, last } => {
+                write!(
+                    f,
+                    "a client could not reconnect within {waited_s} s: {last}"
+                )
             }
             LoadError::ServerError { address, said } => {
                 write!(f, "the server at {address} sent an error: {said}")?;

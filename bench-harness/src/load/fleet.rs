@@ -238,7 +238,7 @@ impl<W> Listener<W> for Device<'_> {
         (self.each)(self.number, message);
     }
 
-    fn acknowledged(&mut self, count: u64) {
+    fn acknowledged(&mut self, count: u64, _counters: &mut Counters) {
         *self.acknowledged += count;
     }
 }

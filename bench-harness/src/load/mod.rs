@@ -7,18 +7,20 @@
 //! | `worker` | a load thread: an epoll loop over its connections |
 //! | `client` | a connection in its role |
 //! | `publisher`, `subscriber`, `churn` | the roles |
+//! | `requests` | core requests that wait for their responses |
 //! | `connection` | a socket, its protocol driver and its buffers |
 //! | `pipe` | a socket, with or without TLS |
 //! | `websocket` | frames of a WebSocket |
 //! | `socket` | the address of a server, and sockets of TCP and Unix |
-//! | `connect` | opens connections |
+//! | `preflight` | checks before a run |
+//! | `connect`, `handshake`, `reconnect` | open connections, and open them again |
 //! | `single` | one connection outside of the load threads |
 //! | `fleet` | many connections outside of the load threads |
 //! | `propagation` | waits until the servers of a cluster know each other's subscriptions |
 //! | `frames` | rendered publish operations |
 //! | `envelope` | the headers and reply subjects of one-way messages |
 //! | `jetstream` | streams: their answers, and what they have stored |
-//! | `counters` | the counters of a thread |
+//! | `counters`, `recorder` | the counters of a thread, and the timeline of all threads |
 //! | `summary`, `verdict` | the results of all threads together |
 //! | `pacing` | the schedule for a rate, and the timer |
 //! | `plan` | the number of threads, and their connections |
@@ -42,12 +44,17 @@ mod envelope;
 mod error;
 mod fleet;
 mod frames;
+mod handshake;
 pub(crate) mod jetstream;
 mod pacing;
 mod pipe;
 mod plan;
+mod preflight;
 pub(crate) mod propagation;
 mod publisher;
+mod reconnect;
+mod recorder;
+mod requests;
 mod single;
 mod socket;
 mod subscriber;
@@ -57,21 +64,26 @@ mod verdict;
 mod websocket;
 mod worker;
 
+use serde::{Deserialize, Serialize};
 use std::sync::atomic::AtomicBool;
+use std::time::{Duration, SystemTime};
 
-pub(crate) use coordinator::allow_files;
-pub use cores::spare_cores;
+pub use cores::{server_cores, spare_cores};
 pub use error::LoadError;
 pub(crate) use fleet::Fleet;
 pub(crate) use pacing::{Clock, Timer};
 pub use pipe::Tls;
+pub(crate) use plan::thread_count;
+pub(crate) use preflight::allow_files;
 pub(crate) use single::SingleClient;
 pub use socket::Address;
+pub(crate) use summary::{judge_parts, traffic};
 pub(crate) use threads::tag;
 
 pub use crate::latency::Histograms;
-use crate::record::{GeneratorCost, Traffic, Verdict};
-use crate::scenario::Scenario;
+use crate::record::{GeneratorCost, Part, Stored, Traffic, Verdict};
+use crate::scenario::{API_PREFIX, INBOX_PREFIX, Scenario};
+use crate::timeline::{Counts, Interval};
 use crate::wire::mqtt::Mqtt;
 use crate::wire::nats::Nats;
 use crate::wire::resp::Resp;
@@ -88,6 +100,12 @@ pub struct Target {
     pub tls: Option<Tls>,
     /// The protocol travels in a WebSocket.
     pub is_websocket: bool,
+    /// Host and path for the WebSocket's upgrade request. By default, the address and `/`.
+    pub websocket_url: Option<WebSocketUrl>,
+    /// Prefix of the reply subjects that this user may subscribe to.
+    pub inbox_prefix: String,
+    /// Prefix of the JetStream API, which selects a domain or an imported API.
+    pub api_prefix: String,
     /// The other servers of its cluster. If there are any, only the publishers connect to this
     /// server, so each message crosses a route.
     pub others: Vec<Target>,
@@ -95,6 +113,13 @@ pub struct Target {
     /// the `others` may also be other accounts or ports of one server. Either all publishers are
     /// leaf nodes, or none.
     pub pairs: Vec<Pair>,
+}
+
+/// The parts of a URL that an HTTP proxy routes by.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WebSocketUrl {
+    pub host: String,
+    pub path: String,
 }
 
 /// Where a publisher and its subscriber connect, as positions in [`Target::servers`].
@@ -105,6 +130,42 @@ pub struct Pair {
 }
 
 impl Target {
+    /// A single server without TLS or a login.
+    pub fn new(address: Address, protocol: Protocol) -> Target {
+        Target {
+            address,
+            protocol,
+            credentials: Credentials::default(),
+            tls: None,
+            is_websocket: false,
+            websocket_url: None,
+            inbox_prefix: INBOX_PREFIX.to_owned(),
+            api_prefix: API_PREFIX.to_owned(),
+            others: Vec::new(),
+            pairs: Vec::new(),
+        }
+    }
+
+    /// This server without the others.
+    fn alone(&self) -> Target {
+        Target {
+            others: Vec::new(),
+            pairs: Vec::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Applies a scenario's inbox prefix to all servers. The default one leaves the user's own.
+    fn with_inbox_prefix(&self, prefix: &str) -> Target {
+        let mut target = self.clone();
+        if prefix != INBOX_PREFIX {
+            prefix.clone_into(&mut target.inbox_prefix);
+            let others = self.others.iter();
+            target.others = others.map(|it| it.with_inbox_prefix(prefix)).collect();
+        }
+        target
+    }
+
     /// The target for a cluster of these servers. `None` without servers.
     pub fn of_cluster(servers: impl IntoIterator<Item = Target>) -> Option<Target> {
         let mut servers = servers.into_iter();
@@ -135,7 +196,7 @@ impl Target {
 }
 
 /// Settings of the generator, which depend on the machine and not on the scenario.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Settings {
     /// Load threads. By default half of the processors, or as many as `connections_per_thread`
     /// needs.
@@ -145,36 +206,65 @@ pub struct Settings {
     /// kernel selects cores. A thread with a core of its own spins for the last microseconds before
     /// a message is due.
     pub pin: Vec<usize>,
+    /// Distribute all clients evenly over the servers, as client libraries do.
+    pub is_spread: bool,
+    /// How long a client tries to reconnect. With `None`, a broken connection fails the run, which
+    /// suits a server that the generator has started.
+    pub reconnect: Option<Duration>,
+    /// How long a publish or request waits for its reply before it counts as timed out.
+    pub timeout: Duration,
+    /// When the warm-up starts. Several processes use it to run at the same time.
+    pub start_at: Option<SystemTime>,
+    /// Run only these clients. Another process with the same `start_at` runs the others.
+    pub role: Option<Role>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            threads: None,
+            connections_per_thread: None,
+            pin: Vec::new(),
+            is_spread: false,
+            reconnect: None,
+            // The default of the official clients for JetStream requests.
+            timeout: Duration::from_secs(5),
+            start_at: None,
+            role: None,
+        }
+    }
+}
+
+/// The clients of one process, if a run is split over two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Role {
+    Publishers,
+    Subscribers,
 }
 
 /// Watches a run, on the thread that called [`run`].
 pub trait Observer {
     /// All messages of the warm-up are delivered, and no measured one is sent yet.
     fn measuring_begins(&mut self);
-    fn progress(&mut self, progress: Progress);
+    /// Called at the start of each phase, and after each interval.
+    fn progress(&mut self, progress: Progress<'_>);
     /// The last measured delivery has arrived, or has not come for a while.
     fn measuring_ends(&mut self);
 }
 
 /// The state of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Progress {
+pub struct Progress<'a> {
     pub phase: Phase,
-    /// Since the phase began.
-    pub elapsed_s: f64,
-    /// In this phase.
-    pub published: u64,
-    pub delivered: u64,
-    /// Since the last call of the observer.
-    pub published_per_s: f64,
-    pub delivered_per_s: f64,
-    /// The corrected latency so far, if it is recorded.
-    pub p99_ns: Option<u64>,
+    /// The counts of this phase so far.
+    pub totals: Counts,
+    /// The interval that has just ended. `None` at the start of a phase.
+    pub interval: Option<&'a Interval>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Connections are being opened. `published` and `delivered` are zero.
     Connecting,
     WarmUp,
     Measuring,
@@ -187,6 +277,12 @@ pub enum Phase {
 pub struct Measurement {
     /// Such as `nats-server 2.15.1`.
     pub server_version: String,
+    /// The number of servers that the server advertises, including itself.
+    pub cluster_size: usize,
+    /// When the measurement began.
+    pub began: SystemTime,
+    /// Why the run ended early or could not be verified.
+    pub aborted: Option<String>,
     /// Ended by `stop`. Messages that were still on their way do not count as lost.
     pub interrupted: bool,
     /// From the first measured publish to the last measured delivery.
@@ -196,7 +292,13 @@ pub struct Measurement {
     pub delivered: Traffic,
     /// If the scenario records it, and a message was delivered.
     pub latency: Option<Histograms>,
+    pub timeline: Vec<Interval>,
+    pub warm_up: Counts,
     pub verdict: Verdict,
+    /// What the streams held after the run, if they were read.
+    pub stored: Option<Stored>,
+    /// Only with [`Settings::role`].
+    pub part: Option<Part>,
     pub generator: GeneratorCost,
     pub warnings: Vec<String>,
 }

@@ -15,25 +15,47 @@ use rustix::time::{
 };
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-/// Counts nanoseconds since the run began. All threads use the same beginning.
+/// A monotonic clock in nanoseconds. All threads of a run share one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     began: Instant,
+    began_ns: u64,
 }
 
 impl Clock {
+    /// Starts at 0.
     pub(crate) fn start() -> Clock {
         Clock {
+            began: Instant::now(),
+            began_ns: 0,
+        }
+    }
+
+    /// Starts at the Unix time, so that two processes can compare their timestamps. Later steps of
+    /// the system clock do not affect it.
+    pub(super) fn start_at_unix_time() -> Clock {
+        Clock {
+            began_ns: unix_ns(SystemTime::now()),
             began: Instant::now(),
         }
     }
 
     #[inline]
     pub(crate) fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        self.began_ns + duration_ns(self.began.elapsed())
     }
+}
+
+pub(super) fn unix_ns(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
+    since_epoch.map_or(0, duration_ns)
+}
+
+#[inline]
+pub(super) fn duration_ns(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// The intended times of all publishers' messages in one phase.
@@ -64,6 +86,20 @@ impl Schedule {
     pub(super) fn intended_ns(&self, publisher: u32, ordinal: u64) -> u64 {
         let before = ordinal * u64::from(self.publishers) + u64::from(publisher);
         self.begin_ns + (before as f64 * self.interval_ns) as u64
+    }
+
+    /// The number of a publisher's messages that are due before `time_ns`.
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "as in `intended_ns`"
+    )]
+    pub(super) fn due_before(&self, publisher: u32, time_ns: u64) -> u64 {
+        let elapsed_ns = time_ns.saturating_sub(self.begin_ns);
+        let of_all = (elapsed_ns as f64 / self.interval_ns).ceil() as u64;
+        of_all
+            .saturating_sub(publisher.into())
+            .div_ceil(self.publishers.into())
     }
 }
 
@@ -196,6 +232,14 @@ mod tests {
                 prop_assert!(found.abs_diff(*meant) <= 1);
             }
         }
+    }
+
+    #[test]
+    fn the_messages_due_before_a_time_are_counted_for_each_publisher() {
+        // Publisher 1 of 3 sends at 110, 140, 170 ns and so on.
+        let schedule = Schedule::new(100, 1e8, 3);
+        let due = [0, 110, 111, 140, 141].map(|time_ns| schedule.due_before(1, time_ns));
+        assert_eq!(due, [0, 0, 1, 1, 2]);
     }
 
     #[test]

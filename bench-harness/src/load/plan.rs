@@ -4,11 +4,11 @@
 //! with two threads, one publisher and one subscriber have a thread each.
 //!
 //! In a cluster, the publishers connect to the first server. The other servers get the other
-//! connections in turn. [`Target::pairs`] replaces this rule.
+//! connections in turn. [`Target::pairs`] and [`Settings::is_spread`] replace this rule.
 
 use super::connect::Spec;
 use super::socket::source_of;
-use super::{LoadError, Settings, Target, tag};
+use super::{LoadError, Role, Settings, Target, tag};
 use crate::rng::Rng;
 use crate::scenario::subjects::{self, Names};
 use crate::scenario::{Exchange, Scenario};
@@ -32,8 +32,12 @@ pub(super) struct ThreadPlan {
 }
 
 /// The number of load threads.
-pub(super) fn thread_count(scenario: &Scenario, settings: &Settings) -> Result<u32, LoadError> {
-    let connections = busy_connections(scenario);
+pub(crate) fn thread_count(scenario: &Scenario, settings: &Settings) -> Result<u32, LoadError> {
+    let connections = match settings.role {
+        None => busy_connections(scenario),
+        Some(Role::Publishers) => scenario.publishers,
+        Some(Role::Subscribers) => busy_connections(scenario) - scenario.publishers,
+    };
     let no = |text: String| Err(LoadError::Settings(text));
     if settings.threads == Some(0) || settings.connections_per_thread == Some(0) {
         return no("there must be at least 1 thread, and 1 connection on each".to_owned());
@@ -64,6 +68,7 @@ pub(super) fn threads(
     scenario: &Scenario,
     target: &Target,
     names: &Names,
+    settings: &Settings,
     threads: u32,
 ) -> Vec<ThreadPlan> {
     let mut planner = Planner {
@@ -71,10 +76,17 @@ pub(super) fn threads(
         target,
         names,
         plans: (0..threads).map(|_| ThreadPlan::default()).collect(),
+        is_spread: settings.is_spread,
         count: 0,
+        others: 0,
         tag: tag(),
     };
-    planner.add_publishers();
+    if settings.role != Some(Role::Subscribers) {
+        planner.add_publishers();
+    }
+    if settings.role == Some(Role::Publishers) {
+        return planner.plans;
+    }
     planner.add_subscribers();
     if scenario.churn_per_s > 0.0 {
         planner.add(Purpose::Churn, "churn".to_owned(), Arc::default(), None);
@@ -101,7 +113,10 @@ struct Planner<'a> {
     target: &'a Target,
     names: &'a Names,
     plans: Vec<ThreadPlan>,
+    is_spread: bool,
     count: u32,
+    /// The connections so far that are not publishers.
+    others: usize,
     /// Makes the client ids of MQTT differ from those of other runs.
     tag: String,
 }
@@ -175,6 +190,7 @@ impl Planner<'_> {
             mqtt,
         });
         self.count += 1;
+        self.others += usize::from(!matches!(purpose, Purpose::Publish(_)));
     }
 
     fn server_for(&self, purpose: Purpose) -> usize {
@@ -185,8 +201,9 @@ impl Planner<'_> {
         };
         match (paired, purpose, self.target.others.len()) {
             (Some(server), ..) => server,
+            (_, _, others) if self.is_spread => self.count as usize % (others + 1),
             (_, Purpose::Publish(_), _) | (_, _, 0) => 0,
-            (_, _, others) => 1 + (self.count - self.scenario.publishers) as usize % others,
+            (_, _, others) => 1 + self.others % others,
         }
     }
 }
@@ -220,29 +237,41 @@ mod tests {
         Settings {
             threads,
             connections_per_thread,
-            pin: Vec::new(),
+            ..Settings::default()
         }
     }
 
     fn target() -> Target {
-        Target {
-            address: Address::Unix("/server".into()),
-            protocol: crate::wire::Protocol::Nats,
-            credentials: crate::wire::Credentials::default(),
-            tls: None,
-            is_websocket: false,
-            others: Vec::new(),
-            pairs: Vec::new(),
-        }
+        Target::new(Address::Unix("/server".into()), crate::wire::Protocol::Nats)
     }
 
     #[test]
     fn only_publishers_connect_to_the_first_server_of_a_cluster() {
         let scenario = scenario(3, 5);
         let cluster = Target::of_cluster([target(), target(), target()]).unwrap();
-        let plans = threads(&scenario, &cluster, &Names::new(&scenario, "tag"), 1);
+        let plans = threads(
+            &scenario,
+            &cluster,
+            &Names::new(&scenario, "tag"),
+            &Settings::default(),
+            1,
+        );
         let servers: Vec<usize> = plans[0].specs.iter().map(|spec| spec.server).collect();
         assert_eq!(servers, [0, 0, 0, 1, 2, 1, 2, 1]);
+    }
+
+    #[test]
+    fn spread_clients_take_all_servers_in_turn() {
+        let scenario = scenario(4, 2);
+        let cluster = Target::of_cluster([target(), target(), target()]).unwrap();
+        let settings = Settings {
+            is_spread: true,
+            ..Settings::default()
+        };
+        let names = Names::new(&scenario, "tag");
+        let plans = threads(&scenario, &cluster, &names, &settings, 1);
+        let servers: Vec<usize> = plans[0].specs.iter().map(|spec| spec.server).collect();
+        assert_eq!(servers, [0, 1, 2, 0, 1, 2]);
     }
 
     #[test]
@@ -252,7 +281,14 @@ mod tests {
             pairs: vec![Pair { from: 0, to: 1 }, Pair { from: 2, to: 0 }],
             ..Target::of_cluster([target(), target(), target()]).unwrap()
         };
-        let plan = threads(&scenario, &site, &Names::new(&scenario, "tag"), 1).remove(0);
+        let plan = threads(
+            &scenario,
+            &site,
+            &Names::new(&scenario, "tag"),
+            &Settings::default(),
+            1,
+        )
+        .remove(0);
         let mut subscribers = Vec::new();
         for (purpose, spec) in plan.purposes.iter().zip(&plan.specs) {
             match *purpose {
@@ -301,7 +337,7 @@ mod tests {
             ..scenario(2, 3)
         };
         let names = Names::new(&scenario, "tag");
-        let plans = threads(&scenario, &target(), &names, 2);
+        let plans = threads(&scenario, &target(), &names, &Settings::default(), 2);
         let purposes: Vec<Vec<Purpose>> = plans.iter().map(|plan| plan.purposes.clone()).collect();
         let expected = [
             vec![

@@ -10,15 +10,18 @@ use super::counters::Counters;
 use super::envelope::{Envelope, Envelopes};
 use super::frames::Frames;
 use super::jetstream::{Answered, Asks, Question};
-use super::pacing::Schedule;
+use super::pacing::{Schedule, duration_ns};
+use super::requests::Requests;
 use crate::record::Verdict;
 use crate::scenario::size::Sizes;
 use crate::scenario::subjects::{self, Names, Picker};
-use crate::scenario::{Exchange, JetStream, Rate, Scenario, Size, Work};
+use crate::scenario::{Exchange, JetStream, Scenario, Size, Work};
 use crate::stamp::Stamp;
-use crate::verification::OpenRequests;
-use crate::wire::{Message, Protocol, Wire, decimal};
+use crate::timeline::LATE_NS;
+use crate::wire::{Message, Protocol, Wire};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 
 #[derive(Debug)]
 pub(super) struct Publisher {
@@ -40,6 +43,11 @@ pub(super) struct Publisher {
     sent: u64,
     /// The messages of the whole phase.
     quota: u64,
+    /// No message of this phase is scheduled at or after this time.
+    end_ns: u64,
+    /// The messages of this phase below this ordinal were sent in time, or counted as late.
+    checked: u64,
+    timeout_ns: u64,
     /// The socket was full, or too few messages were answered. Then a late batch is not the
     /// generator's fault.
     pub(super) was_blocked: bool,
@@ -63,20 +71,6 @@ struct Window {
     acknowledged: u64,
 }
 
-#[derive(Debug)]
-struct Requests {
-    /// The reply subject: a fixed beginning and a number.
-    reply: Vec<u8>,
-    fixed_length: usize,
-    /// Only without a rate.
-    in_flight_max: Option<u64>,
-    in_flight: u64,
-    answered: u64,
-    damaged: u64,
-    is_verified: bool,
-    open: OpenRequests,
-}
-
 impl Publisher {
     pub(super) fn new(
         scenario: &Scenario,
@@ -84,6 +78,7 @@ impl Publisher {
         frames: Arc<Frames>,
         names: &Names,
         batch_bytes: usize,
+        timeout: Duration,
     ) -> Publisher {
         let inbox = names.inbox(id);
         let answers = match (scenario.exchange, &scenario.jetstream) {
@@ -96,16 +91,9 @@ impl Publisher {
                 }),
                 _ => Answers::None,
             },
-            (Exchange::Request { in_flight }, None) => Answers::Subscriber(Requests {
-                fixed_length: inbox.len(),
-                reply: inbox.into_bytes(),
-                in_flight_max: (scenario.rate == Rate::Saturate).then_some(u64::from(in_flight)),
-                in_flight: 0,
-                answered: 0,
-                damaged: 0,
-                is_verified: scenario.verify,
-                open: OpenRequests::default(),
-            }),
+            (Exchange::Request { in_flight }, None) => {
+                Answers::Subscriber(Requests::new(scenario, in_flight, inbox))
+            }
         };
         // A requester gets the answers of all classes.
         let classes = match answers {
@@ -135,6 +123,9 @@ impl Publisher {
             due: 0,
             sent: 0,
             quota: 0,
+            end_ns: 0,
+            checked: 0,
+            timeout_ns: duration_ns(timeout),
             was_blocked: false,
         }
     }
@@ -144,8 +135,10 @@ impl Publisher {
     }
 
     /// Begins a phase. Without a schedule, all messages are due at once.
-    pub(super) fn begin(&mut self, schedule: Option<Schedule>, quota: u64) {
+    pub(super) fn begin(&mut self, schedule: Option<Schedule>, quota: u64, end_ns: u64) {
         self.schedule = schedule;
+        self.end_ns = end_ns;
+        self.checked = 0;
         self.quota = quota;
         self.sent = 0;
         self.due = if schedule.is_some() { 0 } else { quota };
@@ -156,15 +149,50 @@ impl Publisher {
         self.due = (self.due + 1).min(self.quota);
     }
 
-    /// Ends the phase at once. Returns how many messages were due and not sent.
-    pub(super) fn give_up(&mut self) -> u64 {
-        let unsent = match self.schedule {
-            Some(_) => self.due - self.sent,
-            None => 0,
-        };
+    /// Ends the phase at once, and counts the messages that were due as unsent.
+    pub(super) fn give_up(&mut self, counters: &mut Counters) {
+        if self.schedule.is_some() {
+            counters.counts.unsent += self.due - self.sent;
+            self.count_late_below(self.due, counters);
+        }
         self.due = self.sent;
         self.quota = self.sent;
-        unsent
+    }
+
+    /// Counts overdue messages, and frees the window of messages whose reply has timed out.
+    pub(super) fn tick(&mut self, now_ns: u64, counters: &mut Counters) {
+        self.count_late(now_ns, counters);
+        let written_before_ns = now_ns.saturating_sub(self.timeout_ns);
+        counters.counts.timed_out += match &mut self.answers {
+            Answers::None | Answers::Server(_) => 0,
+            Answers::Subscriber(requests) => requests.expire(now_ns, written_before_ns),
+            Answers::Stream(asks) => asks.expire(written_before_ns),
+        };
+    }
+
+    /// Times out all messages that wait for a reply.
+    pub(super) fn abandon_in_flight(&mut self, counters: &mut Counters) {
+        counters.counts.timed_out += match &mut self.answers {
+            Answers::None => 0,
+            Answers::Server(window) => window.open(),
+            Answers::Subscriber(requests) => requests.expire_all(),
+            Answers::Stream(asks) => asks.expire(u64::MAX),
+        };
+    }
+
+    fn count_late(&mut self, now_ns: u64, counters: &mut Counters) {
+        if let Some(schedule) = &self.schedule {
+            let time_ns = now_ns.saturating_sub(LATE_NS).min(self.end_ns);
+            let overdue = schedule.due_before(self.id.into(), time_ns);
+            self.count_late_below(overdue.min(self.quota), counters);
+        }
+    }
+
+    /// Counts each unsent message below `ordinal` as late, unless it was counted before.
+    fn count_late_below(&mut self, ordinal: u64, counters: &mut Counters) {
+        self.checked = self.checked.max(self.sent);
+        counters.counts.late += ordinal.saturating_sub(self.checked);
+        self.checked = self.checked.max(ordinal);
     }
 
     /// Lets no more messages become due.
@@ -202,12 +230,14 @@ impl Publisher {
             return;
         }
         self.note_lag(now_ns, counters);
+        self.count_late(now_ns, counters);
         let mut count = 0;
         while count < budget && out.len() < self.batch_bytes {
-            counters.published_bytes += u64::from(self.render_one(wire, out, now_ns));
+            counters.counts.sent_bytes += u64::from(self.render_one(wire, out, now_ns));
             count += 1;
         }
-        counters.published += count;
+        counters.counts.sent += count;
+        counters.last_activity_ns = now_ns;
         // The rest waits for answers. This delay is the server's.
         self.was_blocked = count == budget && self.due > self.sent;
     }
@@ -283,16 +313,18 @@ impl Publisher {
         self.was_blocked = false;
     }
 
-    pub(super) fn result(self, is_complete: bool) -> Sent {
+    pub(super) fn result(mut self, is_complete: bool, counters: &mut Counters) -> Sent {
+        if is_complete {
+            self.abandon_in_flight(counters);
+        }
         let mut verdict = Verdict {
             unexpected: self.unexpected,
             ..Verdict::default()
         };
-        let all: u64 = self.sent_of_class.iter().sum();
         let answered = match self.answers {
             Answers::None => Answered::default(),
             Answers::Subscriber(requests) => {
-                crate::verification::add(&mut verdict, &requests.verdict(all, is_complete));
+                crate::verification::add(&mut verdict, &requests.verdict(is_complete));
                 Answered::default()
             }
             Answers::Stream(asks) => asks.result(is_complete),
@@ -313,7 +345,7 @@ impl Publisher {
 }
 
 /// The results of a publisher.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Sent {
     pub(super) publisher: u16,
     pub(super) of_class: Vec<u64>,
@@ -345,9 +377,10 @@ impl<W: Wire> Listener<W> for Publisher {
     }
 
     #[inline]
-    fn acknowledged(&mut self, count: u64) {
+    fn acknowledged(&mut self, count: u64, counters: &mut Counters) {
         if let Answers::Server(window) = &mut self.answers {
             window.acknowledged += count;
+            counters.counts.acknowledged += count;
         }
     }
 }
@@ -358,83 +391,6 @@ impl Window {
         self.sent.saturating_sub(self.acknowledged)
     }
 }
-
-impl Requests {
-    fn room(&self) -> u64 {
-        match self.in_flight_max {
-            Some(max) => max.saturating_sub(self.in_flight),
-            None => u64::MAX,
-        }
-    }
-
-    /// Counts a request, and returns its reply subject. Like clients, each request has its own.
-    fn ask(&mut self) -> &[u8] {
-        self.reply.truncate(self.fixed_length);
-        let number = (self.in_flight + self.answered) % REPLY_SUBJECTS;
-        decimal::write(&mut self.reply, number);
-        self.in_flight += 1;
-        if self.is_verified {
-            self.open.ask();
-        }
-        &self.reply
-    }
-
-    fn receive(
-        &mut self,
-        message: &Message<'_>,
-        now_ns: u64,
-        counters: &mut Counters,
-        is_stamped: bool,
-    ) {
-        if message.is_no_responders {
-            counters.no_responders += 1;
-            self.in_flight = self.in_flight.saturating_sub(1);
-            return;
-        }
-        let stamp = match (self.is_verified, is_stamped) {
-            (true, _) => Stamp::read(message.payload).ok(),
-            (false, true) => Stamp::read_unverified(message.payload),
-            (false, false) => None,
-        };
-        if let (Some(stamp), true) = (&stamp, self.is_verified)
-            && !self.open.answer(stamp.sequence)
-        {
-            // A duplicate must not count as the answer to another request.
-            return;
-        }
-        counters.deliver(message.payload.len(), now_ns);
-        if let Some(stamp) = stamp {
-            let (corrected_ns, service_ns) = stamp.delays(now_ns);
-            counters.record(corrected_ns, service_ns);
-        } else if self.is_verified {
-            self.damaged += 1;
-        }
-        self.answered += 1;
-        self.in_flight = self.in_flight.saturating_sub(1);
-    }
-
-    fn verdict(&self, sent: u64, is_complete: bool) -> Verdict {
-        let mut verdict = match self.is_verified {
-            true => self.open.verdict(is_complete),
-            false => Verdict {
-                unanswered: if is_complete {
-                    sent.saturating_sub(self.answered)
-                } else {
-                    0
-                },
-                duplicated: self.answered.saturating_sub(sent),
-                ..Verdict::default()
-            },
-        };
-        // A damaged answer does not say which request it belongs to.
-        verdict.damaged = self.damaged;
-        verdict.unanswered = verdict.unanswered.saturating_sub(self.damaged);
-        verdict
-    }
-}
-
-/// A requester uses so many reply subjects in turn.
-const REPLY_SUBJECTS: u64 = 10_000;
 
 #[cfg(test)]
 mod tests {
@@ -455,9 +411,9 @@ mod tests {
         let names = Names::new(&scenario, "tag");
         let inbox = names.inbox(0);
         let frames = Arc::new(Frames::new(&scenario, names.clone(), &wire));
-        let mut publisher = Publisher::new(&scenario, 0, frames, &names, 1024);
+        let mut publisher = Publisher::new(&scenario, 0, frames, &names, 1024, Duration::MAX);
         let (mut out, mut counters) = (Vec::new(), Counters::new(true));
-        publisher.begin(Some(Schedule::new(0, 1e9, 1)), 3);
+        publisher.begin(Some(Schedule::new(0, 1e9, 1)), 3, u64::MAX);
         (0..3).for_each(|_| publisher.add_due());
         publisher.render(&wire, &mut out, 10, &mut counters);
         for number in 0..2 {
@@ -473,7 +429,31 @@ mod tests {
             publisher.message(&message, 5_000, &mut counters, &wire, &mut out);
             publisher.render(&wire, &mut out, 5_000, &mut counters);
         }
-        assert_eq!(counters.published, 3);
+        assert_eq!(counters.counts.sent, 3);
         assert_eq!(counters.lag.len(), 1, "only of the first message");
+    }
+
+    #[test]
+    fn each_overdue_message_counts_as_late_once() {
+        const MS: u64 = 1_000_000;
+        let scenario = Scenario::default();
+        let wire = Nats::new(&Credentials::default(), "");
+        let names = Names::new(&scenario, "tag");
+        let frames = Arc::new(Frames::new(&scenario, names.clone(), &wire));
+        let mut publisher = Publisher::new(&scenario, 0, frames, &names, 1 << 20, Duration::MAX);
+        let mut counters = Counters::new(false);
+        // One message every 10 ms, for a second.
+        publisher.begin(Some(Schedule::new(0, 100.0, 1)), u64::MAX, 1000 * MS);
+        publisher.tick(95 * MS, &mut counters);
+        assert_eq!(counters.counts.late, 0);
+        publisher.tick(125 * MS, &mut counters);
+        assert_eq!(counters.counts.late, 3);
+        (0..16).for_each(|_| publisher.add_due());
+        publisher.render(&wire, &mut Vec::new(), 155 * MS, &mut counters);
+        assert_eq!((counters.counts.sent, counters.counts.late), (16, 6));
+        (16..100).for_each(|_| publisher.add_due());
+        publisher.tick(5000 * MS, &mut counters);
+        publisher.give_up(&mut counters);
+        assert_eq!((counters.counts.unsent, counters.counts.late), (84, 90));
     }
 }

@@ -17,6 +17,12 @@ pub enum Address {
     Unix(PathBuf),
 }
 
+impl Address {
+    pub(super) fn is_loopback(&self) -> bool {
+        matches!(self, Address::Port(address) if address.ip().is_loopback())
+    }
+}
+
 impl From<SocketAddr> for Address {
     fn from(address: SocketAddr) -> Address {
         Address::Port(address)

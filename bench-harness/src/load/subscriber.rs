@@ -6,9 +6,11 @@ use super::counters::Counters;
 use super::envelope::{Envelope, Envelopes};
 use crate::scenario::Scenario;
 use crate::scenario::subjects::{self, Names};
+use crate::sequence_set::SequenceSet;
 use crate::stamp::Stamp;
 use crate::verification::{GroupTrack, Track};
 use crate::wire::{Message, Wire};
+use serde::{Deserialize, Serialize};
 
 /// Receives the messages of one class of subjects.
 #[derive(Debug)]
@@ -30,23 +32,28 @@ struct Verifier {
     /// Then the reply subject of a delivery is the server's.
     is_stored: bool,
     tracks: Tracks,
+    /// See [`Findings::received`].
+    received: Vec<SequenceSet>,
     damaged: u64,
     unexpected: u64,
 }
 
 /// One track for each publisher.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Tracks {
     Own(Vec<Track>),
     Group(Vec<GroupTrack>),
 }
 
 /// The results of a subscriber.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Findings {
     pub(super) class: u32,
     pub(super) group: Option<u32>,
     pub(super) tracks: Tracks,
+    /// For a worker of a work queue, the sequences that it received from each publisher. Otherwise
+    /// empty. A group's sums cannot tell a redelivery from a loss, and these sets can.
+    pub(super) received: Vec<SequenceSet>,
     pub(super) damaged: u64,
     pub(super) unexpected: u64,
 }
@@ -66,6 +73,7 @@ impl Subscriber {
             Some(_) => Tracks::Group(vec![GroupTrack::default(); publishers]),
             None => Tracks::Own(vec![Track::default(); publishers]),
         };
+        let is_worker = group.is_some() && scenario.jetstream.is_some();
         Subscriber {
             class,
             group,
@@ -75,6 +83,7 @@ impl Subscriber {
                 envelopes: Envelopes::new(scenario, names),
                 is_stored: scenario.jetstream.is_some(),
                 tracks: tracks(),
+                received: vec![SequenceSet::default(); publishers * usize::from(is_worker)],
                 damaged: 0,
                 unexpected: 0,
             }),
@@ -90,6 +99,7 @@ impl Subscriber {
             class: self.class,
             group: self.group,
             tracks: verifier.tracks,
+            received: verifier.received,
             damaged: verifier.damaged,
             unexpected: verifier.unexpected,
         })
@@ -114,7 +124,11 @@ impl<W: Wire> Listener<W> for Subscriber {
         };
         if let (Some(stamp), true) = (stamp, self.is_timed) {
             let (corrected_ns, service_ns) = stamp.delays(now_ns);
-            counters.record(corrected_ns, service_ns);
+            if corrected_ns < crate::stamp::NEGATIVE_NS {
+                counters.record(corrected_ns, service_ns);
+            } else {
+                counters.counts.early += 1;
+            }
         }
     }
 }
@@ -148,6 +162,9 @@ impl Verifier {
                 track.map(|track| track.note(stamp.sequence))
             }
             Tracks::Group(tracks) => {
+                if let Some(received) = self.received.get_mut(publisher) {
+                    received.insert(stamp.sequence);
+                }
                 let track = tracks.get_mut(publisher);
                 track.map(|track| track.note(stamp.sequence))
             }
@@ -169,11 +186,12 @@ impl<W: Wire> Listener<W> for Responder {
     fn message(
         &mut self,
         message: &Message<'_>,
-        _now_ns: u64,
-        _counters: &mut Counters,
+        now_ns: u64,
+        counters: &mut Counters,
         wire: &W,
         out: &mut Vec<u8>,
     ) {
+        counters.last_activity_ns = now_ns;
         if let Some(reply) = message.reply {
             wire.publish(out, reply, None, message.payload);
         }

@@ -1,56 +1,117 @@
 //! The results of a run: figures, the verdict, and warnings.
 
 use super::command::ThreadResult;
-use super::counters::Totals;
-use super::{Measurement, verdict};
+use super::jetstream::Streams;
+use super::recorder::Recorder;
+use super::verdict::Evidence;
+use super::{Measurement, Role};
 use crate::latency::Histograms;
-use crate::record::{GeneratorCost, Traffic};
+use crate::record::{GeneratorCost, Part, Traffic, Verdict};
 use crate::scenario::{Exchange, Rate, Scenario};
+use crate::timeline::{self, Counts};
+use crate::verification;
+use serde::Deserialize as _;
+use std::mem;
+use std::time::SystemTime;
 
 /// The data for a [`Measurement`], except for the results of the threads.
 pub(super) struct Summary<'a> {
     pub(super) scenario: &'a Scenario,
-    pub(super) server_version: String,
+    pub(super) role: Option<Role>,
+    pub(super) began: SystemTime,
+    pub(super) measured_s: f64,
     pub(super) interrupted: bool,
-    pub(super) interval_ns: (u64, u64),
-    pub(super) base: Totals,
-    pub(super) end: Totals,
-    pub(super) stalled: bool,
+    pub(super) aborted: Option<String>,
+    pub(super) stalled_ns: Option<u64>,
+    pub(super) warm_up: Counts,
+    /// The timeline of the measurement.
+    pub(super) recorder: Recorder,
 }
 
 impl Summary<'_> {
-    pub(super) fn measurement(self, results: Vec<ThreadResult>, is_measured: bool) -> Measurement {
-        let base = if is_measured { self.base } else { self.end };
-        let measured_s = seconds(self.interval_ns.1.saturating_sub(self.interval_ns.0));
-        let published = traffic(
-            self.end.published - base.published,
-            self.end.published_bytes - base.published_bytes,
-            measured_s,
-        );
-        let delivered = traffic(
-            self.end.delivered - base.delivered,
-            self.end.delivered_bytes - base.delivered_bytes,
-            measured_s,
-        );
-        let latency = latency(&results).filter(|_| is_measured);
+    /// Also verifies and deletes the streams. The caller fills in the fields about the server.
+    pub(super) fn measurement(
+        mut self,
+        mut results: Vec<ThreadResult>,
+        streams: Option<Streams<'_>>,
+    ) -> Measurement {
+        let counts = self.recorder.counts();
+        let latency = self.recorder.total.latency.take();
+        let published = traffic(counts.sent, counts.sent_bytes, self.measured_s);
+        let delivered = traffic(counts.delivered, counts.delivered_bytes, self.measured_s);
         let generator = self.generator(&results, &published, &delivered, latency.as_ref());
-        let warnings = self.warnings(&results, &generator);
-        let (mut sent, mut findings) = (Vec::new(), Vec::new());
-        for result in results {
-            sent.extend(result.sent);
-            findings.extend(result.findings);
+        let mut warnings = self.warnings(&results, &generator);
+        let mut evidence = Evidence {
+            is_complete: !self.interrupted && self.aborted.is_none(),
+            ..Evidence::default()
+        };
+        for result in &mut results {
+            evidence.sent.append(&mut result.sent);
+            evidence.findings.append(&mut result.findings);
+            evidence.counts += result.counters.counts;
+        }
+        evidence
+            .sent
+            .extend(streams.iter().flat_map(Streams::filled));
+        let mut verdict = evidence.verdict_of_publishers();
+        if self.role.is_none() {
+            let of_deliveries = evidence.verdict_of_deliveries(self.scenario, &mut warnings);
+            verification::add(&mut verdict, &of_deliveries);
+        }
+        let mut stored = None;
+        if let Some(streams) = streams {
+            let findings = streams.finish(
+                &evidence,
+                self.aborted.is_some() || self.stalled_ns.is_some(),
+            );
+            // Both the subscribers and the audit miss a message that a stream has lost.
+            let lost = verdict.lost.max(findings.verdict.lost);
+            verification::add(&mut verdict, &findings.verdict);
+            verdict.lost = lost;
+            warnings.extend(findings.complaints);
+            self.aborted = self.aborted.or(findings.unverified);
+            stored = findings.stored;
+        }
+        self.aborted = self.stall().or(self.aborted);
+        let has_received = results.iter().any(|it| it.counters.last_activity_ns > 0);
+        if self.role == Some(Role::Subscribers) && counts.delivered == 0 && !has_received {
+            let reason = "no message arrived. Did the publishers run with the same --start-at \
+                          and the same scenario?";
+            self.aborted.get_or_insert_with(|| reason.to_owned());
+        }
+        let mut timeline = mem::take(&mut self.recorder.timeline);
+        timeline::end_at(&mut timeline, self.measured_s);
+        if counts.early > 0 {
+            timeline.iter_mut().for_each(|it| it.latency = None);
         }
         Measurement {
-            verdict: verdict::of(self.scenario, &self.end, &sent, findings, !self.interrupted),
-            server_version: self.server_version,
+            server_version: String::new(),
+            cluster_size: 1,
+            began: self.began,
+            aborted: self.aborted,
             interrupted: self.interrupted,
-            measured_s,
+            measured_s: self.measured_s,
             published,
             delivered,
-            latency,
+            latency: latency.filter(|_| counts.early == 0),
+            timeline,
+            warm_up: self.warm_up,
+            verdict,
+            stored,
+            part: self.role.map(|role| Part {
+                role,
+                evidence: serde_json::to_value(&evidence).expect("evidence is plain data"),
+            }),
             generator,
             warnings,
         }
+    }
+
+    fn stall(&self) -> Option<String> {
+        let stalled_s = seconds(self.stalled_ns?);
+        Some(format!(
+            "the server received and delivered nothing for {stalled_s} s, so the run was ended"
+        ))
     }
 
     fn generator(
@@ -105,7 +166,7 @@ impl Summary<'_> {
                 ),
             });
         }
-        let unsent: u64 = results.iter().map(|result| result.unsent).sum();
+        let Counts { unsent, early, .. } = self.recorder.counts();
         if unsent > 0 {
             warnings.push(format!(
                 "{unsent} messages were never sent, because the server did not keep up with the rate. They are missing in \
@@ -122,23 +183,37 @@ impl Summary<'_> {
                 kept_up * 100.0
             ));
         }
-        if self.stalled {
+        warnings.extend(self.stall());
+        if let Some(reason) = results.iter().find_map(|it| it.disconnect.as_ref()) {
+            let count: u64 = results
+                .iter()
+                .map(|it| it.counters.counts.disconnects)
+                .sum();
+            warnings.push(format!("{count} connections broke. One of them: {reason}"));
+        }
+        if early > 0 {
             warnings.push(format!(
-                "the server received and delivered nothing for {} s, so the run was ended",
-                super::coordinator::STALL_NS / 1_000_000_000
+                "the latency is unknown: {early} messages arrived before they were sent, so the \
+                 publishers' clock is ahead of this machine's"
             ));
         }
         warnings
     }
 }
 
-fn latency(results: &[ThreadResult]) -> Option<Histograms> {
-    let mut parts = results
-        .iter()
-        .filter_map(|result| result.counters.latency.as_ref());
-    let mut whole = parts.next()?.clone();
-    parts.for_each(|part| whole.merge(part));
-    (!whole.is_empty()).then_some(whole)
+/// Verifies the deliveries of a split run, given the records of its two processes.
+///
+/// # Errors
+/// If the evidence in a record cannot be read.
+pub(crate) fn judge_parts(
+    scenario: &Scenario,
+    publishers: &Part,
+    subscribers: &Part,
+    warnings: &mut Vec<String>,
+) -> Result<Verdict, serde_json::Error> {
+    let sent = Evidence::deserialize(&publishers.evidence)?;
+    let evidence = sent.join(Evidence::deserialize(&subscribers.evidence)?);
+    Ok(evidence.verdict_of_deliveries(scenario, warnings))
 }
 
 fn lag_p99_ns(results: &[ThreadResult]) -> u64 {
@@ -153,7 +228,7 @@ fn is_lag_material(lag_ns: u64, latency: Option<&Histograms>) -> bool {
     lag_ns > LAG_NS && lag_ns > whole_ns / 4
 }
 
-fn traffic(messages: u64, payload_bytes: u64, seconds: f64) -> Traffic {
+pub(crate) fn traffic(messages: u64, payload_bytes: u64, seconds: f64) -> Traffic {
     #[expect(clippy::cast_precision_loss, reason = "a rate to look at")]
     let messages_per_s = if seconds > 0.0 {
         messages as f64 / seconds

@@ -7,12 +7,10 @@ use super::command::{Command, Report, RunContext, ThreadResult};
 use super::connect::machine;
 use super::counters::{SharedCounters, Totals};
 use super::pacing::Clock;
-use super::plan::{self, ThreadPlan};
+use super::plan::ThreadPlan;
 use super::worker::Worker;
-use super::{LoadError, Settings, Target};
+use super::{LoadError, Settings};
 use crate::rng::Rng;
-use crate::scenario::Scenario;
-use crate::scenario::subjects::Names;
 use crate::wire::Wire;
 use core_affinity::CoreId;
 use mio::{Poll, Token, Waker};
@@ -42,21 +40,10 @@ struct LoadThread {
 
 impl LoadThreads {
     pub(super) fn start<W: Wire>(
-        scenario: &Scenario,
-        target: &Target,
+        context: &RunContext,
         settings: &Settings,
-        count: u32,
-        names: Names,
+        plans: Vec<ThreadPlan>,
     ) -> Result<LoadThreads, LoadError> {
-        let context = RunContext {
-            scenario: Arc::new(scenario.clone()),
-            target: target.clone(),
-            names,
-            clock: Clock::start(),
-            may_spin: settings.pin.len() >= count as usize,
-            stop: Arc::default(),
-        };
-        let plans = plan::threads(scenario, target, &context.names, count);
         let (sender, reports) = mpsc::channel();
         let mut threads = LoadThreads {
             threads: Vec::new(),
@@ -93,17 +80,14 @@ impl LoadThreads {
             if let Some(id) = core {
                 core_affinity::set_for_current(CoreId { id });
             }
-            let worker = Worker::<W>::open(context, &plan, poll, own_counters, reports.clone());
-            let result = worker.and_then(|worker| {
-                worker
-                    .map(|worker| worker.run(&received, &is_complete))
-                    .transpose()
-            });
-            result.unwrap_or_else(|error| {
-                // Fails if another thread has failed before, which has ended the run.
-                let _ = reports.send(Report::Failed(error));
-                None
-            })
+            match Worker::<W>::open(context, plan, poll, own_counters, reports.clone()) {
+                Ok(worker) => worker.map(|worker| worker.run(&received, &is_complete)),
+                Err(error) => {
+                    // Fails if another thread has failed before, which has ended the run.
+                    let _ = reports.send(Report::Failed(error));
+                    None
+                }
+            }
         };
         let handle = thread::Builder::new()
             .name(format!("load-{index}"))
@@ -136,17 +120,10 @@ impl LoadThreads {
 
     /// Ends the threads. `is_complete`: all deliveries had the time to arrive, so the missing ones
     /// are lost.
-    pub(super) fn results(&mut self, is_complete: bool) -> Result<Vec<ThreadResult>, LoadError> {
+    /// The threads' last reports remain in [`reports`](Self::reports).
+    pub(super) fn results(&mut self, is_complete: bool) -> Vec<ThreadResult> {
         self.is_complete.store(is_complete, Relaxed);
-        let results = self.end();
-        // A thread may have failed just before its end.
-        match self.reports.try_iter().find_map(|report| match report {
-            Report::Failed(error) => Some(error),
-            Report::Connected | Report::Done => None,
-        }) {
-            Some(error) => Err(error),
-            None => Ok(results.into_iter().filter_map(unwrapped).collect()),
-        }
+        self.end().into_iter().filter_map(unwrapped).collect()
     }
 
     fn end(&mut self) -> Vec<thread::Result<Option<ThreadResult>>> {
@@ -174,7 +151,12 @@ impl Drop for LoadThreads {
 pub(crate) fn tag() -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let nanoseconds = now.map_or(0, |now| u64::from(now.subsec_nanos()) ^ now.as_secs() << 30);
-    let mut rng = Rng::new(nanoseconds ^ u64::from(std::process::id()) << 40);
+    tag_of(nanoseconds ^ u64::from(std::process::id()) << 40)
+}
+
+/// The same six letters for the same seed.
+pub(super) fn tag_of(seed: u64) -> String {
+    let mut rng = Rng::new(seed);
     let letter = |_| char::from(b'a' + u8::try_from(rng.below(26)).unwrap_or(0));
     (0..6).map(letter).collect()
 }

@@ -3,7 +3,7 @@
 //! Frames are masked, so that the server has the work that real clients cause. The mask is always
 //! the same: it protects caching proxies from scripts, and there are neither here.
 
-use super::Address;
+use super::Target;
 use std::io;
 
 const MASK: [u8; 4] = [0x5a, 0xc3, 0x17, 0x8e];
@@ -24,9 +24,13 @@ pub(super) struct WebSocket {
 }
 
 impl WebSocket {
-    pub(super) fn new(server: &Address) -> WebSocket {
+    pub(super) fn new(server: &Target) -> WebSocket {
+        let (host, path) = match &server.websocket_url {
+            Some(url) => (url.host.clone(), url.path.as_str()),
+            None => (server.address.to_string(), "/"),
+        };
         let request = format!(
-            "GET / HTTP/1.1\r\nHost: {server}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+            "GET {path} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Key: dHJ1bmtsaW5lLWJlbmNoIQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
         );
         WebSocket {

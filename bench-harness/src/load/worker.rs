@@ -4,15 +4,20 @@
 //!   with messages to send. So a connection waits for at most one read or batch of each other one.
 //! - A publisher with a full socket waits for the socket; the others go on.
 //! - The thread knows nothing of the other threads. The coordinator begins and ends the phases.
+//! - An event belongs to the interval in which the thread handles it. So the thread cuts the
+//!   previous interval before it handles the events of a turn.
 
 use super::LoadError;
 use super::client::{Client, PhaseState, Role, roles};
 use super::command::{Command, PhasePlan, Report, RunContext, ThreadResult};
-use super::connect::{self, machine};
+use super::connect::{self, Spec, machine};
 use super::cost::ThreadTime;
 use super::counters::{Counters, SharedCounters};
-use super::pacing::{Pacer, Schedule, Timer};
+use super::handshake::Attempt;
+use super::pacing::{Pacer, Schedule, Timer, duration_ns};
 use super::plan::ThreadPlan;
+use super::reconnect::Outage;
+use crate::timeline::INTERVAL_NS;
 use crate::wire::Wire;
 use mio::{Events, Poll, Token};
 use std::sync::Arc;
@@ -27,6 +32,14 @@ pub(super) struct Worker<W> {
     timer: Timer,
     timer_token: Token,
     clients: Vec<Client<W>>,
+    /// How to open each client's connection again.
+    specs: Vec<Spec>,
+    /// Publishers and pullers, which have timeouts.
+    timed: Vec<usize>,
+    /// Clients that are reconnecting.
+    disconnected: Vec<usize>,
+    first_disconnect: Option<String>,
+    next_tick_ns: u64,
     counters: Counters,
     shared_counters: Arc<SharedCounters>,
     buffer: Vec<u8>,
@@ -51,14 +64,15 @@ struct Phase {
     pacer: Option<Pacer>,
     is_closed: bool,
     is_given_up: bool,
-    unsent: u64,
+    /// Index of the current interval.
+    interval: usize,
 }
 
 impl<W: Wire> Worker<W> {
     /// Opens this thread's connections. `None` if the run was stopped meanwhile.
     pub(super) fn open(
         context: RunContext,
-        plan: &ThreadPlan,
+        plan: ThreadPlan,
         mut poll: Poll,
         shared_counters: Arc<SharedCounters>,
         reports: Sender<Report>,
@@ -75,16 +89,23 @@ impl<W: Wire> Worker<W> {
         if let Some(mqtt) = context.scenario.mqtt {
             wire.configure(&mqtt.options(String::new()));
         }
-        let roles = roles(&context, plan, &wire);
-        let clients = opened.connections.into_iter().zip(roles);
+        let roles = roles(&context, &plan, &wire);
+        let clients = opened.connections.into_iter().zip(roles).zip(&plan.specs);
         let clients: Vec<_> = clients
-            .map(|(connection, role)| Client::new(connection, role))
+            .map(|((connection, role), spec)| Client::new(connection, role, spec.server))
             .collect();
+        let has_timeouts =
+            |&index: &usize| matches!(clients[index].role, Role::Publisher(_) | Role::Puller(_));
         let churn = clients
             .iter()
             .position(|client| matches!(client.role, Role::Churn(_)));
         let mut worker = Worker {
             churn,
+            timed: (0..clients.len()).filter(has_timeouts).collect(),
+            specs: plan.specs,
+            disconnected: Vec::new(),
+            first_disconnect: None,
+            next_tick_ns: 0,
             counters: Counters::new(context.scenario.latency),
             began: (context.clock.now_ns(), ThreadTime::now()),
             context,
@@ -110,24 +131,35 @@ impl<W: Wire> Worker<W> {
         Ok(Some(worker))
     }
 
-    /// Works until [`Command::End`]. `is_complete` is read then: all deliveries had the time to
-    /// arrive.
+    /// Works until [`Command::End`], or until an error, which it reports. At the end,
+    /// `is_complete` says whether all deliveries had the time to arrive.
     pub(super) fn run(
         mut self,
         commands: &Receiver<Command>,
         is_complete: &AtomicBool,
-    ) -> Result<ThreadResult, LoadError> {
+    ) -> ThreadResult {
+        match self.work(commands) {
+            Ok(()) => self.result(is_complete.load(Relaxed)),
+            Err(error) => {
+                self.report(Report::Failed(error));
+                self.result(false)
+            }
+        }
+    }
+
+    fn work(&mut self, commands: &Receiver<Command>) -> Result<(), LoadError> {
         let mut events = Events::with_capacity(1024);
         loop {
             while let Ok(command) = commands.try_recv() {
                 match command {
                     Command::Begin(plan) => self.begin(plan),
                     Command::Flush => self.flush_receivers()?,
-                    Command::ResetLatency => {
-                        self.counters.reset_latency();
+                    Command::EndWarmUp => {
+                        self.end_phase();
+                        self.counters.lag.reset();
                         self.report(Report::Done);
                     }
-                    Command::End => return Ok(self.result(is_complete.load(Relaxed))),
+                    Command::End => return Ok(()),
                 }
             }
             self.turn(&mut events)?;
@@ -140,11 +172,17 @@ impl<W: Wire> Worker<W> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(()),
             other => other.map_err(machine("wait for events"))?,
         }
+        let now_ns = self.context.clock.now_ns();
+        self.cut_intervals(now_ns);
         for event in events.iter() {
             let index = event.token().0;
             if event.token() == self.timer_token {
                 self.timer.expired();
-            } else if index < self.clients.len() {
+            } else if let Some(client) = self.clients.get(index) {
+                if client.outage.is_some() {
+                    self.continue_reconnect(index, event.is_read_closed(), now_ns);
+                    continue;
+                }
                 self.note(
                     index,
                     event.is_readable() || event.is_read_closed() || event.is_error(),
@@ -154,10 +192,116 @@ impl<W: Wire> Worker<W> {
             }
         }
         self.receive()?;
+        if now_ns >= self.next_tick_ns {
+            self.tick(now_ns)?;
+        }
         self.send()?;
-        let now_ns = self.context.clock.now_ns();
-        self.counters.share(&self.shared_counters, now_ns);
+        self.counters.share(&self.shared_counters);
         Ok(())
+    }
+
+    /// Reports a slice for each interval that has ended.
+    fn cut_intervals(&mut self, now_ns: u64) {
+        while let Some(phase) = &mut self.phase
+            && now_ns >= phase.plan.begin_ns + (phase.interval as u64 + 1) * INTERVAL_NS
+        {
+            let report = Report::Slice {
+                phase_begin_ns: phase.plan.begin_ns,
+                index: phase.interval,
+                slice: Box::new(self.counters.cut()),
+            };
+            phase.interval += 1;
+            self.report(report);
+        }
+    }
+
+    /// Reports the last slice of the phase.
+    fn end_phase(&mut self) {
+        if let Some(phase) = self.phase.take() {
+            let slice = Box::new(self.counters.cut());
+            self.report(Report::Slice {
+                phase_begin_ns: phase.plan.begin_ns,
+                index: phase.interval,
+                slice,
+            });
+        }
+    }
+
+    /// Handles the timeouts of replies, pull requests and reconnects.
+    fn tick(&mut self, now_ns: u64) -> Result<(), LoadError> {
+        self.next_tick_ns = now_ns + duration_ns(TICK);
+        for position in 0..self.timed.len() {
+            let index = self.timed[position];
+            if self.clients[index].tick(now_ns, &mut self.counters) {
+                self.list_runnable(index);
+            }
+        }
+        let limit = self.context.reconnect.unwrap_or_default();
+        for position in 0..self.disconnected.len() {
+            let index = self.disconnected[position];
+            let outage = self.clients[index].outage.as_ref();
+            let outage = outage.expect("a listed client is reconnecting");
+            if now_ns.saturating_sub(outage.since_ns) > duration_ns(limit) {
+                return Err(LoadError::NoReconnect {
+                    waited_s: limit.as_secs_f64(),
+                    last: outage.error.to_string(),
+                });
+            }
+            self.redial(index, now_ns);
+        }
+        Ok(())
+    }
+
+    /// Starts to reconnect a client whose connection has failed. Returns the error if the run
+    /// cannot continue.
+    #[cold]
+    fn disconnect(&mut self, index: usize, error: LoadError) -> Result<(), LoadError> {
+        if self.context.reconnect.is_none() || !error.is_disconnect() {
+            return Err(error);
+        }
+        self.first_disconnect
+            .get_or_insert_with(|| error.to_string());
+        let now_ns = self.context.clock.now_ns();
+        let client = &mut self.clients[index];
+        let outage = Outage::new(error, client.server, index, &self.context.pool, now_ns);
+        client.disconnect(outage, &mut self.counters);
+        self.disconnected.push(index);
+        self.redial(index, now_ns);
+        Ok(())
+    }
+
+    fn redial(&mut self, index: usize, now_ns: u64) {
+        let client = &mut self.clients[index];
+        let outage = client.outage.as_mut().expect("the client is reconnecting");
+        let registry = self.poll.registry();
+        let spec = &self.specs[index];
+        if let Some(connection) =
+            outage.poll_dial(registry, Token(index), &self.context.pool, spec, now_ns)
+        {
+            client.connection = connection;
+        }
+    }
+
+    #[cold]
+    fn continue_reconnect(&mut self, index: usize, is_ending: bool, now_ns: u64) {
+        let client = &mut self.clients[index];
+        let outage = client.outage.as_mut().expect("the client is reconnecting");
+        let pool = &self.context.pool;
+        client.connection.is_ending |= is_ending;
+        let mut attempt = Attempt {
+            connection: &mut client.connection,
+            target: &pool[outage.server],
+            spec: &self.specs[index],
+            buffer: &mut self.buffer,
+            counters: &mut self.counters,
+        };
+        if !outage.handle_event(&mut attempt, pool.len(), now_ns) {
+            return self.redial(index, now_ns);
+        }
+        client.resume(&mut self.counters);
+        self.disconnected.retain(|other| *other != index);
+        self.list_readable(index);
+        self.list_runnable(index);
     }
 
     fn note(&mut self, index: usize, is_readable: bool, is_writable: bool, is_ending: bool) {
@@ -192,11 +336,14 @@ impl<W: Wire> Worker<W> {
     /// Reads once. Returns whether there is more to read.
     fn receive_from(&mut self, index: usize) -> Result<bool, LoadError> {
         let client = &mut self.clients[index];
-        if client.has_full_outbox() {
+        if client.has_full_outbox() || client.outage.is_some() {
             return Ok(false);
         }
         let clock = &self.context.clock;
-        let flushed = client.receive(&mut self.buffer, clock, &mut self.counters)?;
+        let flushed = match client.receive(&mut self.buffer, clock, &mut self.counters) {
+            Ok(flushed) => flushed,
+            Err(error) => return self.disconnect(index, error).map(|()| false),
+        };
         let is_readable = client.connection.is_readable;
         let may_publish = client.may_publish();
         if flushed > 0 && mem::take(&mut client.is_flushing) {
@@ -237,7 +384,10 @@ impl<W: Wire> Worker<W> {
             }
             return Ok(false);
         }
-        let has_more = client.send(now_ns, phase, &mut self.counters)?;
+        let has_more = match client.send(now_ns, phase, &mut self.counters) {
+            Ok(has_more) => has_more,
+            Err(error) => return self.disconnect(index, error).map(|()| false),
+        };
         // With a full outbox, the client did not read. Now it may.
         if client.connection.is_readable {
             self.list_readable(index);
@@ -273,7 +423,6 @@ impl<W: Wire> Worker<W> {
 
     /// Lets every publisher check whether it has anything left to send.
     fn close_phase(&mut self, is_giving_up: bool) {
-        let mut unsent = 0;
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
             let Role::Publisher(publisher) = &mut client.role else {
@@ -286,14 +435,12 @@ impl<W: Wire> Worker<W> {
                 .phase
                 .as_ref()
                 .is_some_and(|phase| phase.pacer.is_some());
-            match has_rate && !is_giving_up {
-                true => publisher.close_schedule(),
-                false => unsent += publisher.give_up(),
+            if has_rate && !is_giving_up {
+                publisher.close_schedule();
+            } else {
+                publisher.give_up(&mut self.counters);
             }
             self.list_runnable(index);
-        }
-        if let Some(phase) = &mut self.phase {
-            phase.unsent += unsent;
         }
     }
 
@@ -309,7 +456,7 @@ impl<W: Wire> Worker<W> {
             match &mut client.role {
                 Role::Publisher(publisher) => {
                     let quota = part(plan.quota, publisher.id(), publishers);
-                    publisher.begin(schedule, quota);
+                    publisher.begin(schedule, quota, plan.end_ns);
                     client.is_done = false;
                     own.push((u32::from(publisher.id()), index));
                 }
@@ -333,7 +480,7 @@ impl<W: Wire> Worker<W> {
             pacer: schedule.map(|schedule| Pacer::new(schedule, own)),
             is_closed: false,
             is_given_up: false,
-            unsent: 0,
+            interval: 0,
         });
         if self.pending_flushes == 0 {
             self.report(Report::Done);
@@ -343,12 +490,15 @@ impl<W: Wire> Worker<W> {
     fn flush_receivers(&mut self) -> Result<(), LoadError> {
         self.note_end();
         self.pending_flushes = 0;
-        for client in &mut self.clients {
+        for index in 0..self.clients.len() {
+            let client = &mut self.clients[index];
             if matches!(client.role, Role::Churn(_) | Role::Idle) || client.is_flushing {
                 continue;
             }
             self.pending_flushes += 1;
-            client.flush()?;
+            if let Err(error) = client.flush() {
+                self.disconnect(index, error)?;
+            }
         }
         if self.pending_flushes == 0 {
             self.report(Report::Done);
@@ -359,8 +509,7 @@ impl<W: Wire> Worker<W> {
     fn flush_answered(&mut self) {
         self.pending_flushes = self.pending_flushes.saturating_sub(1);
         if self.pending_flushes == 0 {
-            let now_ns = self.context.clock.now_ns();
-            self.counters.share(&self.shared_counters, now_ns);
+            self.counters.share(&self.shared_counters);
             self.report(Report::Done);
         }
     }
@@ -392,21 +541,23 @@ impl<W: Wire> Worker<W> {
         let (busy, churn_kept_up) = self.ended.unwrap_or((0.0, 1.0));
         let spent = ThreadTime::now().since(&self.began.1);
         let (mut sent, mut findings) = (Vec::new(), Vec::new());
-        for client in self.clients {
+        for client in mem::take(&mut self.clients) {
             match client.role {
-                Role::Publisher(publisher) => sent.push(publisher.result(is_complete)),
+                Role::Publisher(publisher) => {
+                    sent.push(publisher.result(is_complete, &mut self.counters));
+                }
                 Role::Subscriber(subscriber) => findings.extend(subscriber.result()),
                 Role::Puller(puller) => findings.extend(puller.result()),
                 Role::Responder | Role::Churn(_) | Role::Idle => {}
             }
         }
-        let now_ns = self.context.clock.now_ns();
-        self.counters.share(&self.shared_counters, now_ns);
+        self.counters.share(&self.shared_counters);
+        self.end_phase();
         ThreadResult {
             counters: self.counters,
             sent,
             findings,
-            unsent: self.phase.map_or(0, |phase| phase.unsent),
+            disconnect: self.first_disconnect,
             spent,
             busy,
             churn_kept_up,
@@ -431,7 +582,7 @@ impl<W: Wire> Worker<W> {
             return Ok(Duration::ZERO);
         }
         let Some(next_ns) = self.next_ns() else {
-            return Ok(IDLE_WAIT);
+            return Ok(TICK);
         };
         let may_spin = self.context.may_spin;
         let left_ns = next_ns.saturating_sub(self.context.clock.now_ns());
@@ -442,7 +593,7 @@ impl<W: Wire> Worker<W> {
         self.timer
             .wake_at(at_ns, &self.context.clock)
             .map_err(machine("set a timer"))?;
-        Ok(IDLE_WAIT)
+        Ok(TICK)
     }
 
     /// The time of the next work that needs no event.
@@ -491,7 +642,7 @@ fn part(quota: u64, publisher: u16, publishers: u32) -> u64 {
 }
 
 const BUFFER_BYTES: usize = 256 << 10;
-/// Limits the delay if an event were missed.
-const IDLE_WAIT: Duration = Duration::from_millis(100);
+/// Resolution of timeouts, and the longest sleep of the loop.
+const TICK: Duration = Duration::from_millis(50);
 /// With a core of its own, a thread spins for this time before a message is due.
 const SPIN_NS: u64 = 60_000;

@@ -7,6 +7,7 @@
 use super::input::{Content, Input};
 use crate::record::{Distribution, Record, ServerCost};
 use crate::scenario::Rate;
+use crate::timeline::{Counts, Interval};
 use std::iter::once;
 
 /// The runs of all files, also those of comparisons.
@@ -21,6 +22,15 @@ pub(crate) fn table<'a>(records: impl Iterator<Item = &'a Record>) -> String {
     once(line(names)).chain(runs).collect()
 }
 
+/// The table of a run's intervals.
+pub(crate) fn timeline(run: &Record) -> String {
+    let names = INTERVAL_COLUMNS.iter().map(|(name, _)| (*name).to_owned());
+    let fields = |interval| line(INTERVAL_COLUMNS.iter().map(|(_, field)| field(interval)));
+    once(line(names))
+        .chain(run.timeline.iter().map(fields))
+        .collect()
+}
+
 fn records(input: &Input) -> Vec<&Record> {
     match &input.content {
         Content::Run(record) => vec![record],
@@ -28,6 +38,7 @@ fn records(input: &Input) -> Vec<&Record> {
             let rounds = comparison.cases.iter().flat_map(|case| &case.rounds);
             rounds.flat_map(|round| &round.records).collect()
         }
+        Content::Sweep(sweep) => sweep.records().collect(),
     }
 }
 
@@ -110,7 +121,44 @@ const COLUMNS: &[Column] = &[
     ("cluster_size", |run| {
         (1 + run.server.others.len()).to_string()
     }),
+    ("acknowledged", |run| total(run, |it| it.acknowledged)),
+    ("rejected", |run| total(run, |it| it.rejected)),
+    ("timed_out", |run| total(run, |it| it.timed_out)),
+    ("late", |run| total(run, |it| it.late)),
+    ("unsent", |run| total(run, |it| it.unsent)),
+    ("reconnects", |run| total(run, |it| it.reconnects)),
+    ("uncertain", |run| run.verdict.uncertain.to_string()),
+    ("missed_rate", |run| run.missed_rate().is_some().to_string()),
+    ("aborted", |run| run.aborted.is_some().to_string()),
 ];
+
+type IntervalColumn = (&'static str, fn(&Interval) -> String);
+
+const INTERVAL_COLUMNS: &[IntervalColumn] = &[
+    ("start_s", |it| it.start_s.to_string()),
+    ("duration_s", |it| it.duration_s.to_string()),
+    ("sent", |it| it.counts.sent.to_string()),
+    ("acknowledged", |it| it.counts.acknowledged.to_string()),
+    ("delivered", |it| it.counts.delivered.to_string()),
+    ("rejected", |it| it.counts.rejected.to_string()),
+    ("timed_out", |it| it.counts.timed_out.to_string()),
+    ("late", |it| it.counts.late.to_string()),
+    ("unsent", |it| it.counts.unsent.to_string()),
+    ("reconnects", |it| it.counts.reconnects.to_string()),
+    ("corrected_p50_ns", |it| percentile(it, |of| of.p50_ns)),
+    ("corrected_p99_ns", |it| percentile(it, |of| of.p99_ns)),
+    ("corrected_max_ns", |it| percentile(it, |of| of.max_ns)),
+];
+
+fn percentile(interval: &Interval, figure: fn(&Distribution) -> u64) -> String {
+    let latency = interval.latency.as_ref();
+    latency.map_or_else(String::new, |it| figure(&it.corrected).to_string())
+}
+
+fn total(run: &Record, count: fn(&Counts) -> u64) -> String {
+    run.totals()
+        .map_or_else(String::new, |it| count(&it).to_string())
+}
 
 fn corrected(run: &Record, figure: fn(&Distribution) -> u64) -> String {
     let latency = run.latency.as_ref();

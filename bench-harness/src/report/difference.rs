@@ -1,142 +1,219 @@
-//! Ratios in words: how much higher or lower a figure of the first server is than that of another
-//! one.
+//! The figures by which servers are compared, and their ratios in words.
+//!
+//! A difference is named only if it is statistically significant.
 
-use super::quantity::fixed_ratio;
-use crate::record::{Ratios, Spread};
+use super::quantity::{bytes, fixed_ratio, plain, rate, time};
+use crate::record::{Interval, Ratios, Record, Spread};
 
-/// A figure of [`Ratios`].
+/// A significant ratio that is closer to 1 than this would be printed as 1.00.
+const VISIBLE: f64 = 1.005;
+
+/// A figure of a run that has a ratio in [`Ratios`].
+#[derive(Debug)]
 pub(crate) struct Figure {
     pub(crate) name: &'static str,
-    ratio: fn(&Ratios) -> Option<&Spread>,
-    is_higher_better: bool,
+    pub(crate) value: fn(&Record) -> Option<f64>,
+    pub(crate) unit: fn(f64) -> String,
+    ratio: fn(&Ratios) -> Option<Spread>,
+    pub(crate) is_higher_better: bool,
 }
 
+pub(crate) const THROUGHPUT: Figure = Figure {
+    name: "Throughput",
+    value: |record| Some(record.throughput_per_s()),
+    unit: rate,
+    ratio: |ratios| ratios.delivered_per_s,
+    is_higher_better: true,
+};
 pub(crate) const CPU_PER_MESSAGE: Figure = Figure {
     name: "CPU per message",
-    ratio: |ratios| ratios.server_ns_per_message.as_ref(),
+    value: |record| Some(record.server_cost.as_ref()?.ns_per_message),
+    unit: time,
+    ratio: |ratios| ratios.server_ns_per_message,
+    is_higher_better: false,
+};
+pub(crate) const P50_LATENCY: Figure = Figure {
+    name: "p50 latency",
+    value: |record| Some(record.latency.as_ref()?.corrected.p50_ns as f64),
+    unit: time,
+    ratio: |ratios| ratios.p50,
     is_higher_better: false,
 };
 pub(crate) const P99_LATENCY: Figure = Figure {
     name: "p99 latency",
-    ratio: |ratios| ratios.p99.as_ref(),
+    value: |record| Some(record.latency.as_ref()?.corrected.p99_ns as f64),
+    unit: time,
+    ratio: |ratios| ratios.p99,
+    is_higher_better: false,
+};
+pub(crate) const PEAK_MEMORY: Figure = Figure {
+    name: "Peak memory",
+    value: |record| Some(record.server_cost.as_ref()?.memory_peak_bytes as f64),
+    unit: bytes,
+    ratio: |ratios| ratios.memory_peak,
+    is_higher_better: false,
+};
+pub(crate) const CONTEXT_SWITCHES: Figure = Figure {
+    name: "Context switches per message",
+    value: |record| {
+        let cost = record.server_cost.as_ref()?;
+        let switches = cost
+            .voluntary_switches
+            .saturating_add(cost.involuntary_switches);
+        Some(switches as f64 / record.messages().max(1) as f64)
+    },
+    unit: plain,
+    ratio: |ratios| ratios.switches_per_message,
+    is_higher_better: false,
+};
+pub(crate) const SYSTEM_CALLS: Figure = Figure {
+    name: "System calls per message",
+    value: |record| record.server_cost.as_ref()?.system_calls_per_message,
+    unit: plain,
+    ratio: |ratios| ratios.system_calls_per_message,
     is_higher_better: false,
 };
 
+/// The columns of a comparison's tables.
 pub(crate) const FIGURES: [Figure; 5] = [
-    Figure {
-        name: "Throughput",
-        ratio: |ratios| ratios.delivered_per_s.as_ref(),
-        is_higher_better: true,
-    },
+    THROUGHPUT,
     CPU_PER_MESSAGE,
-    Figure {
-        name: "p50 latency",
-        ratio: |ratios| ratios.p50.as_ref(),
-        is_higher_better: false,
-    },
+    P50_LATENCY,
     P99_LATENCY,
-    Figure {
-        name: "Peak memory",
-        ratio: |ratios| ratios.memory_peak.as_ref(),
-        is_higher_better: false,
-    },
+    PEAK_MEMORY,
 ];
+/// Further figures that the regression gate checks.
+pub(crate) const COUNTS: [Figure; 2] = [CONTEXT_SWITCHES, SYSTEM_CALLS];
 
 impl Figure {
     pub(crate) fn difference(&self, ratios: &Ratios) -> Option<Difference> {
         let ratio = (self.ratio)(ratios)?;
-        Some(Difference::of(ratio, self.is_higher_better))
+        Some(Difference::of(&ratio, self.is_higher_better))
     }
 }
 
-/// How much a figure of the first server differs from that of another one.
+/// How a figure of the first server differs from that of another one.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
-    /// `1.45`: the median of the rounds, at least 1.
-    pub(crate) factor: String,
-    /// `higher` or `lower`.
-    pub(crate) direction: &'static str,
-    /// `1.38–1.52`: the range of the rounds. Below 1, a round had the other direction.
-    pub(crate) range: String,
-    /// Whether the first server is better; `None` if both are equal.
+    /// `1.45 times higher`, `no difference`, or `unknown` after a single round.
+    pub(crate) words: String,
+    /// The confidence interval: `1.38–1.52` for a factor, and otherwise `-3 % to +4 %`.
+    pub(crate) interval: String,
+    /// Whether the first server is better. `None` without a significant difference.
     pub(crate) is_better: Option<bool>,
 }
 
 impl Difference {
-    /// Of a ratio as records have it: above 1, the first server is better.
+    /// Takes a ratio as records have it: above 1, the first server is better.
     pub(crate) fn of(ratio: &Spread, is_higher_better: bool) -> Difference {
         let is_better = ratio.median >= 1.0;
-        let Spread {
-            median,
-            least,
-            greatest,
-        } = match is_better {
-            true => *ratio,
-            false => Spread {
-                median: ratio.median.recip(),
-                least: ratio.greatest.recip(),
-                greatest: ratio.least.recip(),
-            },
+        let factor = ratio.median.max(ratio.median.recip());
+        let direction = if is_better == is_higher_better {
+            "higher"
+        } else {
+            "lower"
         };
-        let factor = fixed_ratio(median);
-        let is_equal = factor == "1.00";
+        let times = format!("{} times {direction}", fixed_ratio(factor));
+        let Some(interval) = ratio.interval else {
+            return Difference {
+                words: "unknown".to_owned(),
+                interval: format!("one round: {times}"),
+                is_better: None,
+            };
+        };
+        if interval.is_significant() && factor >= VISIBLE {
+            let Interval { low, high } = inverted_unless(is_better, interval);
+            return Difference {
+                words: times,
+                interval: format!("{}–{}", fixed_ratio(low), fixed_ratio(high)),
+                is_better: Some(is_better),
+            };
+        }
+        let Interval { low, high } = inverted_unless(is_higher_better, interval);
         Difference {
-            direction: match is_better == is_higher_better {
-                true => "higher",
-                false => "lower",
-            },
-            factor,
-            range: format!("{}–{}", fixed_ratio(least), fixed_ratio(greatest)),
-            is_better: (!is_equal).then_some(is_better),
+            words: "no difference".to_owned(),
+            interval: format!("{} to {}", change(low), change(high)),
+            is_better: None,
         }
     }
 
-    /// `1.45 times higher`, or `the same`.
-    pub(crate) fn words(&self) -> String {
-        match self.is_better {
-            Some(_) => format!("{} times {}", self.factor, self.direction),
-            None => "the same".to_owned(),
-        }
+    /// `1.45 times higher (1.38–1.52)`.
+    pub(crate) fn with_interval(&self) -> String {
+        format!("{} ({})", self.words, self.interval)
     }
+}
+
+fn inverted_unless(is_kept: bool, interval: Interval) -> Interval {
+    if is_kept {
+        return interval;
+    }
+    Interval {
+        low: interval.high.recip(),
+        high: interval.low.recip(),
+    }
+}
+
+/// A ratio as a change in percent.
+fn change(ratio: f64) -> String {
+    let percent = ((ratio - 1.0) * 100.0).round();
+    if percent > 999.0 {
+        return "over +999 %".to_owned();
+    }
+    // Adding zero turns -0 into 0.
+    format!("{:+} %", percent + 0.0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_ratio_has_its_direction() {
-        let difference = |median, least, greatest, is_higher_better| {
-            let ratio = Spread {
-                median,
-                least,
-                greatest,
-            };
-            let difference = Difference::of(&ratio, is_higher_better);
-            (difference.words(), difference.range, difference.is_better)
+    fn difference(median: f64, low: f64, high: f64, is_higher_better: bool) -> Difference {
+        let ratio = Spread {
+            interval: Some(Interval { low, high }),
+            ..Spread::of(&[median]).unwrap()
         };
-        let expected =
-            |words: &str, range: &str, is_better| (words.to_owned(), range.to_owned(), is_better);
+        Difference::of(&ratio, is_higher_better)
+    }
+
+    #[test]
+    fn a_significant_ratio_has_its_direction() {
+        for (median, low, high, is_higher_better, expected, is_better) in [
+            (
+                1.5,
+                1.38,
+                12.34,
+                true,
+                "1.50 times higher (1.38–12.3)",
+                true,
+            ),
+            (1.5, 1.4, 1.6, false, "1.50 times lower (1.40–1.60)", true),
+            (0.5, 0.4, 0.8, true, "2.00 times lower (1.25–2.50)", false),
+            (0.5, 0.4, 0.8, false, "2.00 times higher (1.25–2.50)", false),
+        ] {
+            let found = difference(median, low, high, is_higher_better);
+            assert_eq!(found.with_interval(), expected);
+            assert_eq!(found.is_better, Some(is_better));
+        }
+    }
+
+    #[test]
+    fn an_interval_that_includes_one_is_no_difference() {
+        let throughput = difference(1.1, 0.8, 1.25, true);
+        assert_eq!(throughput.with_interval(), "no difference (-20 % to +25 %)");
+        assert_eq!(throughput.is_better, None);
+        let cpu = difference(1.3, 0.8, 2.0, false);
+        assert_eq!(cpu.with_interval(), "no difference (-50 % to +25 %)");
+        let tiny = difference(1.002, 1.001, 1.003, true);
+        assert_eq!(tiny.with_interval(), "no difference (+0 % to +0 %)");
+    }
+
+    #[test]
+    fn a_single_round_proves_nothing() {
+        let single = Difference::of(&Spread::of_ratios(&[3.0]).unwrap(), true);
         assert_eq!(
-            difference(1.5, 1.38, 12.34, true),
-            expected("1.50 times higher", "1.38–12.3", Some(true))
+            single.with_interval(),
+            "unknown (one round: 3.00 times higher)"
         );
-        assert_eq!(
-            difference(1.5, 1.4, 1.6, false),
-            expected("1.50 times lower", "1.40–1.60", Some(true))
-        );
-        // Half the throughput, and twice the CPU.
-        assert_eq!(
-            difference(0.5, 0.4, 1.25, true),
-            expected("2.00 times lower", "0.80–2.50", Some(false))
-        );
-        assert_eq!(
-            difference(0.5, 0.4, 1.25, false),
-            expected("2.00 times higher", "0.80–2.50", Some(false))
-        );
-        assert_eq!(
-            difference(0.998, 0.9, 1.1, false),
-            expected("the same", "0.91–1.11", None)
-        );
+        assert_eq!(single.is_better, None);
     }
 }

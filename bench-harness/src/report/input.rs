@@ -1,9 +1,10 @@
-//! A JSON file with one run or one comparison.
+//! A JSON file with one run, one comparison or one sweep.
 //!
 //! A file with another schema is refused as a whole, because its fields may have another meaning.
 
 use super::ReportError;
-use crate::record::{Comparison, Record, SCHEMA};
+use crate::compare::ratios::ratios;
+use crate::record::{Comparison, Record, SCHEMA, Sweep};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ pub struct Input {
 pub enum Content {
     Run(Box<Record>),
     Comparison(Box<Comparison>),
+    Sweep(Box<Sweep>),
 }
 
 impl Input {
@@ -35,6 +37,7 @@ impl Input {
             path: path.to_owned(),
             error,
         };
+        let text = text.trim_start_matches('\u{feff}');
         // The text is parsed a second time below, because only then errors have a line and a
         // column.
         let value: Value = serde_json::from_str(text).map_err(broken)?;
@@ -43,7 +46,12 @@ impl Input {
             for record in nested_records(&value) {
                 check_schema(path, record)?;
             }
-            Content::Comparison(serde_json::from_str(text).map_err(broken)?)
+            let mut comparison: Box<Comparison> = serde_json::from_str(text).map_err(broken)?;
+            add_intervals(&mut comparison);
+            Content::Comparison(comparison)
+        } else if value.get("sweep").is_some() {
+            check_schema(path, &value)?;
+            Content::Sweep(serde_json::from_str(text).map_err(broken)?)
         } else if value.get("scenario").is_some() {
             check_schema(path, &value)?;
             Content::Run(serde_json::from_str(text).map_err(broken)?)
@@ -56,6 +64,22 @@ impl Input {
             path: path.to_owned(),
             content,
         })
+    }
+}
+
+/// Computes the ratios again where they have no confidence intervals.
+fn add_intervals(comparison: &mut Comparison) {
+    let first = comparison.servers.first().map_or("", String::as_str);
+    for case in &mut comparison.cases {
+        for (other, recorded) in &mut case.ratios {
+            if recorded
+                .delivered_per_s
+                .is_none_or(|it| it.interval.is_none())
+                && case.rounds.len() > 1
+            {
+                *recorded = ratios(&case.rounds, first, other);
+            }
+        }
     }
 }
 

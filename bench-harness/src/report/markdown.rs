@@ -5,6 +5,8 @@
 use super::difference::{CPU_PER_MESSAGE, FIGURES, Figure, P99_LATENCY};
 use super::digest::{Case, Part, Series};
 use super::quantity::{ABSENT, bytes, counted, rate, time};
+use super::sweep;
+use crate::columns::Row;
 use crate::record::{Ratios, Spread};
 use std::fmt::Write as _;
 
@@ -44,7 +46,7 @@ fn brief_table(part: &Part<'_>, other: &str) -> Table {
     ]);
     let words = |figure: Figure, ratios| {
         let difference = figure.difference(ratios);
-        difference.map_or_else(|| ABSENT.to_owned(), |difference| difference.words())
+        difference.map_or_else(|| ABSENT.to_owned(), |difference| difference.words)
     };
     for case in &part.cases {
         let series = case.series.iter().find(|series| series.label == other);
@@ -76,7 +78,7 @@ fn contents(parts: &[Part<'_>]) -> String {
         format!(
             "- [{heading}](#{}): {}\n",
             anchor(&part.heading),
-            part.outcome().1
+            escaped(&part.outcome().1)
         )
     };
     parts.iter().map(line).collect()
@@ -91,10 +93,19 @@ fn anchor(heading: &str) -> String {
 
 fn part(part: &Part<'_>) -> String {
     let (good, outcome) = part.outcome();
+    let outcome = escaped(&outcome);
     let mut page = format!("## {}\n\n", escaped(&part.heading));
     match good {
         true => page.push_str(&format!("{outcome}\n")),
         false => page.push_str(&format!("**{outcome}**\n")),
+    }
+    for (index, remark) in part.gate_remarks().iter().enumerate() {
+        let gap = if index == 0 { "\n" } else { "" };
+        let _ = writeln!(page, "{gap}- {}", escaped(remark));
+    }
+    for (label, sweep) in &part.sweeps {
+        let table = Table::of_rows(&sweep::rows(sweep));
+        let _ = write!(page, "\n{}:\n\n{}", escaped(label), table.text());
     }
     let ratios = ratios(part);
     if !ratios.rows.is_empty() {
@@ -185,7 +196,7 @@ fn ratios(part: &Part<'_>) -> Table {
 fn difference(figure: &Figure, ratios: &Ratios) -> String {
     figure.difference(ratios).map_or_else(
         || ABSENT.to_owned(),
-        |difference| format!("{} ({})", difference.words(), difference.range),
+        |difference| difference.with_interval(),
     )
 }
 
@@ -240,6 +251,22 @@ impl Table {
                 .map(|(name, side)| ((*name).to_owned(), *side))
                 .collect(),
             rows: Vec::new(),
+        }
+    }
+
+    /// The first row has the headings, and the last column has text.
+    fn of_rows(rows: &[Row]) -> Table {
+        let mut head: Vec<_> = rows[0]
+            .iter()
+            .map(|name| (name.clone(), Side::Right))
+            .collect();
+        if let Some((_, side)) = head.last_mut() {
+            *side = Side::Left;
+        }
+        let escape = |row: &Row| row.iter().map(|cell| escaped(cell)).collect();
+        Table {
+            head,
+            rows: rows[1..].iter().map(escape).collect(),
         }
     }
 

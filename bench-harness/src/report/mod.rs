@@ -2,16 +2,18 @@
 //!
 //! | module | what is in it |
 //! |---|---|
-//! | `input` | reads a JSON file: a run or a comparison |
+//! | `input` | reads a JSON file: a run, a comparison or a sweep |
 //! | `digest` | the content of both pages: parts, cases, series and their medians |
 //! | `quantity` | numbers with units as text |
 //! | `difference` | ratios in words |
+//! | `timeline`, `sweep` | their tables |
 //! | `threads` | the time of a server's threads as text |
 //! | `markdown`, `html` | the two pages |
 //! | `csv` | a line for each run |
 //! | `plot` | the drawings of the HTML page |
 //!
-//! Ratios and verdicts are taken from the files, and not computed again.
+//! Ratios and verdicts are taken from the files. Only the confidence intervals that files from
+//! before 0.7 lack are computed from their rounds.
 
 pub(crate) mod csv;
 pub(crate) mod difference;
@@ -21,7 +23,9 @@ mod input;
 mod markdown;
 mod plot;
 pub(crate) mod quantity;
+pub(crate) mod sweep;
 pub(crate) mod threads;
+pub(crate) mod timeline;
 
 use crate::draft::Draft;
 use std::fmt;
@@ -39,6 +43,13 @@ pub fn run(
 ) -> Result<(), ReportError> {
     if inputs.is_empty() {
         return Err(ReportError::NoInput);
+    }
+    for output in [markdown_file, html_file, csv_file].into_iter().flatten() {
+        let is_output = |input: &PathBuf| input.canonicalize().ok() == output.canonicalize().ok();
+        if output.exists() && inputs.iter().any(is_output) {
+            let path = output.to_owned();
+            return Err(ReportError::SameFile { path });
+        }
     }
     let inputs = read_all(inputs)?;
     // Render all pages before writing one, so that an error leaves no file behind.
@@ -181,7 +192,7 @@ impl fmt::Display for ReportError {
             ReportError::Foreign { path } => write!(
                 out,
                 "{} is neither a run (it has no `scenario`) nor a comparison (it has no `cases`): \
-                 name files that `trunkline-bench run` or `compare` wrote",
+                 name files that `trunkline-bench run`, `compare` or `sweep` wrote",
                 path.display()
             ),
             ReportError::Schema { path, found } => write!(

@@ -327,6 +327,7 @@ mod tests {
             "mixed-traffic",
             "fan-out-8",
             "four-to-four",
+            "pairs-64",
             "ping-pong-1",
             "ping-pong-64",
             "subjects-100k",

@@ -5,7 +5,7 @@
 
 use super::jetstream::{Ack, JetStream, Storage, Work};
 use super::mqtt::{Session, Version};
-use super::quantity::{Count, Number, Seconds, Written};
+use super::quantity::{Bytes, Count, Number, Seconds, Written};
 use super::{Exchange, Length, Pick, Rate, Scenario, Sharing, Size};
 use serde::Deserialize;
 
@@ -64,6 +64,10 @@ pub struct Form {
     /// Share of messages with a Nats-Msg-Id header, 0 to 1; no two have the same id
     #[arg(long, value_name = "SHARE", help_heading = STREAMS)]
     pub message_ids: Option<Written<Number>>,
+    /// Size limit of each stream, such as 10GiB; a full stream rejects messages [default: none,
+    /// unless the account requires one]
+    #[arg(long, value_name = "BYTES", help_heading = STREAMS)]
+    pub max_bytes: Option<Written<Bytes>>,
     /// Quality of service of publishers and subscribers: 0, 1 or 2
     #[arg(long, value_name = "LEVEL", help_heading = MQTT)]
     pub qos: Option<u8>,
@@ -136,7 +140,7 @@ const MQTT: &str = "MQTT";
 
 impl Form {
     /// All names in files, to find the nearest one after a typo.
-    pub(crate) const NAMES: [&str; 39] = [
+    pub(crate) const NAMES: [&str; 40] = [
         "about",
         "publishers",
         "subscribers",
@@ -154,6 +158,7 @@ impl Form {
         "ack",
         "filters",
         "message-ids",
+        "max-bytes",
         "qos",
         "mqtt-version",
         "session",
@@ -337,6 +342,7 @@ impl Form {
                 ("ack", self.ack.is_some()),
                 ("filters", self.filters.is_some()),
                 ("message-ids", self.message_ids.is_some()),
+                ("max-bytes", self.max_bytes.is_some()),
             ];
             return match options.iter().find(|(_, is_given)| *is_given) {
                 Some((name, _)) => Err(format!("`{name}` needs `jetstream`, such as publish")),
@@ -353,6 +359,8 @@ impl Form {
         set_count(&mut jetstream.filters, "filters", &self.filters)?;
         let id_share = written(&self.message_ids).map(|Number(share)| share);
         set(&mut jetstream.id_share, id_share);
+        let max_bytes = written(&self.max_bytes).map(|Bytes(bytes)| bytes);
+        set(&mut jetstream.max_bytes, max_bytes);
         scenario.exchange = jetstream.exchange();
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! What a scenario does with JetStream, and the names of its streams.
 
-use super::{Exchange, Scenario, is_zero};
+use super::{API_PREFIX, Exchange, Scenario, is_zero};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
@@ -32,6 +32,9 @@ pub struct JetStream {
     /// The share of messages with a `Nats-Msg-Id` of their own, 0 to 1.
     #[serde(skip_serializing_if = "is_zero")]
     pub id_share: f64,
+    /// The `max_bytes` of each stream. 0: no limit, unless the account requires one.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub max_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +85,7 @@ impl Default for JetStream {
             ack: Ack::None,
             filters: 0,
             id_share: 0.0,
+            max_bytes: 0,
         }
     }
 }
@@ -165,6 +169,7 @@ impl Storage {
 pub struct StreamNames {
     streams: Vec<StreamName>,
     filters: u32,
+    work: Work,
 }
 
 #[derive(Debug, Clone)]
@@ -174,6 +179,8 @@ pub struct StreamName {
     pub pattern: String,
     /// The beginning of its subjects. A number follows, or with filters two.
     pub front: Vec<u8>,
+    /// The beginning of the subjects to which messages are published.
+    published: Vec<u8>,
     /// The beginning of the subjects that publishers use. To get a value, they ask the API.
     asked: Vec<u8>,
 }
@@ -196,6 +203,21 @@ impl StreamNames {
         StreamNames {
             streams: (0..jetstream.streams).map(name).collect(),
             filters: jetstream.filters,
+            work: jetstream.work,
+        }
+    }
+
+    /// Clients reach a bucket in another domain through that domain's API prefix.
+    pub(super) fn set_api_prefix(&mut self, prefix: &str) {
+        if prefix == API_PREFIX || !self.work.has_buckets() {
+            return;
+        }
+        for name in &mut self.streams {
+            name.published = [prefix.as_bytes(), b".", &name.front].concat();
+            name.asked = match name.asked.strip_prefix(API_PREFIX.as_bytes()) {
+                Some(request) => [prefix.as_bytes(), request].concat(),
+                None => name.published.clone(),
+            };
         }
     }
 
@@ -211,10 +233,10 @@ impl StreamNames {
         self.write_number(number, out);
     }
 
-    /// Appends the subject of a stored message.
+    /// Appends the subject to which a message is published before the run.
     pub(super) fn write_stored(&self, subject: u32, out: &mut Vec<u8>) {
         let (stream, number) = self.place(subject);
-        out.extend_from_slice(&stream.front);
+        out.extend_from_slice(&stream.published);
         self.write_number(number, out);
     }
 
@@ -253,6 +275,7 @@ impl StreamName {
             stream,
             pattern,
             asked: front.clone().into_bytes(),
+            published: front.clone().into_bytes(),
             front: front.into_bytes(),
         }
     }
@@ -261,12 +284,13 @@ impl StreamName {
     fn bucket(bucket: &str, work: Work) -> StreamName {
         let (stream, front) = (format!("KV_{bucket}"), format!("$KV.{bucket}."));
         let asked = match work {
-            Work::Get => format!("$JS.API.DIRECT.GET.{stream}.{front}"),
+            Work::Get => format!("{API_PREFIX}.DIRECT.GET.{stream}.{front}"),
             _ => front.clone(),
         };
         StreamName {
             stream,
             pattern: format!("{front}>"),
+            published: front.clone().into_bytes(),
             front: front.into_bytes(),
             asked: asked.into_bytes(),
         }

@@ -17,6 +17,11 @@ pub use check::ScenarioError;
 pub use jetstream::{Ack, JetStream, Storage, Work};
 pub use mqtt::Mqtt;
 
+/// The default prefix of reply subjects.
+pub const INBOX_PREFIX: &str = "_INBOX";
+/// The prefix of the JetStream API without a domain.
+pub const API_PREFIX: &str = "$JS.API";
+
 /// Every field has a default, so a file only needs the fields that differ.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -191,7 +196,7 @@ impl Default for Subjects {
             depth: 2,
             prefix: String::new(),
             name: None,
-            inbox_prefix: "_INBOX".to_owned(),
+            inbox_prefix: INBOX_PREFIX.to_owned(),
             wildcard_share: 0.0,
             pick: Pick::InTurn,
         }

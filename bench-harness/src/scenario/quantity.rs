@@ -60,6 +60,21 @@ impl FromStr for Seconds {
     }
 }
 
+/// A size of a stream: `512MiB`, `10GiB`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Bytes(pub u64);
+
+impl FromStr for Bytes {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Bytes, String> {
+        let number = scaled(text, &BINARY).ok().and_then(whole);
+        number
+            .map(Bytes)
+            .ok_or_else(|| format!("`{text}` is not a number of bytes: write 512MiB or 10GiB"))
+    }
+}
+
 /// Any number: `0.1`, `1000`, `10k`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Number(pub f64);
@@ -211,7 +226,10 @@ const DECIMAL: [(&str, f64); 6] = [
     ("", 1.0),
 ];
 /// The longest come first, because all of them end in `B`.
-const BINARY: [(&str, f64); 8] = [
+const BINARY: [(&str, f64); 11] = [
+    ("GiB", 1_073_741_824.0),
+    ("GB", 1_073_741_824.0),
+    ("G", 1_073_741_824.0),
     ("KiB", 1024.0),
     ("MiB", 1_048_576.0),
     ("KB", 1024.0),

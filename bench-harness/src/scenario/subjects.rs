@@ -14,7 +14,7 @@
 //! subject in this block. A greater depth adds tokens before them.
 
 use super::jetstream::{StreamName, StreamNames};
-use super::{JetStream, Pick, Scenario, Sharing, Work};
+use super::{API_PREFIX, JetStream, Pick, Scenario, Sharing, Work};
 use crate::rng::Rng;
 use std::io::Write;
 
@@ -23,7 +23,9 @@ use std::io::Write;
 pub struct Names {
     /// Prefix and tag: the beginning of all generated names.
     root: String,
+    tag: String,
     inbox_root: String,
+    api_prefix: String,
     /// The only subject, if the scenario names one.
     only: Option<String>,
     streams: Option<StreamNames>,
@@ -46,7 +48,9 @@ impl Names {
         Names {
             streams: streams.map(|streams| StreamNames::new(scenario, streams, tag, &root)),
             root,
+            tag: tag.to_owned(),
             inbox_root: format!("{}.{tag}", subjects.inbox_prefix),
+            api_prefix: API_PREFIX.to_owned(),
             only: subjects.name.clone(),
             count: subjects.count,
             depth: subjects.depth,
@@ -54,6 +58,21 @@ impl Names {
             block_length: (subjects.count / classes / 8).clamp(1, BLOCK_LENGTH_MAX),
             wildcard_share: subjects.wildcard_share,
         }
+    }
+
+    /// The same names for a user with these prefixes for reply subjects and the JetStream API.
+    #[must_use]
+    pub fn with_prefixes(mut self, inbox_prefix: &str, api_prefix: &str) -> Names {
+        self.inbox_root = format!("{inbox_prefix}.{}", self.tag);
+        api_prefix.clone_into(&mut self.api_prefix);
+        if let Some(streams) = &mut self.streams {
+            streams.set_api_prefix(api_prefix);
+        }
+        self
+    }
+
+    pub fn api_prefix(&self) -> &str {
+        &self.api_prefix
     }
 
     pub fn class_of(&self, subject: u32) -> u32 {

@@ -87,13 +87,10 @@ impl Started {
     /// How clients reach the server.
     pub fn target(&self, credentials: &Credentials) -> Target {
         Target {
-            address: self.listens_at(),
-            protocol: self.protocol,
             credentials: credentials.clone(),
             tls: self.tls.clone(),
             is_websocket: self.is_websocket,
-            others: Vec::new(),
-            pairs: Vec::new(),
+            ..Target::new(self.listens_at(), self.protocol)
         }
     }
 

@@ -36,7 +36,7 @@ pub const TRUNKLINES: [&str; 13] = [
 ];
 
 /// A server that can be started.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Server {
     #[serde(skip)]
@@ -93,9 +93,10 @@ pub struct Server {
     pub topology: Topology,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Wire {
+    #[default]
     Nats,
     Resp,
     Mqtt,
@@ -217,6 +218,18 @@ impl Server {
         "expect",
         "within",
     ];
+
+    /// Stands for a server that is already running, and so has no command.
+    pub fn running(name: &str) -> Server {
+        Server {
+            name: name.to_owned(),
+            ..Server::default()
+        }
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.command.is_empty()
+    }
 
     /// The path of the program: set by the user, beside our own program (only Trunkline), or in the
     /// `PATH`.

@@ -120,7 +120,7 @@ fn take_turns(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<
             Some(cost(other)? / cost(servers[0])?)
         };
         let each: Vec<f64> = case.rounds.iter().filter_map(ratio).collect();
-        if let Some(spread) = Spread::of(&each) {
+        if let Some(spread) = Spread::of_ratios(&each) {
             case.ratios.insert((*other).to_owned(), spread);
         }
     }
@@ -154,7 +154,7 @@ mod tests {
             Some(Ok(sample([100.0, 150.0][index], "shard-0", 0.5)))
         });
         assert_eq!(order, [0, 1, 1, 0]);
-        assert_eq!(Some(case.ratios["old"]), Spread::of(&[1.5]));
+        assert_eq!(case.ratios["old"].median, 1.5);
     }
 
     #[test]

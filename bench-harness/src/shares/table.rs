@@ -26,7 +26,7 @@ pub fn text(shares: &Shares, has_threads: bool) -> String {
         head.insert(2, "server".to_owned());
         head.extend([
             format!("{}'s CPU is", shares.servers[0]),
-            "(range)".to_owned(),
+            "(99 % interval)".to_owned(),
         ]);
     }
     let (mut rows, mut notes) = (vec![head], String::new());
@@ -88,7 +88,7 @@ fn line(case: &ShareCase, server: &str) -> Row {
     ]);
     if let Some(ratio) = case.ratios.get(server) {
         let difference = Difference::of(ratio, false);
-        row.extend([difference.words(), difference.range]);
+        row.extend([difference.words, difference.interval]);
     }
     row
 }

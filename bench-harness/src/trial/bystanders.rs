@@ -52,7 +52,7 @@ impl Observer for Signal {
         let _ = self.0.send(());
     }
 
-    fn progress(&mut self, _progress: Progress) {}
+    fn progress(&mut self, _progress: Progress<'_>) {}
 
     fn measuring_ends(&mut self) {}
 }

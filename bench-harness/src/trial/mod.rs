@@ -210,7 +210,7 @@ fn ratios(
             (above > 0.0 && below > 0.0).then(|| above / below)
         };
         let each: Vec<f64> = rounds.iter().filter_map(ratio).collect();
-        Some((figure.key.to_owned(), Spread::of(&each)?))
+        Some((figure.key.to_owned(), Spread::of_ratios(&each)?))
     };
     figures.iter().filter_map(spread).collect()
 }
@@ -245,7 +245,7 @@ mod tests {
         };
         let rounds = [round(1.0, 2.0), round(0.0, 9.0), round(10.0, 40.0)];
         let figures = [Figure::new("a_ns", "a"), Figure::new("b_ns", "b")];
-        let spread = Spread::of(&[2.0, 4.0]).unwrap();
+        let spread = Spread::of_ratios(&[2.0, 4.0]).unwrap();
         let expected = [("a_ns".to_owned(), spread)].into();
         assert_eq!(ratios(&figures, &rounds, "first", "other"), expected);
     }

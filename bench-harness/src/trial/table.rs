@@ -12,7 +12,10 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
     for (index, server) in trials.servers.iter().enumerate() {
         head.push(server.clone());
         if index > 0 {
-            head.extend([format!("{}'s is", trials.servers[0]), "(range)".to_owned()]);
+            head.extend([
+                format!("{}'s is", trials.servers[0]),
+                "(99 % interval)".to_owned(),
+            ]);
         }
     }
     let mut rows = vec![head];
@@ -58,7 +61,7 @@ fn row(figure: &Figure, trials: &Trials) -> Option<Row> {
         row.extend(match ratios.get(figure.key) {
             Some(ratio) => {
                 let difference = Difference::of(ratio, figure.is_rate());
-                [difference.words(), difference.range]
+                [difference.words, difference.interval]
             }
             None => [ABSENT.to_owned(), ABSENT.to_owned()],
         });

@@ -1,26 +1,14 @@
 //! `trunkline-bench run` as a user with few permissions, with each way of NATS to log in.
 
-use crate::command::{Ran, SHORT, ran, trunkline};
+use crate::broker::start;
+use crate::command::{Ran, SHORT, ran};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bench_harness::server::{ServerTable, Started};
+use bench_harness::server::Started;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use std::fs;
-use std::path::Path;
 use tempfile::TempDir;
-
-/// The server with this name and configuration.
-fn start(name: &str, folder: &Path, config: &str) -> Started {
-    let file = folder.join("server.conf");
-    fs::write(&file, config).unwrap();
-    let mut server = ServerTable::built_in().named(name).unwrap().clone();
-    if name == "trunkline" {
-        server.binary = Some(trunkline().into());
-    }
-    server.flags = vec!["-c".to_owned(), file.display().to_string()];
-    Started::start(&server, &[]).unwrap_or_else(|error| panic!("{error}"))
-}
 
 fn run(server: &Started, arguments: &[&str]) -> Ran {
     let address = server.address.to_string();

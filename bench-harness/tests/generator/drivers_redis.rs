@@ -194,7 +194,7 @@ impl Observer for Ender {
     fn measuring_begins(&mut self) {
         kill_process(self.0, Signal::KILL).unwrap();
     }
-    fn progress(&mut self, _progress: Progress) {}
+    fn progress(&mut self, _progress: Progress<'_>) {}
     fn measuring_ends(&mut self) {}
 }
 

@@ -18,6 +18,7 @@ const SOUND: Verdict = Verdict {
     damaged: 0,
     unexpected: 0,
     unanswered: 0,
+    uncertain: 0,
 };
 const LOST: Verdict = Verdict { lost: 1, ..SOUND };
 const DUPLICATED: Verdict = Verdict {

@@ -222,14 +222,14 @@ fn the_observer_is_called_once_for_beginning_and_end() {
     assert!(notes.phases.contains(&Phase::WarmUp) && notes.phases.contains(&Phase::Measuring));
 }
 
-/// Stops the run when a phase begins.
+/// Stops the run after the first second of a phase.
 struct Impatient<'a>(Phase, &'a AtomicBool);
 
 impl Observer for Impatient<'_> {
     fn measuring_begins(&mut self) {}
     fn measuring_ends(&mut self) {}
-    fn progress(&mut self, progress: Progress) {
-        if progress.phase == self.0 {
+    fn progress(&mut self, progress: Progress<'_>) {
+        if progress.phase == self.0 && progress.interval.is_some() {
             self.1.store(true, Relaxed);
         }
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may end here")]
 
+mod broker;
 mod command;
 mod drivers;
 mod engine;
@@ -10,12 +11,15 @@ mod markup;
 mod cli_listing;
 mod cli_refusals;
 mod cli_run;
+mod cli_sweep;
+mod cli_thresholds;
 mod cli_users;
 mod clusters;
 mod compare_servers;
 mod drivers_bytes;
 mod drivers_mosquitto;
 mod drivers_redis;
+mod faults;
 mod load_finds_mistakes;
 mod load_on_a_server_that_stalls;
 mod load_over_tls;
@@ -29,6 +33,7 @@ mod replicas;
 mod report_files;
 mod report_html;
 mod report_markdown;
+mod running;
 mod servers_start;
 mod shares;
 mod streaming;

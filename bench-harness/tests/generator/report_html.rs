@@ -26,7 +26,8 @@ fn input(name: &str) -> Input {
 fn comparison(name: &str) -> Comparison {
     match input(name).content {
         Content::Comparison(comparison) => *comparison,
-        Content::Run(_) => panic!("{name} is a run"),
+
+        _ => panic!("{name} is not a comparison"),
     }
 }
 
@@ -81,12 +82,12 @@ fn the_contents_lead_to_every_section() {
 }
 
 #[test]
-fn a_ratio_has_its_direction() {
+fn a_ratio_has_its_direction_if_it_is_significant() {
     let page = rendered(&["report-comparison.json"]);
     assert!(page.contains("trunkline compared with nats-server</caption>"));
-    let less = ">1.55 times lower <span class=\"range\">(1.52–1.59)</span>";
+    let less = ">1.41 times lower <span class=\"range\">(1.41–1.41)</span>";
     assert!(page.contains(less), "{page}");
-    assert!(page.contains(">1.55 times higher <"));
+    assert!(page.contains(">no difference <span class=\"range\">(-64 % to +565 %)"));
 }
 
 #[test]

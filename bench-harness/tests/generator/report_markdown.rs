@@ -56,7 +56,8 @@ fn a_brief_report_is_only_a_table() {
             "200 k/s",
             "97 ns",
             "143 ns",
-            "1.48 times lower"
+            // The file has only two rounds.
+            "no difference"
         ]
     );
 }

@@ -21,10 +21,12 @@ impl Answer {
     #[inline]
     pub(crate) fn read(payload: &[u8]) -> Answer {
         match last_sequence(payload).or_else(|| sequence(payload)) {
-            Some((sequence, rest)) if sequence > 0 => Answer::Stored {
-                sequence,
-                is_duplicate: rest.len() > 1 && contains(rest, b"\"duplicate\":true"),
-            },
+            Some((sequence, rest)) if sequence > 0 && !payload.starts_with(b"{\"error\"") => {
+                Answer::Stored {
+                    sequence,
+                    is_duplicate: rest.len() > 1 && contains(rest, b"\"duplicate\":true"),
+                }
+            }
             _ => Answer::Refused(reason(payload)),
         }
     }

@@ -2,6 +2,7 @@
 //! the answer.
 
 use crate::load::{Address, LoadError, SingleClient, Target, tag};
+use crate::scenario::API_PREFIX;
 use crate::wire::nats::Nats;
 use crate::wire::{Message, Wire};
 use serde_json::Value;
@@ -12,17 +13,19 @@ pub(crate) struct Api {
     client: SingleClient,
     /// The beginning of the reply subjects.
     inbox: String,
+    api_prefix: String,
     asked: u64,
     answer_within: Duration,
 }
 
 impl Api {
     pub(crate) fn open(target: &Target) -> Result<Api, LoadError> {
-        let inbox = format!("_INBOX.{}.api.", tag());
+        let inbox = format!("{}.{}.api.", target.inbox_prefix, tag());
         Ok(Api {
             address: target.address.clone(),
             client: SingleClient::open(target, "api", vec![format!("{inbox}*")])?,
             inbox,
+            api_prefix: target.api_prefix.clone(),
             asked: 0,
             answer_within: ANSWER_WITHIN,
         })
@@ -41,12 +44,17 @@ impl Api {
         &self.client.greeting.name
     }
 
+    /// The subject of a request, such as `STREAM.INFO.name`.
+    pub(super) fn subject(&self, what: &str) -> String {
+        format!("{}.{what}", self.api_prefix)
+    }
+
     /// Sends a request, such as `STREAM.INFO.name`, and returns the answer. An error in the answer
     /// is an error here.
     pub(crate) fn request(&mut self, what: &str, body: &Value) -> Result<Value, LoadError> {
         let reply = self.inbox();
         self.publish(
-            format!("$JS.API.{what}").as_bytes(),
+            self.subject(what).as_bytes(),
             &reply,
             body.to_string().as_bytes(),
         );
@@ -64,7 +72,11 @@ impl Api {
         }
         let (is_off, payload) = answer.unwrap_or_default();
         if is_off {
-            return Err(self.refused(what, "it has no JetStream. Start it with `-js`"));
+            let reason = match self.api_prefix.as_str() {
+                API_PREFIX => "it has no JetStream. Start it with `-js`".to_owned(),
+                prefix => format!("nothing responds on {prefix}. Check the JetStream domain"),
+            };
+            return Err(self.refused(what, &reason));
         }
         let answer: Value = serde_json::from_slice(&payload)
             .map_err(|_| self.refused(what, &String::from_utf8_lossy(&payload)))?;

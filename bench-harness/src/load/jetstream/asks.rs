@@ -3,16 +3,22 @@
 //! The answer of a stream does not have the payload, so the times of a message are kept here until
 //! its answer comes. The number at the end of the reply subject says which message it is.
 //! Redis answers in order.
+//!
+//! A message that times out leaves the window, but its answer is still accepted. So a slow server
+//! shows up in the latencies, and only a message that never gets an answer counts as unanswered.
 
 use super::answer::Answer;
 use super::audit::bond;
 use crate::load::counters::Counters;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario, Work};
+use crate::sequence_set::SequenceSet;
 use crate::stamp::Stamp;
 use crate::wire::resp_streams::id_as_number;
 use crate::wire::{Message, decimal};
-use std::collections::VecDeque;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
 
 #[derive(Debug)]
 pub(in crate::load) struct Asks {
@@ -20,6 +26,7 @@ pub(in crate::load) struct Asks {
     publishers: u32,
     work: Work,
     streams: u32,
+    classes: u32,
     window: u64,
     /// The reply subject: a fixed beginning and a number.
     reply: Vec<u8>,
@@ -29,7 +36,10 @@ pub(in crate::load) struct Asks {
     /// `None`: answered.
     open: VecDeque<Option<Question>>,
     in_flight: u64,
+    /// Messages that have timed out, by their numbers.
+    expired: BTreeMap<u64, Question>,
     is_verified: bool,
+    is_replicated: bool,
     answered: Answered,
 }
 
@@ -37,34 +47,38 @@ pub(in crate::load) struct Asks {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::load) struct Question {
     pub(in crate::load) subject: u32,
-    /// Among the messages of this publisher to this stream.
+    /// Among the messages of this publisher to this class of subjects.
     pub(in crate::load) sequence: u32,
     pub(in crate::load) payload_bytes: u32,
     pub(in crate::load) intended_ns: u64,
     pub(in crate::load) written_ns: u64,
 }
 
-impl Question {
-    #[inline]
-    fn count_answer(&self, payload_bytes: usize, now_ns: u64, counters: &mut Counters) {
-        counters.deliver(payload_bytes, now_ns);
-        counters.record(
-            now_ns.saturating_sub(self.intended_ns),
-            now_ns.saturating_sub(self.written_ns),
-        );
-    }
-}
-
 /// What the server has said about the messages of one publisher.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::load) struct Answered {
     pub(in crate::load) verdict: Verdict,
     /// The sum of the [`bond`]s of all acknowledged messages.
     pub(in crate::load) bonds: u64,
-    /// For each key of this publisher, one more than the sequence of the last acknowledged put.
-    pub(in crate::load) last: Vec<u32>,
+    /// The last acknowledged put of each key of this publisher.
+    pub(in crate::load) last: Vec<Option<Put>>,
+    /// By class of subjects, the messages that were rejected or never answered. They may be stored
+    /// all the same, because a cluster can fail after it has accepted a message.
+    pub(in crate::load) unconfirmed: BTreeMap<u32, SequenceSet>,
+    /// By class of subjects, the messages that were acknowledged after their timeout. They must be
+    /// stored, but later messages may have overtaken them.
+    pub(in crate::load) overdue: BTreeMap<u32, SequenceSet>,
     /// Why the server has not stored a message.
     pub(in crate::load) refusal: Option<String>,
+}
+
+/// An acknowledged put.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::load) struct Put {
+    /// The publisher's own sequence.
+    pub(in crate::load) sequence: u32,
+    /// The sequence in the bucket.
+    pub(in crate::load) revision: u64,
 }
 
 impl Asks {
@@ -83,15 +97,18 @@ impl Asks {
             publishers: scenario.publishers,
             work: jetstream.work,
             streams: jetstream.streams,
+            classes: jetstream.classes(),
             window: u64::from(jetstream.window),
             fixed_length: inbox.len(),
             reply: inbox.into_bytes(),
             first: 0,
             open: VecDeque::new(),
             in_flight: 0,
+            expired: BTreeMap::new(),
             is_verified: scenario.verify,
+            is_replicated: jetstream.replicas > 1,
             answered: Answered {
-                last: vec![0; keys as usize],
+                last: vec![None; keys as usize],
                 ..Answered::default()
             },
         }
@@ -126,36 +143,53 @@ impl Asks {
         let Some(question) = self.question(message.subject) else {
             return;
         };
-        self.in_flight -= 1;
         if message.is_no_responders {
-            counters.no_responders += 1;
-            self.answered.verdict.unanswered += 1;
-            return;
+            return self.reject(&question, || "no responders".to_owned(), now_ns, counters);
         }
-        // Where there are subscribers, they count the messages.
-        if self.work.is_answered() {
-            let payload_bytes = match self.work {
-                Work::Get => message.payload.len(),
-                _ => question.payload_bytes as usize,
-            };
-            question.count_answer(payload_bytes, now_ns, counters);
+        if self.work != Work::Get {
+            return self.acknowledge(Answer::read(message.payload), &question, now_ns, counters);
         }
-        match self.work {
-            Work::Get if self.is_verified => self.check_value(message.payload, question.subject),
-            Work::Get => {}
-            _ => self.acknowledge(Answer::read(message.payload), &question),
+        match status_of(message.header) {
+            None => {
+                self.count_success(&question, message.payload.len(), now_ns, counters);
+                if self.is_verified {
+                    self.check_value(message.payload, question.subject);
+                }
+            }
+            // Each key was put before the run.
+            Some(status) if status.starts_with(b"404") => {
+                counters.reject(now_ns);
+                self.answered.verdict.lost += 1;
+            }
+            Some(status) => {
+                let reason = || String::from_utf8_lossy(status).into_owned();
+                self.reject(&question, reason, now_ns, counters);
+            }
         }
+    }
+
+    /// Times out the messages that were written before the given time. Returns their number.
+    pub(in crate::load) fn expire(&mut self, written_before_ns: u64) -> u64 {
+        let in_flight = self.in_flight;
+        while let Some(oldest) = self.open.front()
+            && oldest.is_none_or(|question| question.written_ns < written_before_ns)
+        {
+            if let Some(question) = self.open.pop_front().flatten() {
+                self.expired.insert(self.first, question);
+                self.in_flight -= 1;
+            }
+            self.first += 1;
+        }
+        in_flight - self.in_flight
     }
 
     /// The id that Redis has given to the oldest message without an answer.
     pub(in crate::load) fn receive_id(&mut self, id: &[u8], now_ns: u64, counters: &mut Counters) {
-        let Some(question) = self.open.pop_front().flatten() else {
+        let oldest = self.expired.keys().next().copied().unwrap_or(self.first);
+        let Some(question) = self.take(oldest) else {
             self.answered.verdict.unexpected += 1;
             return;
         };
-        self.first += 1;
-        self.in_flight -= 1;
-        question.count_answer(question.payload_bytes as usize, now_ns, counters);
         let answer = match id_as_number(id) {
             Some(sequence) => Answer::Stored {
                 sequence,
@@ -163,7 +197,7 @@ impl Asks {
             },
             None => Answer::Refused(String::from_utf8_lossy(id).into_owned()),
         };
-        self.acknowledge(answer, &question);
+        self.acknowledge(answer, &question, now_ns, counters);
     }
 
     /// Each key has the value that was put before the run.
@@ -181,28 +215,78 @@ impl Asks {
         }
     }
 
-    fn acknowledge(&mut self, answer: Answer, question: &Question) {
-        match answer {
+    #[inline]
+    fn acknowledge(
+        &mut self,
+        answer: Answer,
+        question: &Question,
+        now_ns: u64,
+        counters: &mut Counters,
+    ) {
+        let revision = match answer {
             Answer::Stored {
                 sequence,
-                is_duplicate: false,
+                is_duplicate,
             } => {
-                let stream = question.subject % self.streams;
-                let bond = bond(stream, sequence, self.publisher, question.sequence);
-                self.answered.bonds = self.answered.bonds.wrapping_add(bond);
-                if self.work == Work::Put {
-                    let last =
-                        &mut self.answered.last[(question.subject / self.publishers) as usize];
-                    *last = (question.sequence + 1).max(*last);
-                }
+                // No two of our messages have the same id, so none can be a duplicate.
+                self.answered.verdict.unexpected += u64::from(is_duplicate);
+                sequence
             }
-            // No two of our messages have the same id, so none can be a duplicate.
-            Answer::Stored { .. } => self.answered.verdict.unexpected += 1,
-            Answer::Refused(reason) => {
-                self.answered.verdict.unanswered += 1;
-                self.answered.refusal.get_or_insert(reason);
+            Answer::Refused(reason) => return self.reject(question, || reason, now_ns, counters),
+        };
+        self.count_success(question, question.payload_bytes as usize, now_ns, counters);
+        let stream = question.subject % self.streams;
+        let bond = bond(stream, revision, self.publisher, question.sequence);
+        self.answered.bonds = self.answered.bonds.wrapping_add(bond);
+        if self.work == Work::Put {
+            let sequence = question.sequence;
+            let last = &mut self.answered.last[(question.subject / self.publishers) as usize];
+            if last.is_none_or(|last| last.sequence < sequence) {
+                *last = Some(Put { sequence, revision });
             }
         }
+    }
+
+    #[inline]
+    fn count_success(
+        &self,
+        question: &Question,
+        payload_bytes: usize,
+        now_ns: u64,
+        counters: &mut Counters,
+    ) {
+        counters.counts.acknowledged += 1;
+        // Where there are subscribers, they count the deliveries and their latencies.
+        if self.work.is_answered() {
+            counters.deliver(payload_bytes, now_ns);
+            counters.record(
+                now_ns.saturating_sub(question.intended_ns),
+                now_ns.saturating_sub(question.written_ns),
+            );
+        }
+    }
+
+    #[cold]
+    fn reject(
+        &mut self,
+        question: &Question,
+        reason: impl FnOnce() -> String,
+        now_ns: u64,
+        counters: &mut Counters,
+    ) {
+        counters.reject(now_ns);
+        self.answered.verdict.unanswered += 1;
+        self.answered.refusal.get_or_insert_with(reason);
+        self.mark_unconfirmed(question);
+    }
+
+    fn mark_unconfirmed(&mut self, question: &Question) {
+        let class = question.subject % self.classes;
+        if let Some(overdue) = self.answered.overdue.get_mut(&class) {
+            overdue.remove(question.sequence);
+        }
+        let unconfirmed = self.answered.unconfirmed.entry(class).or_default();
+        unconfirmed.insert(question.sequence);
     }
 
     /// The message that this answer is for. A second answer counts as a duplicate.
@@ -213,27 +297,49 @@ impl Asks {
             self.answered.verdict.unexpected += 1;
             return None;
         };
-        let place = number.checked_sub(self.first);
-        let place = place.and_then(|place| usize::try_from(place).ok());
-        let open = place.and_then(|place| self.open.get_mut(place));
-        let question = open.and_then(Option::take);
-        if question.is_none() {
+        let question = self.take(number);
+        if question.is_none() && self.is_replicated {
+            // The old and the new leader may both answer. The audit finds what is stored twice.
+            self.answered.verdict.uncertain += 1;
+        } else if question.is_none() {
             self.answered.verdict.duplicated += 1;
-        }
-        while let Some(None) = self.open.front() {
-            self.open.pop_front();
-            self.first += 1;
         }
         question
     }
 
+    /// Removes the unanswered message with this number.
+    #[inline]
+    fn take(&mut self, number: u64) -> Option<Question> {
+        let Some(offset) = number.checked_sub(self.first) else {
+            let question = self.expired.remove(&number)?;
+            let overdue = self.answered.overdue.entry(question.subject % self.classes);
+            overdue.or_default().insert(question.sequence);
+            return Some(question);
+        };
+        let question = self.open.get_mut(usize::try_from(offset).ok()?)?.take()?;
+        self.in_flight -= 1;
+        while let Some(None) = self.open.front() {
+            self.open.pop_front();
+            self.first += 1;
+        }
+        Some(question)
+    }
+
     /// `is_complete`: the server had the time for all answers.
     pub(in crate::load) fn result(mut self, is_complete: bool) -> Answered {
-        if is_complete {
-            self.answered.verdict.unanswered += self.in_flight;
+        self.expire(u64::MAX);
+        for question in mem::take(&mut self.expired).values() {
+            self.answered.verdict.unanswered += u64::from(is_complete);
+            self.mark_unconfirmed(question);
         }
         self.answered
     }
+}
+
+/// The status code and its description, if the headers start with one.
+fn status_of(header: &[u8]) -> Option<&[u8]> {
+    let status = header.strip_prefix(b"NATS/1.0 ")?;
+    status.split(|byte| *byte == b'\r').next()
 }
 
 #[cfg(test)]
@@ -309,7 +415,34 @@ mod tests {
             ..Verdict::default()
         };
         assert_eq!(answered.verdict, expected);
-        assert_eq!(answered.refusal.as_deref(), Some("full"));
+        assert_eq!(answered.refusal.as_deref(), Some("no responders"));
+    }
+
+    #[test]
+    fn an_error_reply_is_neither_stored_nor_timed() {
+        let mut asks = asks(1);
+        let refused = r#"{"error":{"description":"full"},"stream":"S","seq":7}"#;
+        let counters = answer(&mut asks, "_INBOX.a.3.0", refused);
+        let rejected = crate::timeline::Counts {
+            rejected: 1,
+            ..Default::default()
+        };
+        assert_eq!(counters.counts, rejected);
+        assert!(counters.latency.unwrap().is_empty());
+        assert!(asks.result(true).unconfirmed[&0].contains(0));
+    }
+
+    #[test]
+    fn a_timeout_frees_the_window_and_a_late_ack_still_counts() {
+        let mut asks = asks(2);
+        assert_eq!((asks.expire(0), asks.room()), (0, 0));
+        assert_eq!((asks.expire(1), asks.room()), (2, 1));
+        let counts = answer(&mut asks, "_INBOX.a.3.1", STORED).counts;
+        assert_eq!(counts.acknowledged, 1);
+        let answered = asks.result(true);
+        assert_eq!(answered.verdict.unanswered, 1);
+        assert_eq!(Vec::from_iter(answered.unconfirmed[&0].iter()), [0]);
+        assert_eq!(Vec::from_iter(answered.overdue[&0].iter()), [1]);
     }
 
     #[test]
@@ -338,8 +471,11 @@ mod tests {
 
     #[test]
     fn an_ack_counts_the_stored_payload_and_a_get_its_value() {
-        let counted =
-            |work, payload| answer(&mut asks_for(1, work), "_INBOX.a.3.0", payload).delivered_bytes;
+        let counted = |work, payload| {
+            answer(&mut asks_for(1, work), "_INBOX.a.3.0", payload)
+                .counts
+                .delivered_bytes
+        };
         assert_eq!(counted(Work::Publish, STORED), 128);
         assert_eq!(counted(Work::Put, STORED), 128);
         assert_eq!(counted(Work::Get, "value"), 5);

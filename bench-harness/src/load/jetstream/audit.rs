@@ -4,100 +4,148 @@
 //! - Each acknowledgement names the sequence that its message really has. For this, both sides add
 //!   up a hash of sequence and message ([`bond`]), and the sums must be equal. So millions of
 //!   messages need no memory.
+//! - A message without an acknowledgement may be missing, and may be stored anywhere, but only
+//!   once. A message that was acknowledged after its timeout must be stored, anywhere. Both kinds
+//!   are left out of the tracks, which see the other messages renumbered without gaps.
 
 use super::Findings;
 use super::reading::Stored;
 use crate::load::envelope::Envelopes;
 use crate::load::publisher::Sent;
+use crate::record;
 use crate::rng::Rng;
+use crate::sequence_set::SequenceSet;
 use crate::stamp::Stamp;
 use crate::verification::{self, Track};
 
 pub(super) struct Audit<'a> {
-    sent: &'a [&'a Sent],
+    sent: &'a [Sent],
     envelopes: Option<Box<Envelopes>>,
-    stream: usize,
-    /// Of each publisher at each stream.
-    tracks: Vec<Vec<Track>>,
+    stream: u32,
+    class: u32,
+    /// The state of each publisher in the current class, by its id.
+    ledgers: Vec<Ledger>,
     bonds: u64,
     damaged: u64,
-    unexpected: u64,
+    verdict: record::Verdict,
+    stored: record::Stored,
+}
+
+/// The messages of one publisher in one class.
+#[derive(Clone, Default)]
+struct Ledger {
+    sent: u64,
+    track: Track,
+    unconfirmed: SequenceSet,
+    /// The unconfirmed and the overdue messages.
+    unordered: SequenceSet,
+    /// Those of `unordered` that the stream has.
+    found: SequenceSet,
 }
 
 impl Audit<'_> {
-    pub(super) fn new<'a>(sent: &'a [&'a Sent], envelopes: Option<Box<Envelopes>>) -> Audit<'a> {
+    pub(super) fn new(sent: &[Sent], envelopes: Option<Box<Envelopes>>) -> Audit<'_> {
         Audit {
             sent,
             envelopes,
             stream: 0,
-            tracks: Vec::new(),
+            class: 0,
+            ledgers: Vec::new(),
             bonds: 0,
             damaged: 0,
-            unexpected: 0,
+            verdict: record::Verdict::default(),
+            stored: record::Stored::default(),
         }
     }
 
-    /// The following messages are from this stream.
-    pub(super) fn begin(&mut self, stream: usize) {
-        let publishers = self.sent.iter().map(|sent| usize::from(sent.publisher) + 1);
-        let publishers = publishers.max().unwrap_or(0);
+    /// The following messages are from this stream, and this class of its subjects.
+    pub(super) fn begin(&mut self, stream: u32, class: u32) {
+        self.close_ledgers();
         self.stream = stream;
-        self.tracks.push(vec![Track::default(); publishers]);
+        self.class = class;
+        let publishers = self.sent.iter().map(|sent| usize::from(sent.publisher) + 1);
+        self.ledgers = vec![Ledger::default(); publishers.max().unwrap_or(0)];
+        for sent in self.sent {
+            let ledger = &mut self.ledgers[usize::from(sent.publisher)];
+            ledger.sent = sent.of_class[class as usize];
+            if let Some(unconfirmed) = sent.answered.unconfirmed.get(&class) {
+                ledger.unconfirmed.clone_from(unconfirmed);
+                ledger.unordered.clone_from(unconfirmed);
+            }
+            if let Some(overdue) = sent.answered.overdue.get(&class) {
+                *ledger.unordered |= &**overdue;
+            }
+        }
     }
 
     pub(super) fn note(&mut self, stored: &Stored<'_>) {
+        self.stored.messages += 1;
         let Ok(stamp) = Stamp::read(stored.payload) else {
             self.damaged += 1;
             return;
         };
-        let stream = u32::try_from(self.stream).unwrap_or(u32::MAX);
+        let Stamp {
+            publisher,
+            sequence,
+            ..
+        } = stamp;
         if let Some(envelopes) = &mut self.envelopes
-            && envelopes.of(stamp.publisher, stream, stamp.sequence).header != stored.header
+            && envelopes.of(publisher, self.class, sequence).header != stored.header
         {
             self.damaged += 1;
             return;
         }
-        let tracks = self.tracks.last_mut();
-        let track = tracks.and_then(|tracks| tracks.get_mut(usize::from(stamp.publisher)));
-        let Some(track) = track else {
-            self.unexpected += 1;
+        let Some(ledger) = self.ledgers.get_mut(usize::from(publisher)) else {
+            self.verdict.unexpected += 1;
             return;
         };
-        track.note(stamp.sequence);
-        let bond = bond(stream, stored.sequence, stamp.publisher, stamp.sequence);
-        self.bonds = self.bonds.wrapping_add(bond);
+        if !ledger.unordered.contains(sequence) {
+            let skipped = u32::try_from(ledger.unordered.rank(sequence));
+            let skipped = skipped.expect("fewer sequences precede a sequence than its value");
+            ledger.track.note(sequence - skipped);
+        } else if !ledger.found.insert(sequence) {
+            self.verdict.duplicated += 1;
+        }
+        if ledger.unconfirmed.contains(sequence) {
+            self.stored.unacknowledged += 1;
+        } else {
+            let bond = bond(self.stream, stored.sequence, publisher, sequence);
+            self.bonds = self.bonds.wrapping_add(bond);
+        }
     }
 
-    /// `is_complete`: all messages were answered, so all must be stored.
-    pub(super) fn finish(self, is_complete: bool, findings: &mut Findings) {
-        let verdict = &mut findings.verdict;
-        for sent in self.sent {
-            for (tracks, count) in self.tracks.iter().zip(&sent.of_class) {
-                let track = &tracks[usize::from(sent.publisher)];
-                verification::add(verdict, &track.verdict(*count, is_complete));
-            }
+    fn close_ledgers(&mut self) {
+        for ledger in self.ledgers.drain(..) {
+            let ordered = ledger.sent - ledger.unordered.len();
+            verification::add(&mut self.verdict, &ledger.track.verdict(ordered, true));
+            let overdue = &*ledger.unordered - &*ledger.unconfirmed;
+            self.verdict.lost += overdue.difference_len(&ledger.found);
         }
+    }
+
+    pub(super) fn finish(mut self) -> Findings {
+        self.close_ledgers();
+        let mut verdict = self.verdict;
         verdict.lost = verdict.lost.saturating_sub(self.damaged);
         verdict.damaged += self.damaged;
-        verdict.unexpected += self.unexpected;
-        if *verdict != crate::record::Verdict::default() {
-            findings.complaints.push(format!(
-                "the streams do not have what was published: {verdict}"
-            ));
-            return;
-        }
         let acknowledged = self.sent.iter().map(|sent| sent.answered.bonds);
-        let acknowledged = acknowledged.fold(0, u64::wrapping_add);
-        let are_all_answered = self
-            .sent
-            .iter()
-            .all(|sent| sent.answered.verdict.unanswered == 0);
-        if is_complete && are_all_answered && acknowledged != self.bonds {
+        let mut complaints = Vec::new();
+        if !verdict.is_clean() {
+            complaints.push(format!(
+                "the streams do not have what was acknowledged: {verdict}"
+            ));
+        } else if acknowledged.fold(0, u64::wrapping_add) != self.bonds {
             verdict.unexpected += 1;
-            findings.complaints.push(
+            complaints.push(
                 "acknowledgements named other sequences than the messages have in their stream"
                     .to_owned(),
             );
+        }
+        Findings {
+            verdict,
+            complaints,
+            stored: Some(self.stored),
+            unverified: None,
         }
     }
 }
@@ -153,10 +201,12 @@ mod tests {
 
     /// The findings if the stream has these messages of the publishers.
     fn findings(messages: &[(u16, u32)], damage: Option<usize>) -> Findings {
-        let (sent, mut findings) = (sent(), Findings::default());
-        let sent: Vec<&Sent> = sent.iter().collect();
-        let mut audit = Audit::new(&sent, None);
-        audit.begin(0);
+        audit(&sent(), messages, damage)
+    }
+
+    fn audit(sent: &[Sent], messages: &[(u16, u32)], damage: Option<usize>) -> Findings {
+        let mut audit = Audit::new(sent, None);
+        audit.begin(0, 0);
         for (place, (publisher, sequence)) in messages.iter().enumerate() {
             let mut payload = payload(*publisher, *sequence);
             if damage == Some(place) {
@@ -170,8 +220,7 @@ mod tests {
             };
             audit.note(&stored);
         }
-        audit.finish(true, &mut findings);
-        findings
+        audit.finish()
     }
 
     const SOUND: [(u16, u32); 6] = [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2), (1, 2)];
@@ -205,6 +254,36 @@ mod tests {
         assert_eq!(verdict(&foreign, None).unexpected, 1);
     }
 
+    /// One publisher sent five messages. Message 1 was never answered, and 3 too late.
+    #[test]
+    fn only_acknowledged_messages_can_be_lost() {
+        let audit = |stream: &[u32]| {
+            let mut answered = Answered::default();
+            answered.unconfirmed.entry(0).or_default().insert(1);
+            answered.overdue.entry(0).or_default().insert(3);
+            for (sequence, stored) in stream.iter().zip(1..).filter(|(it, _)| **it != 1) {
+                let bond = bond(0, stored, 0, *sequence);
+                answered.bonds = answered.bonds.wrapping_add(bond);
+            }
+            let sent = Sent {
+                publisher: 0,
+                of_class: vec![5],
+                verdict: Verdict::default(),
+                answered,
+            };
+            let messages: Vec<_> = stream.iter().map(|sequence| (0, *sequence)).collect();
+            let findings = audit(&[sent], &messages, None);
+            let unacknowledged = findings.stored.unwrap().unacknowledged;
+            (findings.verdict.to_string(), unacknowledged)
+        };
+        assert_eq!(audit(&[0, 2, 3, 4]), ("nothing wrong".to_owned(), 0));
+        assert_eq!(audit(&[0, 2, 4, 3, 1]), ("nothing wrong".to_owned(), 1));
+        assert_eq!(audit(&[0, 1, 3, 4]), ("1 lost".to_owned(), 1));
+        assert_eq!(audit(&[0, 2, 4]), ("1 lost".to_owned(), 0));
+        assert_eq!(audit(&[0, 1, 1, 2, 3, 4]).0, "1 duplicated");
+        assert_eq!(audit(&[0, 4, 2, 3]).0, "1 disordered");
+    }
+
     #[test]
     fn a_message_without_its_id_is_damaged() {
         let jetstream = JetStream {
@@ -217,9 +296,8 @@ mod tests {
         };
         let mut envelopes = Envelopes::new(&scenario, &Names::new(&scenario, "tag")).unwrap();
         let sent = sent();
-        let sent: Vec<&Sent> = sent.iter().collect();
         let mut audit = Audit::new(&sent, Some(envelopes.clone()));
-        audit.begin(0);
+        audit.begin(0, 0);
         let first = envelopes.of(0, 0, 0).header;
         for (sequence, header, damaged) in [(0, first, 0), (1, first, 1), (2, &[], 2)] {
             let payload = &payload(0, sequence);

@@ -9,6 +9,7 @@ use crate::scenario::Scenario;
 use crate::scenario::size::Sizes;
 use crate::scenario::subjects::{Names, classes};
 use crate::stamp::Stamp;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Stores `count` messages with the subjects in turn. Their stamps are from a publisher with the
@@ -18,6 +19,7 @@ pub(super) fn fill(
     scenario: &Scenario,
     names: &Names,
     count: u64,
+    stop: &AtomicBool,
 ) -> Result<Vec<u64>, LoadError> {
     let mut of_class = vec![0; classes(scenario) as usize];
     let mut envelopes = Envelopes::new(scenario, names);
@@ -29,7 +31,7 @@ pub(super) fn fill(
     let mut refusal = None;
     let mut moved = Instant::now();
     let mut subject = Vec::new();
-    while answered < count {
+    while answered < count && !stop.load(Relaxed) {
         let end = count.min(answered + window).min(sent + AT_A_TIME);
         while sent < end {
             let number = u32::try_from(sent % u64::from(scenario.subjects.count)).unwrap_or(0);

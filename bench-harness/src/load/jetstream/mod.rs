@@ -5,6 +5,8 @@
 //! | `api` | one connection for requests to the JetStream API |
 //! | `answer` | the answer to a publish |
 //! | `asks` | the publishes of one connection that wait for their answers |
+//! | `config` | the configurations of streams and consumers |
+//! | `backlog` | the messages that consumers have not finished |
 //! | `puller` | a connection that reads from a stream |
 //! | `filling` | fills streams before they are read |
 //! | `reading` | reads a whole stream |
@@ -19,6 +21,8 @@ mod answer;
 mod api;
 mod asks;
 mod audit;
+mod backlog;
+mod config;
 mod filling;
 mod puller;
 mod reading;
@@ -28,86 +32,118 @@ mod values;
 
 use super::envelope::Envelopes;
 use super::publisher::Sent;
-use super::{LoadError, Protocol, Target, propagation};
-use crate::record::Verdict;
+use super::verdict::Evidence;
+use super::{LoadError, Protocol, Role, Settings, Target, propagation, tag};
+use crate::record::{self, Verdict};
+use crate::report::quantity;
 use crate::scenario::jetstream::StreamName;
 use crate::scenario::subjects::{Names, class_of_subscriber};
 use crate::scenario::{JetStream, Scenario, Work};
+use crate::verification;
 pub(crate) use answer::Answer;
 pub(crate) use api::Api;
 pub(super) use asks::{Answered, Asks, Question};
 use audit::Audit;
+use backlog::Backlog;
+use config::{consumer_config, consumer_name};
 pub(super) use puller::Puller;
 pub(crate) use reading::{Stored, read};
 use redis::Redis;
-use serde_json::{Value, json};
-use std::sync::atomic::AtomicBool;
-use std::thread;
+use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 use values::Values;
 
 /// The streams of a run. Dropping them deletes them on the server.
 pub(super) struct Streams<'a> {
     scenario: &'a Scenario,
     jetstream: &'a JetStream,
-    target: &'a Target,
     names: Names,
+    /// The servers through which the streams are verified and deleted.
+    pool: Vec<Target>,
+    role: Option<Role>,
+    /// How long a failed request is repeated after the load, because a server may be restarting.
+    patience: Duration,
+    stop: &'a AtomicBool,
+    /// The number of streams that may exist on the server, counted from the first.
+    created: usize,
     /// Messages that were stored before the run, for each class of subjects.
     filled: Vec<u64>,
+    /// The user has not interrupted the filling.
+    is_prepared: bool,
+    warnings: Vec<String>,
 }
 
-/// What the stored messages are like.
+/// The result of verifying the streams.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) verdict: Verdict,
     /// What is wrong, as sentences.
     pub(super) complaints: Vec<String>,
+    pub(super) stored: Option<record::Stored>,
+    /// Why the streams could not be verified.
+    pub(super) unverified: Option<String>,
 }
 
-impl Streams<'_> {
-    pub(super) fn create<'a>(
+impl<'a> Streams<'a> {
+    pub(super) fn new(
         scenario: &'a Scenario,
         jetstream: &'a JetStream,
-        target: &'a Target,
         names: &Names,
-        stop: &AtomicBool,
-    ) -> Result<Streams<'a>, LoadError> {
-        if target.protocol == Protocol::Resp && jetstream.replicas > 1 {
-            return Err(LoadError::Unsupported {
-                protocol: target.protocol,
-                what: "replicas",
-            });
-        }
-        let mut streams = Streams {
+        pool: Vec<Target>,
+        settings: &Settings,
+        stop: &'a AtomicBool,
+    ) -> Streams<'a> {
+        Streams {
             scenario,
             jetstream,
-            target,
             names: names.clone(),
+            pool,
+            role: settings.role,
+            patience: settings.reconnect.unwrap_or_default(),
+            stop,
+            created: 0,
             filled: Vec::new(),
-        };
+            is_prepared: true,
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Creates the streams and consumers, and fills the streams if the scenario reads them. Both
+    /// processes of a split run do this, because equal creations are idempotent.
+    pub(super) fn create(mut self, target: &Target) -> Result<Streams<'a>, LoadError> {
+        let Streams {
+            scenario,
+            jetstream,
+            ..
+        } = self;
         if target.protocol == Protocol::Resp {
-            return Ok(streams);
+            if jetstream.replicas > 1 {
+                return Err(LoadError::Unsupported {
+                    protocol: target.protocol,
+                    what: "replicas",
+                });
+            }
+            self.created = self.names.streams().len();
+            return Ok(self);
         }
         let mut api = Api::open(target)?;
-        for name in names.streams() {
-            let config = match jetstream.work.has_buckets() {
-                true => bucket_config(jetstream, name),
-                false => config(jetstream, name),
-            };
-            api.request(&format!("STREAM.CREATE.{}", name.stream), &config)?;
-        }
+        self.create_streams(&mut api, target)?;
+        let names = &self.names;
         // The first server must know the subjects of streams on the others.
-        let marker = names.silent("streams", 0);
-        propagation::wait(target, &marker, propagation::WITHIN, stop)?;
+        let marker = names.silent(&format!("streams-{}", tag()), 0);
+        propagation::wait(target, &marker, propagation::WITHIN, self.stop)?;
         if jetstream.work.has_buckets() {
             let keys = u64::from(scenario.subjects.count);
-            filling::fill(&mut api, scenario, names, keys)?;
+            filling::fill(&mut api, scenario, names, keys, self.stop)?;
         }
         if jetstream.work.is_reading() {
             let count = u64::from(jetstream.stored);
-            streams.filled = filling::fill(&mut api, scenario, names, count)?;
+            self.filled = filling::fill(&mut api, scenario, names, count, self.stop)?;
         }
-        for (stream, consumer, class) in streams.consumers() {
+        self.is_prepared = !self.stop.load(Relaxed);
+        for (stream, consumer, class) in self.consumers() {
             let create = format!("CONSUMER.CREATE.{stream}.{consumer}");
             let mut config = consumer_config(jetstream, &stream, &consumer);
             if jetstream.filters > 0 {
@@ -116,23 +152,50 @@ impl Streams<'_> {
             }
             api.request(&create, &config)?;
         }
-        Ok(streams)
+        Ok(self)
+    }
+
+    fn create_streams(&mut self, api: &mut Api, target: &Target) -> Result<(), LoadError> {
+        let mut max_bytes = self.jetstream.max_bytes;
+        for name in self.names.streams() {
+            self.created += 1;
+            match config::create_stream(api, self.jetstream, name, max_bytes) {
+                // Two processes would not choose the same limit.
+                Err(error) if config::requires_max_bytes(&error) && self.role.is_some() => {
+                    return Err(LoadError::Settings(format!("{error}. Set --max-bytes")));
+                }
+                Err(error) if config::requires_max_bytes(&error) && max_bytes == 0 => {
+                    // A restricted user may not be allowed to ask.
+                    let account = Api::open(target)?.request("INFO", &json!({}));
+                    let account = account.unwrap_or_default();
+                    max_bytes = config::choose_max_bytes(&account, self.jetstream);
+                    self.warnings.push(format!(
+                        "the account requires a size limit, so each stream was limited to {}. \
+                         --max-bytes sets another one",
+                        quantity::bytes(max_bytes as f64)
+                    ));
+                    config::create_stream(api, self.jetstream, name, max_bytes)?;
+                }
+                other => other?,
+            }
+        }
+        Ok(())
     }
 
     /// Waits for all replicas. Returns the servers with the leader of the first stream
     /// in front, where the publishers connect. Otherwise, chance would decide in each run whether
     /// their messages cross a route.
-    pub(super) fn leader_first(&self, stop: &AtomicBool) -> Result<Target, LoadError> {
+    pub(super) fn leader_first(&self, target: &Target) -> Result<Target, LoadError> {
         let count = self.scenario.replicas();
-        if count == 1 && self.target.others.is_empty() {
-            return Ok(self.target.clone());
+        if count == 1 && target.others.is_empty() {
+            return Ok(target.clone());
         }
         let wait = |name: &StreamName| {
-            replicas::wait_until_current(self.target, &name.stream, count, stop)
+            replicas::wait_until_current(target, &name.stream, count, self.stop)
         };
         let leaders = self.names.streams().iter().map(wait);
         let leaders = leaders.collect::<Result<Vec<_>, _>>()?;
-        replicas::with_first(self.target, &leaders[0])
+        replicas::with_first(target, &leaders[0])
     }
 
     /// The messages that were stored before the run, as if a publisher had sent them.
@@ -162,106 +225,171 @@ impl Streams<'_> {
         consumers
     }
 
-    /// Reads all streams, and compares them with what the publishers sent and what the server
-    /// acknowledged. `is_complete`: the publishers had the time to get all answers.
-    pub(super) fn audit(&self, sent: &[&Sent], is_complete: bool) -> Result<Findings, LoadError> {
-        let mut findings = Findings::default();
-        let refusal = sent.iter().find_map(|sent| sent.answered.refusal.as_ref());
-        if let Some(refusal) = refusal {
-            let said = format!("the server refused to store messages: {refusal}");
-            findings.complaints.push(said);
-        }
-        if !self.scenario.verify {
-            return Ok(findings);
-        }
-        match self.jetstream.work {
-            Work::Publish => self.audit_messages(sent, is_complete, &mut findings)?,
-            Work::Put => self.audit_values(sent, is_complete, &mut findings)?,
-            Work::Fetch | Work::Consume | Work::Live | Work::Queue => {
-                if is_complete && self.jetstream.is_acknowledged() {
-                    self.audit_acks(&mut Api::open(self.target)?, &mut findings)?;
-                }
-            }
-            Work::Get => {}
-        }
-        Ok(findings)
+    /// The consumers that this process reads from, if there are any.
+    pub(super) fn backlog(&self) -> Option<Backlog> {
+        let consumers = self.consumers();
+        let is_reading = !consumers.is_empty() && self.role != Some(Role::Publishers);
+        let is_queue = self.jetstream.work == Work::Queue;
+        is_reading.then(|| Backlog::new(self.pool.clone(), consumers, is_queue))
     }
 
-    fn audit_values(
-        &self,
-        sent: &[&Sent],
-        is_complete: bool,
-        findings: &mut Findings,
-    ) -> Result<(), LoadError> {
-        let api = &mut Api::open(self.target)?;
-        let mut values = Values::new(self.scenario, self.jetstream, sent, is_complete);
+    /// Compares the streams with what the server acknowledged, and deletes them. If the run has
+    /// already lost its server, each request is tried only once on each server.
+    pub(super) fn finish(mut self, evidence: &Evidence, is_aborted: bool) -> Findings {
+        if is_aborted {
+            self.patience = Duration::ZERO;
+        }
+        let mut findings = self.audit(evidence).unwrap_or_else(|error| Findings {
+            unverified: Some(format!("the streams could not be verified: {error}")),
+            ..Findings::default()
+        });
+        let mut refusals = evidence.sent.iter().map(|sent| &sent.answered.refusal);
+        if let Some(refusal) = refusals.find_map(Option::as_ref) {
+            let said = format!("the server refused to store messages: {refusal}");
+            findings.complaints.insert(0, said);
+        }
+        // The subscribers of a split run finish last, so they delete the streams.
+        if self.role == Some(Role::Publishers) {
+            self.created = 0;
+        }
+        findings.complaints.extend(self.delete().err());
+        findings.complaints.append(&mut self.warnings);
+        findings
+    }
+
+    fn audit(&self, evidence: &Evidence) -> Result<Findings, LoadError> {
+        let sent = &evidence.sent;
+        match self.jetstream.work {
+            _ if !self.scenario.verify || !self.is_prepared => Ok(Findings::default()),
+            Work::Publish => self.persist(|server| self.audit_messages(server, sent)),
+            Work::Put => self.persist(|server| self.audit_values(server, sent)),
+            Work::Get => Ok(Findings::default()),
+            // In a split run, the subscribers may delete the streams while they are being read.
+            Work::Live if self.role.is_none() => {
+                let of_acks = self.audit_consumers(evidence)?;
+                let mut findings = self.persist(|server| self.audit_messages(server, sent))?;
+                verification::add(&mut findings.verdict, &of_acks.verdict);
+                findings.complaints.extend(of_acks.complaints);
+                Ok(findings)
+            }
+            Work::Fetch | Work::Consume | Work::Live | Work::Queue => {
+                self.audit_consumers(evidence)
+            }
+        }
+    }
+
+    fn audit_consumers(&self, evidence: &Evidence) -> Result<Findings, LoadError> {
+        match self.backlog() {
+            Some(backlog) if evidence.is_complete && self.jetstream.is_acknowledged() => {
+                self.persist(|server| audit_acks(server, &backlog))
+            }
+            _ => Ok(Findings::default()),
+        }
+    }
+
+    fn audit_values(&self, server: &Target, sent: &[Sent]) -> Result<Findings, LoadError> {
+        let api = &mut Api::open(server)?;
+        let mut values = Values::new(self.scenario, self.jetstream, sent);
         for (stream, name) in self.names.streams().iter().enumerate() {
             values.begin(stream, &name.front);
             read(api, &name.stream, &mut |stored| values.note(stored))?;
         }
-        values.finish(findings);
-        Ok(())
+        Ok(values.finish())
     }
 
-    fn audit_messages(
-        &self,
-        sent: &[&Sent],
-        is_complete: bool,
-        findings: &mut Findings,
-    ) -> Result<(), LoadError> {
+    fn audit_messages(&self, server: &Target, sent: &[Sent]) -> Result<Findings, LoadError> {
         let mut audit = Audit::new(sent, Envelopes::new(self.scenario, &self.names));
-        let mut keeper = Keeper::open(self.target)?;
-        for (stream, name) in self.names.streams().iter().enumerate() {
-            audit.begin(stream);
-            keeper.read(name, &mut |stored| audit.note(stored))?;
+        let mut keeper = Keeper::open(server)?;
+        // Publishers number their messages for each class, and each filter of a stream is a class.
+        for class in 0..self.jetstream.classes() {
+            let prefix = self.names.prefix(class);
+            audit.begin(class % self.jetstream.streams, class);
+            keeper.read(self.names.stream_of(class), &mut |stored| {
+                if self.jetstream.filters == 0 || stored.subject.starts_with(&prefix) {
+                    audit.note(stored);
+                }
+            })?;
         }
-        audit.finish(is_complete, findings);
-        Ok(())
+        Ok(audit.finish())
     }
 
-    /// Each message was acknowledged, so no consumer may wait for an acknowledgement, and no work
-    /// item may be left. The server may still be handling the last acknowledgements.
-    fn audit_acks(&self, api: &mut Api, findings: &mut Findings) -> Result<(), LoadError> {
-        let begun = Instant::now();
-        let mut left = self.left(api)?;
-        while left > 0 && begun.elapsed() < ACKS_WITHIN {
-            thread::sleep(LOOK_EVERY);
-            left = self.left(api)?;
+    /// Deletes the streams. The error is a sentence that names those that are left.
+    fn delete(&mut self) -> Result<(), String> {
+        let created = mem::take(&mut self.created);
+        let mut left = &self.names.streams()[..created];
+        if left.is_empty() {
+            return Ok(());
         }
-        if left > 0 {
-            findings.verdict.unexpected += left;
-            findings.complaints.push(format!(
-                "{left} messages are not done for the server, although all were acknowledged"
-            ));
-        }
-        Ok(())
-    }
-
-    /// Messages that are not done, as the server sees it.
-    fn left(&self, api: &mut Api) -> Result<u64, LoadError> {
-        let mut left = 0;
-        for (stream, consumer, _) in self.consumers() {
-            let info = api.request(&format!("CONSUMER.INFO.{stream}.{consumer}"), &json!({}))?;
-            let count = |field: &str| info[field].as_u64().unwrap_or(0);
-            left += count("num_ack_pending") + count("num_pending");
-            if self.jetstream.work == Work::Queue {
-                let info = api.request(&format!("STREAM.INFO.{stream}"), &json!({}))?;
-                left += info["state"]["messages"].as_u64().unwrap_or(0);
+        let deleted = self.persist(|server| {
+            let mut keeper = Keeper::open(server)?;
+            while let [name, rest @ ..] = left {
+                keeper.delete(name)?;
+                left = rest;
             }
+            Ok(())
+        });
+        deleted.map_err(|error| {
+            let names: Vec<&str> = left.iter().map(|name| name.stream.as_str()).collect();
+            let names = names.join(", ");
+            format!(
+                "these streams are left on the server, so delete them: {names}. The cause: {error}"
+            )
+        })
+    }
+
+    /// Calls `request` with each server of the pool in turn, until it succeeds or the patience
+    /// runs out. Returns the last error from a server that was reachable.
+    fn persist<T>(
+        &self,
+        mut request: impl FnMut(&Target) -> Result<T, LoadError>,
+    ) -> Result<T, LoadError> {
+        let begun = Instant::now();
+        let mut failure = None;
+        loop {
+            for server in &self.pool {
+                match request(server) {
+                    Ok(value) => return Ok(value),
+                    // A permissions violation, which no other server would judge differently.
+                    Err(error @ LoadError::ServerError { .. }) if !error.is_disconnect() => {
+                        return Err(error);
+                    }
+                    Err(LoadError::Unreachable { .. }) if failure.is_some() => {}
+                    Err(error) => failure = Some(error),
+                }
+            }
+            if begun.elapsed() >= self.patience || self.stop.load(Relaxed) {
+                return Err(failure.expect("the pool has a server"));
+            }
+            thread::sleep(RETRY_AFTER);
         }
-        Ok(left)
     }
 }
 
+/// Each message was acknowledged, so no consumer may wait for an acknowledgement, and no work item
+/// may be left. The server may still be handling the last acknowledgements.
+fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError> {
+    let api = &mut Api::open(server)?;
+    let begun = Instant::now();
+    let mut left = backlog.count(api)?;
+    while left > 0 && begun.elapsed() < ACKS_WITHIN {
+        thread::sleep(LOOK_EVERY);
+        left = backlog.count(api)?;
+    }
+    let mut findings = Findings::default();
+    if left > 0 {
+        findings.verdict.unexpected += left;
+        findings.complaints.push(format!(
+            "{left} messages are not done for the server, although all were acknowledged"
+        ));
+    }
+    Ok(findings)
+}
+
+/// Only a run that fails gets here with streams left. Its error matters more than this one.
 impl Drop for Streams<'_> {
     fn drop(&mut self) {
-        // If the server is gone, nothing can be deleted.
-        let Ok(mut keeper) = Keeper::open(self.target) else {
-            return;
-        };
-        for name in self.names.streams() {
-            let _ = keeper.delete(name);
-        }
+        self.patience = Duration::ZERO;
+        let _ = self.delete();
     }
 }
 
@@ -293,87 +421,14 @@ impl Keeper {
     fn delete(&mut self, name: &StreamName) -> Result<(), LoadError> {
         match self {
             Keeper::JetStream(api) => {
-                let delete = format!("STREAM.DELETE.{}", name.stream);
-                api.request(&delete, &json!({})).map(drop)
+                match api.request(&format!("STREAM.DELETE.{}", name.stream), &json!({})) {
+                    Err(error) if replicas::is_gone(&error) => Ok(()),
+                    other => other.map(drop),
+                }
             }
             Keeper::Redis(redis) => redis.delete(name),
         }
     }
-}
-
-/// The workers of a queue share a consumer, or one for each filter. Every other subscriber has
-/// its own.
-fn consumer_name(jetstream: &JetStream, subscriber: u32) -> String {
-    match jetstream.work {
-        Work::Queue if jetstream.filters > 0 => {
-            format!("workers-{}", subscriber % jetstream.classes())
-        }
-        Work::Queue => "workers".to_owned(),
-        _ => format!("reader-{subscriber}"),
-    }
-}
-
-/// As client libraries create a durable consumer.
-fn consumer_config(jetstream: &JetStream, stream: &str, consumer: &str) -> Value {
-    let ack = match jetstream.is_acknowledged() {
-        true => "explicit",
-        false => "none",
-    };
-    json!({
-        "stream_name": stream,
-        "action": "create",
-        "config": {
-            "name": consumer,
-            "durable_name": consumer,
-            "deliver_policy": "all",
-            "ack_policy": ack,
-            "replay_policy": "instant",
-        },
-    })
-}
-
-/// As client libraries create a bucket without limits, with one value for each key.
-fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
-    json!({
-        "name": name.stream,
-        "subjects": [name.pattern],
-        "storage": jetstream.storage.name(),
-        "retention": "limits",
-        "discard": "new",
-        "num_replicas": jetstream.replicas,
-        "max_consumers": -1,
-        "max_msgs": -1,
-        "max_msgs_per_subject": 1,
-        "max_bytes": -1,
-        "max_msg_size": -1,
-        "max_age": 0,
-        "duplicate_window": 120_000_000_000_u64,
-        "allow_rollup_hdrs": true,
-        "deny_delete": true,
-        "allow_direct": true,
-    })
-}
-
-/// As client libraries create a stream without limits.
-fn config(jetstream: &JetStream, name: &StreamName) -> Value {
-    let retention = match jetstream.work {
-        Work::Queue => "workqueue",
-        _ => "limits",
-    };
-    json!({
-        "name": name.stream,
-        "subjects": [name.pattern],
-        "storage": jetstream.storage.name(),
-        "retention": retention,
-        "discard": "old",
-        "num_replicas": jetstream.replicas,
-        "max_consumers": -1,
-        "max_msgs": -1,
-        "max_msgs_per_subject": -1,
-        "max_bytes": -1,
-        "max_msg_size": -1,
-        "max_age": 0,
-    })
 }
 
 /// Limits what a connection asks for or stores at once. nats-server closes a connection for which
@@ -381,3 +436,4 @@ fn config(jetstream: &JetStream, name: &StreamName) -> Value {
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 const ACKS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+const RETRY_AFTER: Duration = Duration::from_millis(200);

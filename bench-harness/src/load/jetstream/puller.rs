@@ -6,8 +6,11 @@
 //!   server always knows what to send.
 //! - If a batch could make the connection a slow consumer, each request has `max_bytes`, and only
 //!   one is open at a time.
+//! - A consumer that fails over may drop its requests silently. So each request asks for
+//!   heartbeats, and is repeated if they stop.
 
-use super::{IN_FLIGHT_BYTES_MAX, consumer_name};
+use super::IN_FLIGHT_BYTES_MAX;
+use super::config::consumer_name;
 use crate::load::connection::Listener;
 use crate::load::counters::Counters;
 use crate::load::subscriber::{Findings, Subscriber};
@@ -26,8 +29,11 @@ pub(in crate::load) struct Puller {
     max_bytes: Option<u64>,
     is_fetching: bool,
     is_acknowledging: bool,
-    /// No load has begun yet, or the consumer is gone.
-    is_off: bool,
+    /// No load has begun yet, or a request has failed since the last tick.
+    is_paused: bool,
+    has_begun: bool,
+    /// When the consumer last sent a message or a status. 0 before its first message.
+    received_ns: u64,
     /// Messages that were asked for and have not arrived.
     missing: u64,
     /// The bytes received for a request with `max_bytes`, as the server counts them.
@@ -51,13 +57,19 @@ impl Puller {
         let is_large = batch * greatest > IN_FLIGHT_BYTES_MAX;
         Puller {
             subscriber: Subscriber::new::<W>(scenario, index, names, 1),
-            next: format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}").into_bytes(),
+            next: format!(
+                "{}.CONSUMER.MSG.NEXT.{stream}.{consumer}",
+                names.api_prefix()
+            )
+            .into_bytes(),
             inbox: names.inbox_of_subscriber(index).into_bytes(),
             batch,
             max_bytes: is_large.then_some(IN_FLIGHT_BYTES_MAX.max(greatest + ENVELOPE_BYTES_MAX)),
             is_fetching: jetstream.work == Work::Fetch,
             is_acknowledging: jetstream.is_acknowledged(),
-            is_off: true,
+            is_paused: true,
+            has_begun: false,
+            received_ns: 0,
             missing: 0,
             received_bytes: 0,
             asked_ns: 0,
@@ -66,7 +78,24 @@ impl Puller {
 
     /// From now on, [`ask`](Self::ask) asks.
     pub(in crate::load) fn begin(&mut self) {
-        self.is_off = false;
+        self.has_begun = true;
+        self.is_paused = false;
+    }
+
+    /// The open requests died with the connection.
+    pub(in crate::load) fn forget_requests(&mut self) {
+        self.missing = 0;
+    }
+
+    /// Returns `true` if a request has failed or fallen silent, and must be repeated.
+    pub(in crate::load) fn tick(&mut self, now_ns: u64, counters: &mut Counters) -> bool {
+        let silent_ns = now_ns.saturating_sub(self.received_ns.max(self.asked_ns));
+        if self.missing > 0 && silent_ns > SILENCE_NS {
+            counters.counts.pull_retries += 1;
+            self.missing = 0;
+        }
+        self.is_paused &= !self.has_begun;
+        self.has_begun && self.missing == 0
     }
 
     /// Asks for messages if too few are on their way.
@@ -74,13 +103,16 @@ impl Puller {
     pub(in crate::load) fn ask<W: Wire>(&mut self, wire: &W, out: &mut Vec<u8>, now_ns: u64) {
         let is_one_at_a_time = self.is_fetching || self.max_bytes.is_some();
         let enough = if is_one_at_a_time { 0 } else { self.batch / 2 };
-        if self.missing > enough || self.is_off {
+        if self.missing > enough || self.is_paused {
             return;
         }
         let mut request = Vec::with_capacity(64);
         let count = self.batch - self.missing;
-        write!(request, "{{\"batch\":{count},\"expires\":{EXPIRES_NS}")
-            .expect("a Vec takes every byte");
+        write!(
+            request,
+            "{{\"batch\":{count},\"expires\":{EXPIRES_NS},\"idle_heartbeat\":{HEARTBEAT_NS}"
+        )
+        .expect("a Vec takes every byte");
         if let Some(max_bytes) = self.max_bytes {
             write!(request, ",\"max_bytes\":{max_bytes}").expect("a Vec takes every byte");
         }
@@ -97,15 +129,22 @@ impl Puller {
 
     /// The server ends a request, for instance because it has expired.
     fn handle_status(&mut self, status: &Message<'_>, now_ns: u64, counters: &mut Counters) {
+        if status.header.starts_with(HEARTBEAT) {
+            self.received_ns = now_ns;
+            return;
+        }
         // The last message has ended that request already, and the next one is open.
         if status.header.starts_with(BATCH_COMPLETED) {
             return;
         }
         if status.header.starts_with(MAX_BYTES_REACHED) {
             self.complete_batch(now_ns, counters);
+        } else if !status.header.starts_with(EXPIRED) {
+            // Before its first response, the consumer may just not be known on this server yet.
+            counters.counts.pull_retries += u64::from(self.received_ns > 0);
+            self.is_paused = true;
         }
         self.missing = 0;
-        self.is_off |= status.is_no_responders;
     }
 
     fn complete_batch(&mut self, now_ns: u64, counters: &mut Counters) {
@@ -132,6 +171,7 @@ impl<W: Wire> Listener<W> for Puller {
             self.ask(wire, out, now_ns);
             return;
         };
+        self.received_ns = now_ns;
         self.subscriber
             .message(message, now_ns, counters, wire, out);
         if self.is_acknowledging {
@@ -150,8 +190,13 @@ impl<W: Wire> Listener<W> for Puller {
 
 /// As the client libraries do by default.
 const EXPIRES_NS: u64 = 30_000_000_000;
+const HEARTBEAT_NS: u64 = 1_000_000_000;
+/// After two missed heartbeats, the request is considered lost.
+const SILENCE_NS: u64 = HEARTBEAT_NS * 5 / 2;
 /// `max_bytes` also counts the subjects and headers of a message.
 const ENVELOPE_BYTES_MAX: u64 = 8 << 10;
+const HEARTBEAT: &[u8] = b"NATS/1.0 100";
+const EXPIRED: &[u8] = b"NATS/1.0 408";
 const BATCH_COMPLETED: &[u8] = b"NATS/1.0 409 Batch Completed";
 const MAX_BYTES_REACHED: &[u8] = b"NATS/1.0 409 Message Size Exceeds MaxBytes";
 
@@ -234,6 +279,22 @@ mod tests {
         let mut out = Vec::new();
         puller.message(&status, 0, &mut Counters::new(true), wire, &mut out);
         !out.is_empty()
+    }
+
+    #[test]
+    fn a_failed_or_silent_request_is_repeated_after_a_tick() {
+        let (mut puller, wire) = puller(Work::Consume);
+        let mut counters = Counters::new(false);
+        puller.ask(&wire, &mut Vec::new(), 0);
+        assert!(!asks_after_status(&mut puller, &wire, HEARTBEAT));
+        assert!(!puller.tick(SILENCE_NS, &mut counters));
+        assert!(puller.tick(SILENCE_NS + 1, &mut counters));
+        assert_eq!(counters.counts.pull_retries, 1);
+        assert!(asks_after_status(&mut puller, &wire, EXPIRED));
+        let failover = b"NATS/1.0 409 Leadership Change";
+        assert!(!asks_after_status(&mut puller, &wire, failover));
+        assert!(puller.tick(1, &mut counters));
+        assert!(sent(&mut puller, &wire, 1).contains("MSG.NEXT"));
     }
 
     #[test]

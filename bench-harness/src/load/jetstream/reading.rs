@@ -2,7 +2,7 @@
 
 use super::IN_FLIGHT_BYTES_MAX;
 use super::api::Api;
-use crate::load::LoadError;
+use crate::load::{LoadError, tag};
 use serde_json::json;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,11 +27,13 @@ pub(crate) fn read(
     let mean_bytes = info["state"]["bytes"].as_u64().unwrap_or(0) / count.max(1);
     // Two requests can be open at once.
     let batch_max = (IN_FLIGHT_BYTES_MAX / 2 / mean_bytes.max(1)).clamp(1, BATCH);
+    // An earlier attempt may have left its consumer behind.
+    let name = format!("audit-{}", tag());
     let consumer = json!({
         "stream_name": stream,
         "action": "create",
         "config": {
-            "name": CONSUMER,
+            "name": name,
             "deliver_policy": "all",
             "ack_policy": "none",
             "replay_policy": "instant",
@@ -40,9 +42,9 @@ pub(crate) fn read(
             "inactive_threshold": 60_000_000_000_u64,
         },
     });
-    let create = format!("CONSUMER.CREATE.{stream}.{CONSUMER}");
+    let create = format!("CONSUMER.CREATE.{stream}.{name}");
     api.request(&create, &consumer)?;
-    let next = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{CONSUMER}");
+    let next = api.subject(&format!("CONSUMER.MSG.NEXT.{stream}.{name}"));
     let inbox = api.inbox();
     let (mut asked, mut read) = (0, 0);
     let mut moved = Instant::now();
@@ -82,7 +84,7 @@ pub(crate) fn read(
             return Err(api.refused(&create, &said));
         }
     }
-    api.request(&format!("CONSUMER.DELETE.{stream}.{CONSUMER}"), &json!({}))?;
+    api.request(&format!("CONSUMER.DELETE.{stream}.{name}"), &json!({}))?;
     Ok(())
 }
 
@@ -97,7 +99,6 @@ fn sequence(reply: &[u8]) -> Option<u64> {
     std::str::from_utf8(word).ok()?.parse().ok()
 }
 
-const CONSUMER: &str = "audit";
 const BATCH: u64 = 10_000;
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 const SILENCE_MAX: Duration = Duration::from_secs(10);

@@ -85,14 +85,7 @@ pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadErro
             true => 0,
             false => servers.len(),
         };
-        let others = Vec::new();
-        servers.insert(
-            position,
-            Target {
-                others,
-                ..server.clone()
-            },
-        );
+        servers.insert(position, server.alone());
     }
     Ok(Target::of_cluster(servers).expect("a target has a server"))
 }

@@ -1,49 +1,41 @@
 //! Verifies the values of key-value buckets after many puts: each key has its last value.
 //!
 //! Each publisher puts only its own keys, so the last value of a key is known without looking at
-//! the order of the publishers.
+//! the order of the publishers. A put that was not acknowledged in time may be the last one too, if
+//! it is later in the bucket than the last acknowledged put.
 
-use super::Findings;
 use super::reading::Stored;
+use super::{Answered, Findings};
 use crate::load::publisher::Sent;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario};
 use crate::stamp::Stamp;
 
-pub(super) struct Values {
+pub(super) struct Values<'a> {
     streams: u32,
     publishers: u32,
     /// The bucket that is being read, and the length of its subjects without the key.
     stream: u32,
     fixed_length: usize,
-    /// For each publisher and each of its keys, one more than the sequence of the last acknowledged
-    /// put. 0: the key has its value from before the run.
-    last: Vec<Vec<u32>>,
+    /// By the publisher's id.
+    answered: Vec<Option<&'a Answered>>,
     is_found: Vec<bool>,
-    /// All puts were answered. Otherwise a value may be newer than the last acknowledged one.
-    is_complete: bool,
     verdict: Verdict,
 }
 
-impl Values {
-    pub(super) fn new(
-        scenario: &Scenario,
-        jetstream: &JetStream,
-        sent: &[&Sent],
-        is_complete: bool,
-    ) -> Values {
-        let mut last = vec![Vec::new(); scenario.publishers as usize];
+impl<'a> Values<'a> {
+    pub(super) fn new(scenario: &Scenario, jetstream: &JetStream, sent: &'a [Sent]) -> Values<'a> {
+        let mut answered = vec![None; scenario.publishers as usize];
         for sent in sent {
-            last[usize::from(sent.publisher)].clone_from(&sent.answered.last);
+            answered[usize::from(sent.publisher)] = Some(&sent.answered);
         }
         Values {
             streams: jetstream.streams,
             publishers: scenario.publishers,
             stream: 0,
             fixed_length: 0,
-            last,
+            answered,
             is_found: vec![false; scenario.subjects.count as usize],
-            is_complete,
             verdict: Verdict::default(),
         }
     }
@@ -67,15 +59,24 @@ impl Values {
             self.verdict.damaged += 1;
             return;
         };
-        let (publisher, place) = (key % self.publishers, (key / self.publishers) as usize);
-        let last = self.last[publisher as usize].get(place).copied();
+        let publisher = key % self.publishers;
+        let answered = self.answered[publisher as usize];
+        let index = (key / self.publishers) as usize;
+        let last = answered.and_then(|answered| *answered.last.get(index)?);
         let found = (u32::from(stamp.publisher), stamp.sequence);
-        let is_last = match last.unwrap_or(0) {
-            0 => found == (self.publishers, key / self.streams),
-            last => found == (publisher, last - 1),
+        let is_last = match last {
+            // The value from before the run.
+            None => found == (self.publishers, key / self.streams),
+            Some(last) => found == (publisher, last.sequence),
         };
-        let is_newer = found.0 == publisher && found.1 >= last.unwrap_or(0);
-        if !is_last && (self.is_complete || !is_newer) {
+        let unordered = answered
+            .iter()
+            .flat_map(|it| [&it.unconfirmed, &it.overdue]);
+        let mut unordered = unordered.filter_map(|sets| sets.get(&self.stream));
+        let is_later = found.0 == publisher
+            && unordered.any(|set| set.contains(stamp.sequence))
+            && last.is_none_or(|last| stored.sequence > last.revision);
+        if !is_last && !is_later {
             self.verdict.lost += 1;
         }
     }
@@ -90,7 +91,8 @@ impl Values {
         ((key as usize) < self.is_found.len()).then_some(key)
     }
 
-    pub(super) fn finish(mut self, findings: &mut Findings) {
+    pub(super) fn finish(mut self) -> Findings {
+        let mut findings = Findings::default();
         let missing = self.is_found.iter().filter(|is_found| !**is_found);
         self.verdict.lost += missing.count() as u64;
         if self.verdict != Verdict::default() {
@@ -100,17 +102,18 @@ impl Values {
             ));
         }
         findings.verdict = self.verdict;
+        findings
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::Answered;
+    use super::super::asks::Put;
     use super::*;
     use crate::scenario::Work;
 
     /// Two publishers and four keys. The first publisher has put key 0 as its message 5, and the
-    /// second one key 3 as its message 7.
+    /// second one key 3 as its message 7. The first one's messages 3 and 9 got no answer.
     fn verdict(values: &[(u32, u16, u32)]) -> Verdict {
         let jetstream = JetStream {
             work: Work::Put,
@@ -121,17 +124,23 @@ mod tests {
             ..Scenario::default()
         };
         scenario.subjects.count = 4;
-        let of = |publisher, last: [u32; 2]| Sent {
+        let put = |sequence| Put {
+            sequence,
+            revision: 20,
+        };
+        let of = |publisher, last: [Option<u32>; 2]| Sent {
             publisher,
             of_class: Vec::new(),
             verdict: Verdict::default(),
             answered: Answered {
-                last: last.to_vec(),
+                last: last.map(|it| it.map(put)).to_vec(),
                 ..Answered::default()
             },
         };
-        let (first, second) = (of(0, [6, 0]), of(1, [0, 8]));
-        let mut audit = Values::new(&scenario, &jetstream, &[&first, &second], true);
+        let mut sent = [of(0, [Some(5), None]), of(1, [None, Some(7)])];
+        let unconfirmed = sent[0].answered.unconfirmed.entry(0).or_default();
+        unconfirmed.extend([3, 9]);
+        let mut audit = Values::new(&scenario, &jetstream, &sent);
         audit.begin(0, b"front.");
         for (key, publisher, sequence) in values {
             let mut payload = vec![b'x'; 16];
@@ -143,15 +152,13 @@ mod tests {
             };
             stamp.write(&mut payload);
             audit.note(&Stored {
-                sequence: 1,
+                sequence: u64::from(*sequence) + 15,
                 subject: format!("front.{key}").as_bytes(),
                 header: &[],
                 payload: &payload,
             });
         }
-        let mut findings = Findings::default();
-        audit.finish(&mut findings);
-        findings.verdict
+        audit.finish().verdict
     }
 
     const SOUND: [(u32, u16, u32); 4] = [(1, 2, 1), (2, 2, 2), (0, 0, 5), (3, 1, 7)];
@@ -166,6 +173,8 @@ mod tests {
             verdict(&values)
         };
         assert_eq!(with((0, 0, 4)).lost, 1, "an older put");
+        assert_eq!(with((0, 0, 9)).lost, 0, "a later put without an answer");
+        assert_eq!(with((0, 0, 3)).lost, 1, "an earlier put without an answer");
         assert_eq!(with((0, 2, 0)).lost, 1, "the value from before the run");
         assert_eq!(with((0, 1, 5)).lost, 1, "the put of another publisher");
         assert_eq!(with((9, 0, 5)).unexpected, 1, "an unknown key");

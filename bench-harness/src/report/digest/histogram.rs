@@ -1,10 +1,7 @@
 //! The sum of the records' histograms, and its curve of latency by percentile.
 
 use crate::record::Distribution;
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use hdrhistogram::Histogram;
-use hdrhistogram::serialization::Deserializer;
 
 /// The sum of the histograms, without those that are empty: a user may remove them to make a record
 /// smaller. An error is a reason in a few words.
@@ -13,7 +10,7 @@ pub(super) fn sum<'a>(
 ) -> Result<Option<Histogram<u64>>, String> {
     let mut sum: Option<Histogram<u64>> = None;
     for distribution in distributions.filter(|one| !one.histogram.is_empty()) {
-        let one = decode(distribution)?;
+        let one = distribution.decode()?;
         match &mut sum {
             Some(sum) => sum.add(&one).map_err(|error| error.to_string())?,
             None => {
@@ -25,23 +22,6 @@ pub(super) fn sum<'a>(
         }
     }
     Ok(sum.filter(|sum| !sum.is_empty()))
-}
-
-fn decode(distribution: &Distribution) -> Result<Histogram<u64>, String> {
-    let bytes = BASE64_STANDARD
-        .decode(&distribution.histogram)
-        .map_err(|error| format!("no base64: {error}"))?;
-    let histogram: Histogram<u64> = Deserializer::new()
-        .deserialize(&mut bytes.as_slice())
-        .map_err(|error| format!("no HdrHistogram: {error:?}"))?;
-    if histogram.len() != distribution.count {
-        return Err(format!(
-            "it has {} values instead of {}",
-            histogram.len(),
-            distribution.count
-        ));
-    }
-    Ok(histogram)
 }
 
 /// Points of `(x, ns)`, where `x` is the number of nines: 0 for 0 %, 1 for 90 %, 2 for 99 %. The

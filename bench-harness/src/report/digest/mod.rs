@@ -1,8 +1,8 @@
 //! The inputs, arranged for the pages.
 //!
-//! A part is one comparison, or all single runs. It has cases, and a case has a series of runs for
-//! each server. A figure of a series is the median over its runs; a histogram is their sum. Ratios
-//! are taken from the file.
+//! A part is one comparison, all single runs, or the sweeps of one kind and scenario. The first two
+//! have cases, and a case has a series of runs for each server. A figure of a series is the median
+//! over its runs; a histogram is their sum. Ratios are taken from the file.
 
 mod histogram;
 mod load;
@@ -14,12 +14,15 @@ pub(super) use histogram::latency_curve;
 pub(super) use verification::Verification;
 
 use super::quantity::{cores, counted};
-use super::{Content, Input, ReportError};
-use crate::record::{Comparison, Machine, Ratios, Record, ServerIdentity, Spread};
+use super::{Content, Input, ReportError, sweep, timeline};
+use crate::record::{
+    Comparison, Finding, GateResult, Machine, Ratios, Record, ServerIdentity, Spread, Sweep,
+    SweepKind,
+};
 use crate::scenario::Scenario;
 use crate::temporary::DIRECTORY_PREFIX;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Part<'a> {
     pub heading: String,
     /// The server that the others are compared with. `None` for single runs.
@@ -28,6 +31,9 @@ pub(super) struct Part<'a> {
     pub machines: Vec<&'a Machine>,
     pub servers: Vec<&'a ServerIdentity>,
     pub cases: Vec<Case<'a>>,
+    pub gate: Option<&'a GateResult>,
+    /// Each with its label.
+    pub sweeps: Vec<(String, &'a Sweep)>,
     pub warnings: Vec<String>,
 }
 
@@ -50,21 +56,52 @@ pub(super) struct Series<'a> {
     pub service: Option<Histogram<u64>>,
 }
 
-/// The comparisons in their order, then one part with all single runs.
+/// The comparisons in their order, then one part with all single runs, then the sweeps.
 pub(super) fn parts(inputs: &[Input]) -> Result<Vec<Part<'_>>, ReportError> {
     let mut parts = Vec::new();
     let mut runs = Vec::new();
+    let mut of_sweeps = Vec::new();
     for input in inputs {
         match &input.content {
             Content::Comparison(comparison) => parts.push(Part::of_comparison(input, comparison)?),
             Content::Run(record) => runs.push((input, &**record)),
+            Content::Sweep(sweep) => add_sweep(&mut of_sweeps, input, sweep),
         }
     }
     if !runs.is_empty() {
         parts.push(Part::of_runs(&runs)?);
     }
     name_by_file(&mut parts, inputs);
+    parts.extend(of_sweeps);
     Ok(parts)
+}
+
+/// Sweeps of the same kind and scenario share a part, so that one chart compares their servers.
+fn add_sweep<'a>(parts: &mut Vec<Part<'a>>, input: &Input, sweep: &'a Sweep) {
+    let heading = match sweep.sweep {
+        SweepKind::Rate => format!("Rate sweep of {}", sweep.scenario.title()),
+        SweepKind::Shards => format!("Shard sweep of {}", sweep.scenario.title()),
+    };
+    let known = parts.iter().position(|part| part.heading == heading);
+    let index = known.unwrap_or_else(|| {
+        parts.push(Part {
+            heading,
+            ..Part::default()
+        });
+        parts.len() - 1
+    });
+    let part = &mut parts[index];
+    let server = sweep.records().next().map(|record| &record.server);
+    let mut label = server.map_or_else(String::new, |server| server.name.clone());
+    if let Some(stem) = input.path.file_stem()
+        && part.sweeps.iter().any(|(other, _)| *other == label)
+    {
+        label = format!("{label} ({})", stem.to_string_lossy());
+    }
+    part.servers.extend(server);
+    push_new(&mut part.machines, &sweep.machine);
+    push_new(&mut part.started, &sweep.started);
+    part.sweeps.push((label, sweep));
 }
 
 impl<'a> Part<'a> {
@@ -85,9 +122,9 @@ impl<'a> Part<'a> {
             reference,
             started: vec![&comparison.started],
             machines: vec![&comparison.machine],
-            servers: Vec::new(),
-            cases: Vec::new(),
+            gate: comparison.gate.as_ref(),
             warnings: comparison.warnings.clone(),
+            ..Part::default()
         };
         for case in &comparison.cases {
             let mut series = Vec::new();
@@ -109,12 +146,7 @@ impl<'a> Part<'a> {
                 [(_, only)] => format!("{} on {}", only.scenario.name, only.server.name),
                 _ => counted(runs.len(), "single run"),
             },
-            reference: None,
-            started: Vec::new(),
-            machines: Vec::new(),
-            servers: Vec::new(),
-            cases: Vec::new(),
-            warnings: Vec::new(),
+            ..Part::default()
         };
         let mut scenarios: Vec<&Scenario> = Vec::new();
         for (_, record) in runs {
@@ -157,6 +189,17 @@ impl<'a> Part<'a> {
             }
             let origin = format!("{}, {}", case.title(), one.label);
             self.warnings.extend(one.warnings(&origin));
+            for run in &one.runs {
+                let aborted = run
+                    .aborted
+                    .iter()
+                    .map(|it| format!("{origin}: aborted: {it}"));
+                self.warnings.extend(aborted);
+            }
+            let problems = timeline::problems(&one.runs.iter().filter_map(|it| it.totals()).sum());
+            if !problems.is_empty() {
+                self.warnings.push(format!("{origin}: {problems}"));
+            }
         }
         self.cases.push(case);
     }
@@ -166,8 +209,28 @@ impl<'a> Part<'a> {
         series.flat_map(|series| series.runs.iter().copied())
     }
 
-    /// The most important sentence, and whether it is good news.
+    /// The most important sentences, and whether they are good news.
     pub(super) fn outcome(&self) -> (bool, String) {
+        let mut outcomes = Vec::new();
+        outcomes.extend(self.gate.map(|gate| (!gate.has_failed(), gate.sentence())));
+        for (label, sweep) in &self.sweeps {
+            let (is_good, conclusion) = sweep::conclusion(sweep);
+            outcomes.push((is_good, format!("{label}: {conclusion}")));
+        }
+        if self.sweeps.is_empty() {
+            outcomes.push(self.outcome_of_runs());
+        }
+        let (are_good, sentences): (Vec<bool>, Vec<String>) = outcomes.into_iter().unzip();
+        (!are_good.contains(&false), sentences.join(" "))
+    }
+
+    /// The gate's sentences about the cases that did not simply pass.
+    pub(super) fn gate_remarks(&self) -> Vec<String> {
+        let findings = self.gate.iter().flat_map(|gate| &gate.findings);
+        findings.filter_map(Finding::sentence).collect()
+    }
+
+    fn outcome_of_runs(&self) -> (bool, String) {
         let runs = self.runs().count();
         let failed = self
             .runs()
@@ -187,9 +250,19 @@ impl<'a> Part<'a> {
             );
             return (false, sentence);
         }
-        let mut sentence = match runs {
-            1 => "The run passed".to_owned(),
-            _ => format!("All {runs} runs passed"),
+        if self.runs().any(|run| run.part.is_some()) {
+            let sentence = "Deliveries are not verified until `trunkline-bench merge` has combined both halves of a run.";
+            return (false, sentence.to_owned());
+        }
+        let missed: Vec<String> = self.runs().filter_map(Record::missed_rate).collect();
+        let mut sentence = match (&missed[..], runs) {
+            ([], 1) => "The run passed".to_owned(),
+            ([], _) => format!("All {runs} runs passed"),
+            ([only], 1) => format!("The rate was not reached: {only}. Verification passed"),
+            _ => format!(
+                "{} of {runs} runs did not reach their rate. Verification passed",
+                missed.len()
+            ),
         };
         sentence.push_str(match self.runs().all(|run| run.scenario.verify) {
             true => ": no message was lost, duplicated, out of order or damaged.",
@@ -203,7 +276,7 @@ impl<'a> Part<'a> {
             let missing = counted(unmeasured, "server");
             sentence.push_str(&format!(" Not measured: {missing} in some cases."));
         }
-        (interrupted + unmeasured == 0, sentence)
+        (interrupted + unmeasured + missed.len() == 0, sentence)
     }
 
     fn series(&self) -> impl Iterator<Item = &Series<'a>> {
@@ -260,8 +333,8 @@ impl<'a> Part<'a> {
                 ));
                 method.push(format!(
                     "Comparison: each round compares {first} with the other server. The table has the \
-                     median of the rounds, and their range in brackets. A number below 1 in the brackets \
-                     means that some rounds had the opposite result."
+                     median of the rounds, and the 99 % confidence interval in brackets. If that interval \
+                     includes equality, the table says \"no difference\"."
                 ));
             }
             None => method.push("Figures: each is from one run.".to_owned()),

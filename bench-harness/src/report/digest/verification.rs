@@ -10,6 +10,10 @@ pub(in crate::report) struct Verification {
     runs: usize,
     found: Verdict,
     interrupted: usize,
+    aborted: usize,
+    missed_rate: usize,
+    /// Halves of split runs, whose deliveries only `merge` can verify.
+    unmerged: usize,
     generator_limited: usize,
     /// Deliveries were counted, but their order and checksums were not verified.
     unverified: usize,
@@ -24,6 +28,9 @@ impl Verification {
         for run in runs {
             add(&mut verification.found, &run.verdict);
             verification.interrupted += usize::from(run.interrupted);
+            verification.aborted += usize::from(run.aborted.is_some());
+            verification.missed_rate += usize::from(run.missed_rate().is_some());
+            verification.unmerged += usize::from(run.part.is_some());
             verification.generator_limited += usize::from(run.generator_cost.was_bottleneck);
             verification.unverified += usize::from(!run.scenario.verify);
         }
@@ -31,12 +38,13 @@ impl Verification {
     }
 
     pub(in crate::report) fn failed(&self) -> bool {
-        self.found != Verdict::default()
+        self.found != Verdict::default() || self.aborted > 0
     }
 
     /// Not failed, but the figures may mislead.
     pub(in crate::report) fn doubtful(&self) -> bool {
-        !self.failed() && (self.runs == 0 || self.interrupted + self.generator_limited > 0)
+        let doubts = self.interrupted + self.generator_limited + self.missed_rate + self.unmerged;
+        !self.failed() && (self.runs == 0 || doubts > 0)
     }
 
     /// `interrupted in 2 of 5`; with one run, only the words.
@@ -55,11 +63,21 @@ impl fmt::Display for Verification {
         }
         let mut parts = Vec::new();
         if self.failed() {
-            parts.push(format!("FAILED: {}", faults(&self.found).join(", ")));
+            let faults = self.found.errors();
+            let mut faults: Vec<String> = faults
+                .map(|(number, word)| format!("{} {word}", count(number)))
+                .collect();
+            faults.extend((self.aborted > 0).then(|| self.share("aborted", self.aborted)));
+            parts.push(format!("FAILED: {}", faults.join(", ")));
+        } else if self.unmerged > 0 {
+            parts.push("unknown until merged".to_owned());
         } else if self.unverified == 0 {
             parts.push("ok".to_owned());
         } else {
             parts.push("ok (only counted)".to_owned());
+        }
+        if self.missed_rate > 0 {
+            parts.push(self.share("rate not reached", self.missed_rate));
         }
         if self.interrupted > 0 {
             parts.push(self.share("interrupted", self.interrupted));
@@ -69,19 +87,4 @@ impl fmt::Display for Verification {
         }
         out.write_str(&parts.join("; "))
     }
-}
-
-fn faults(found: &Verdict) -> Vec<String> {
-    [
-        (found.lost, "lost"),
-        (found.duplicated, "duplicated"),
-        (found.disordered, "disordered"),
-        (found.damaged, "damaged"),
-        (found.unexpected, "unexpected"),
-        (found.unanswered, "unanswered"),
-    ]
-    .into_iter()
-    .filter(|(number, _)| *number > 0)
-    .map(|(number, word)| format!("{} {word}", count(number)))
-    .collect()
 }

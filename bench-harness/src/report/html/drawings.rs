@@ -115,7 +115,7 @@ pub(super) fn latency(id: &str, case: &Case<'_>) -> String {
         let _ = writeln!(
             legend,
             "<li>{} {}</li>",
-            swatch(line.slot),
+            swatch(line.slot, false),
             Text(line.label)
         );
     }

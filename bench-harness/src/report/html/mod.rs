@@ -3,6 +3,7 @@
 //!
 //! All text from the files goes through [`Text`]. A table has the figures of every drawing.
 
+mod charts;
 mod drawings;
 mod tables;
 
@@ -51,6 +52,16 @@ fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
             sections.push(Section { id, heading, text });
         }
     };
+    add(
+        "gate",
+        "Regression gate".to_owned(),
+        list(&part.gate_remarks()),
+    );
+    add(
+        "sweep",
+        "Sweep".to_owned(),
+        charts::sweeps(number, &part.sweeps),
+    );
     add("comparison", "Comparison".to_owned(), tables::ratios(part));
     add("results", "Results".to_owned(), tables::results(part));
     for measure in &drawings::MEASURES {
@@ -68,7 +79,7 @@ fn sections(number: usize, part: &Part<'_>) -> Vec<Section> {
             case_text(&format!("{number}-{index}"), case),
         );
     }
-    add("warnings", "Warnings".to_owned(), warnings(part));
+    add("warnings", "Warnings".to_owned(), list(&part.warnings));
     add("method", "Method".to_owned(), method(part));
     sections
 }
@@ -117,6 +128,15 @@ fn case_text(id: &str, case: &Case<'_>) -> String {
         let _ = writeln!(text, "<div><dt>{name}</dt><dd>{}</dd></div>", Text(&value));
     }
     text.push_str("</dl>\n");
+    for (index, series) in case.series.iter().enumerate() {
+        if let [run] = series.runs[..] {
+            text.push_str(&charts::timeline(
+                &format!("{id}-{index}"),
+                &series.label,
+                run,
+            ));
+        }
+    }
     text.push_str(&drawings::latency(id, case));
     let _ = write!(
         text,
@@ -127,12 +147,12 @@ fn case_text(id: &str, case: &Case<'_>) -> String {
     text
 }
 
-fn warnings(part: &Part<'_>) -> String {
-    if part.warnings.is_empty() {
+fn list(warnings: &[String]) -> String {
+    if warnings.is_empty() {
         return String::new();
     }
     let mut text = String::from("<ul class=\"warnings\">\n");
-    for warning in &part.warnings {
+    for warning in warnings {
         let _ = writeln!(text, "<li>{}</li>", Text(warning));
     }
     text.push_str("</ul>\n");

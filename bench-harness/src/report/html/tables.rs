@@ -1,6 +1,7 @@
 //! The tables of the page. A wide table scrolls in its own frame, so the page never does.
 
 use super::Text;
+use crate::columns::Row;
 use crate::record::{Distribution, Latency, Record, ServerCost, Spread};
 use crate::report::difference::{Difference, FIGURES};
 use crate::report::digest::{Case, Part, Series};
@@ -73,6 +74,19 @@ pub(super) fn ratios(part: &Part<'_>) -> String {
             for figure in FIGURES {
                 table.difference(figure.difference(ratios));
             }
+        }
+    }
+    table.finish()
+}
+
+/// A table of text. The first row has the headings.
+pub(super) fn plain_table(caption: &str, rows: &[Row]) -> String {
+    let head: Vec<&str> = rows[0].iter().map(String::as_str).collect();
+    let mut table = Table::new(caption, head[0], &head[1..]);
+    for row in &rows[1..] {
+        table.begin_group(&row[0], 1);
+        for cell in &row[1..] {
+            table.number(&Text(cell).to_string());
         }
     }
     table.finish()
@@ -326,8 +340,8 @@ impl Table {
         let _ = write!(
             self.text,
             "<td class=\"number{class}\">{} <span class=\"range\">({})</span></td>",
-            Text(&difference.words()),
-            Text(&difference.range)
+            Text(&difference.words),
+            Text(&difference.interval)
         );
     }
 

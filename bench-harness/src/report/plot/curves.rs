@@ -4,7 +4,7 @@
 //! Each further nine of the percentile is as wide as the one before, as in HdrHistogram's own
 //! plots. The latency axis is logarithmic.
 
-use super::{Picture, colour, mark, percent};
+use super::{Picture, UNITS, colour, decade_ticks, mark, percent};
 use crate::report::quantity::time;
 use std::fmt::Write as _;
 
@@ -23,10 +23,6 @@ pub(in crate::report) struct Curve<'a> {
 const HEIGHT: usize = 320;
 /// 99.9999 %: a phone has no room for more names. The tables have the maximum.
 const NINES_MAX: f64 = 6.0;
-/// An axis with more decades has lines at the powers of ten only.
-const DECADES_WITH_STEPS: f64 = 3.0;
-/// The curves have a coordinate system of their own, which stretches with the page.
-const UNITS: f64 = 1000.0;
 
 pub(in crate::report) fn curves(id: &str, heading: &str, curves: &[Curve<'_>]) -> String {
     let axes = Axes::around(curves);
@@ -114,7 +110,7 @@ impl Axes {
 
     fn grid(&self) -> String {
         let mut text = String::new();
-        for ns in self.latency_ticks() {
+        for ns in decade_ticks(self.lowest, self.highest) {
             let y = percent(self.place((0.0, ns)).1);
             let _ = writeln!(
                 text,
@@ -135,21 +131,6 @@ impl Axes {
             "<text class=\"below\" x=\"50%\" y=\"100%\" dy=\"2.8em\">percentile</text>\n",
         );
         text
-    }
-
-    /// 1, 10 and 100 of each unit, with steps between them where there is room.
-    fn latency_ticks(&self) -> Vec<f64> {
-        let decades = self.highest - self.lowest;
-        let steps: &[f64] = match decades {
-            few if few < 0.9 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],
-            some if some < DECADES_WITH_STEPS => &[1.0, 2.0, 5.0],
-            _ => &[1.0],
-        };
-        let powers = (0..20).map(|power| 10_f64.powi(power));
-        powers
-            .flat_map(|unit| steps.iter().map(move |step| unit * step))
-            .filter(|ns| (self.lowest..=self.highest).contains(&logarithm(*ns)))
-            .collect()
     }
 
     fn percentile_ticks(&self) -> impl Iterator<Item = (f64, &'static str)> {

@@ -6,14 +6,20 @@
 
 mod bars;
 mod curves;
+mod lines;
 
 pub(super) use bars::{Bar, Bars};
 pub(super) use curves::{Curve, curves};
+pub(super) use lines::{Chart, Line};
 
 use super::html::Text;
 
 /// Series with a colour of their own. Further ones share them, and have another mark.
 const COLOURS: usize = 8;
+/// Lines have a coordinate system of their own, which stretches with the page.
+const UNITS: f64 = 1000.0;
+/// An axis with more decades has grid lines at the powers of ten only.
+const DECADES_WITH_STEPS: f64 = 3.0;
 
 /// A drawing with its texts for screen readers.
 struct Picture<'a> {
@@ -49,6 +55,20 @@ fn percent(share: f64) -> String {
     format!("{:.2}%", share * 100.0)
 }
 
+/// The values with a grid line on a logarithmic axis, whose ends are given as decimal logarithms.
+fn decade_ticks(lowest: f64, highest: f64) -> Vec<f64> {
+    let steps: &[f64] = match highest - lowest {
+        few if few < 0.9 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],
+        some if some < DECADES_WITH_STEPS => &[1.0, 2.0, 5.0],
+        _ => &[1.0],
+    };
+    let powers = (0..20).map(|power| 10_f64.powi(power));
+    powers
+        .flat_map(|unit| steps.iter().map(move |step| unit * step))
+        .filter(|value| (lowest..=highest).contains(&value.log10()))
+        .collect()
+}
+
 /// The mark of a series. Its shape tells series apart for readers who do not see the colours.
 fn mark(slot: usize) -> String {
     let shape = match slot % 5 {
@@ -63,11 +83,15 @@ fn mark(slot: usize) -> String {
 
 /// The line and the mark of a series for a legend. The text beside it says the same, so screen
 /// readers skip it.
-pub(super) fn swatch(slot: usize) -> String {
+pub(super) fn swatch(slot: usize, is_dashed: bool) -> String {
+    let (style, mark) = if is_dashed {
+        (" dashed", String::new())
+    } else {
+        ("", mark(slot))
+    };
     format!(
         "<svg class=\"swatch\" viewBox=\"-14 -7 28 14\" aria-hidden=\"true\">\
-         <path class=\"line {}\" d=\"M-14 0h28\"/>{}</svg>",
+         <path class=\"line {}{style}\" d=\"M-14 0h28\"/>{mark}</svg>",
         colour(slot),
-        mark(slot)
     )
 }

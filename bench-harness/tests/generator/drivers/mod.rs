@@ -28,15 +28,7 @@ pub(crate) fn started(server: &Server) -> Started {
 }
 
 pub(crate) fn target(protocol: Protocol, address: SocketAddr) -> Target {
-    Target {
-        address: address.into(),
-        protocol,
-        credentials: Credentials::default(),
-        tls: None,
-        is_websocket: false,
-        others: Vec::new(),
-        pairs: Vec::new(),
-    }
+    Target::new(address.into(), protocol)
 }
 
 pub(crate) fn signed(target: Target, user: Option<&str>, password: Option<&str>) -> Target {
@@ -55,7 +47,7 @@ struct Blind;
 
 impl Observer for Blind {
     fn measuring_begins(&mut self) {}
-    fn progress(&mut self, _progress: Progress) {}
+    fn progress(&mut self, _progress: Progress<'_>) {}
     fn measuring_ends(&mut self) {}
 }
 

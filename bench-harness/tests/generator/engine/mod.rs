@@ -7,8 +7,7 @@ pub(crate) mod fake;
 
 use bench_harness::Scenario;
 use bench_harness::load::{
-    self, Credentials, LoadError, Measurement, Observer, Phase, Progress, Protocol, Settings,
-    Target,
+    self, LoadError, Measurement, Observer, Phase, Progress, Protocol, Settings, Target,
 };
 use bench_harness::scenario::{Length, Rate};
 use std::net::SocketAddr;
@@ -27,7 +26,7 @@ impl Observer for Notes {
         self.began += 1;
     }
 
-    fn progress(&mut self, progress: Progress) {
+    fn progress(&mut self, progress: Progress<'_>) {
         self.phases.push(progress.phase);
     }
 
@@ -37,15 +36,7 @@ impl Observer for Notes {
 }
 
 pub(crate) fn target(address: SocketAddr) -> Target {
-    Target {
-        address: address.into(),
-        protocol: Protocol::Nats,
-        credentials: Credentials::default(),
-        tls: None,
-        is_websocket: false,
-        others: Vec::new(),
-        pairs: Vec::new(),
-    }
+    Target::new(address.into(), Protocol::Nats)
 }
 
 pub(crate) fn run(scenario: &Scenario, address: SocketAddr) -> Result<Measurement, LoadError> {

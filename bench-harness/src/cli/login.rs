@@ -1,0 +1,141 @@
+//! Options for how clients log in to a running server, and which JetStream API they use.
+
+use super::context::{self, Context};
+use super::security::Security;
+use super::{Failure, failure};
+use crate::load::{Credentials, Protocol, Signer};
+use crate::scenario::API_PREFIX;
+use percent_encoding::percent_decode_str;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Logging in")]
+pub(super) struct Login {
+    /// User name, or a NATS token if there is no password
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Password of the user
+    #[arg(long, value_name = "WORD")]
+    password: Option<String>,
+    /// Token
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<String>,
+    /// File with the seed of the user's nkey
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["creds", "user", "password", "token"])]
+    nkey: Option<PathBuf>,
+    /// Credentials file with the user's JWT and nkey
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["user", "password", "token"])]
+    creds: Option<PathBuf>,
+    /// The user's JWT
+    #[arg(long, value_name = "JWT", requires = "seed", conflicts_with_all = ["creds", "nkey"])]
+    jwt: Option<String>,
+    /// The seed of the user's nkey
+    #[arg(long, value_name = "SEED", conflicts_with_all = ["creds", "nkey"])]
+    seed: Option<String>,
+    /// JetStream domain
+    #[arg(long, value_name = "DOMAIN")]
+    js_domain: Option<String>,
+    /// Subject prefix of an imported JetStream API
+    #[arg(long, value_name = "PREFIX", conflicts_with = "js_domain")]
+    js_api_prefix: Option<String>,
+    #[command(flatten)]
+    pub(super) tls: Security,
+}
+
+impl Login {
+    /// Takes from the context what the command line does not set.
+    pub(super) fn with_context(&self, context: &Context) -> Login {
+        let mut login = self.clone();
+        let has_name = self.user.is_some() || self.token.is_some();
+        let has_key = self.nkey.is_some() || self.creds.is_some() || self.seed.is_some();
+        if !has_name && !has_key {
+            login.user = context::text(&context.user);
+            login.password = login.password.or_else(|| context::text(&context.password));
+            login.token = context::text(&context.token);
+            login.nkey = context::file(&context.nkey);
+            login.creds = context::file(&context.creds);
+            login.jwt = context::text(&context.user_jwt);
+            login.seed = context::text(&context.user_seed);
+        }
+        if self.js_domain.is_none() && self.js_api_prefix.is_none() {
+            login.js_domain = context::text(&context.jetstream_domain);
+            login.js_api_prefix = context::text(&context.jetstream_api_prefix);
+        }
+        login.tls = self.tls.with_context(context);
+        login
+    }
+
+    pub(super) fn api_prefix(&self) -> Result<String, Failure> {
+        let domain = self.js_domain.as_deref().and_then(context::text);
+        let prefix = match (
+            domain,
+            self.js_api_prefix.as_deref().and_then(context::text),
+        ) {
+            (Some(domain), _) => format!("$JS.{domain}.API"),
+            (None, Some(prefix)) => prefix.trim_end_matches('.').to_owned(),
+            (None, None) => API_PREFIX.to_owned(),
+        };
+        literal_subject("the JetStream API prefix", prefix)
+    }
+
+    /// `userinfo` is the part of a URL before the `@`. Options take precedence over it.
+    pub(super) fn credentials(
+        &self,
+        userinfo: Option<&str>,
+        protocol: Protocol,
+    ) -> Result<Credentials, Failure> {
+        if let signer @ Some(_) = self.signer()? {
+            return Ok(Credentials {
+                signer,
+                ..Credentials::default()
+            });
+        }
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let mut credentials = Credentials::default();
+        match userinfo.map(|text| (text, text.split_once(':'))) {
+            Some((_, Some((user, password)))) => {
+                credentials.user = Some(decode(user));
+                credentials.password = Some(decode(password));
+            }
+            Some((token, None)) => credentials.token = Some(decode(token)),
+            None => {}
+        }
+        credentials.user = self.user.clone().or(credentials.user);
+        credentials.password = self.password.clone().or(credentials.password);
+        credentials.token = self.token.clone().or(credentials.token);
+        if protocol == Protocol::Nats && credentials.password.is_none() {
+            credentials.token = credentials.token.or_else(|| self.user.clone());
+        }
+        Ok(credentials)
+    }
+
+    fn signer(&self) -> Result<Option<Signer>, Failure> {
+        let signer = match (&self.creds, &self.nkey, &self.jwt, &self.seed) {
+            (Some(file), ..) => read_signer(file, Signer::of_credentials),
+            (_, Some(file), ..) => read_signer(file, Signer::of_nkey),
+            (.., Some(jwt), Some(seed)) => Signer::of_credentials(&format!("{jwt}\n{seed}"))
+                .map_err(|fault| format!("the text of --jwt and --seed {fault}")),
+            (.., Some(seed)) => Signer::of_nkey(seed).map_err(|fault| format!("--seed {fault}")),
+            _ => return Ok(None),
+        };
+        signer.map(Some).map_err(failure)
+    }
+}
+
+fn read_signer(file: &Path, parse: fn(&str) -> Result<Signer, String>) -> Result<Signer, String> {
+    let name = file.display();
+    let text = fs::read_to_string(file).map_err(|error| format!("{name}: {error}"))?;
+    parse(&text).map_err(|fault| format!("{name} {fault}"))
+}
+
+/// Rejects a subject with wildcards, white space or empty tokens.
+pub(super) fn literal_subject(what: &str, subject: String) -> Result<String, Failure> {
+    let is_literal = |token: &str| !["", "*", ">"].contains(&token);
+    if subject.contains(char::is_whitespace) || !subject.split('.').all(is_literal) {
+        return Err(failure(format!(
+            "{what} {subject:?} is not a valid subject"
+        )));
+    }
+    Ok(subject)
+}

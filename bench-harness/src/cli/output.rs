@@ -1,0 +1,164 @@
+//! Result files. They are opened before the run, so that a wrong path does not waste it.
+
+use super::{Failure, failure, open_draft, print, publish};
+use crate::draft::Draft;
+use crate::latency::{Histograms, write_hgrm, write_hlog};
+use crate::record::Record;
+use crate::report::{self, Content, Input, csv};
+use jiff::Timestamp;
+use std::iter::once;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The files for one run.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Results")]
+pub(super) struct Output {
+    /// Write the result as JSON; - for standard output
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// Write the figures as comma-separated values, with a line of names; - for standard output
+    #[arg(long, value_name = "FILE")]
+    csv: Option<PathBuf>,
+    /// Write each second's counts and latencies as comma-separated values; - for standard output
+    #[arg(long, value_name = "FILE")]
+    timeline: Option<PathBuf>,
+    /// Write an HTML page with plots
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+    /// Write the corrected latencies as an HdrHistogram percentile file
+    #[arg(long, value_name = "FILE")]
+    pub(super) hgrm: Option<PathBuf>,
+    /// Write both latencies of each second as an HdrHistogram interval log
+    #[arg(long, value_name = "FILE")]
+    pub(super) hlog: Option<PathBuf>,
+}
+
+pub(super) struct Drafts {
+    json: Place,
+    csv: Place,
+    timeline: Place,
+    html: Place,
+    hgrm: Option<Draft>,
+    hlog: Option<Draft>,
+}
+
+/// The target of a result.
+pub(super) enum Place {
+    Nowhere,
+    StandardOutput,
+    File(Draft),
+}
+
+impl Place {
+    pub(super) fn open(path: Option<&Path>) -> Result<Place, Failure> {
+        Ok(match path {
+            None => Place::Nowhere,
+            Some(path) if path == Path::new("-") => Place::StandardOutput,
+            Some(path) => Place::File(open_draft(path)?),
+        })
+    }
+
+    pub(super) fn publish(
+        self,
+        content: impl FnOnce() -> Result<String, Failure>,
+    ) -> Result<(), Failure> {
+        match self {
+            Place::Nowhere => Ok(()),
+            Place::StandardOutput => print(&content()?),
+            Place::File(draft) => publish(draft, content()?.as_bytes()),
+        }
+    }
+}
+
+/// Rejects two options that name one file.
+pub(super) fn check_distinct(files: &[(&str, &Option<PathBuf>)]) -> Result<(), Failure> {
+    for (index, (option, path)) in files.iter().enumerate() {
+        if path.is_some()
+            && let Some((earlier, _)) = files[..index].iter().find(|(_, other)| other == path)
+        {
+            return Err(failure(format!(
+                "--{earlier} and --{option} name the same file; nothing was run"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Prints the text for people. It goes to standard error if a result takes standard output.
+pub(super) fn print_beside(text: &str, places: &[&Place]) -> Result<(), Failure> {
+    if places.iter().any(|it| matches!(it, Place::StandardOutput)) {
+        eprint!("{text}");
+        return Ok(());
+    }
+    print(text)
+}
+
+pub(super) fn html_page(name: &str, content: Content) -> Result<String, Failure> {
+    let path = name.into();
+    Ok(report::html(&[Input { path, content }])?)
+}
+
+impl Drafts {
+    pub(super) fn open(output: &Output) -> Result<Drafts, Failure> {
+        check_distinct(&[
+            ("json", &output.json),
+            ("csv", &output.csv),
+            ("timeline", &output.timeline),
+            ("html", &output.html),
+            ("hgrm", &output.hgrm),
+            ("hlog", &output.hlog),
+        ])?;
+        let open = |path: &Option<PathBuf>| path.as_deref().map(open_draft).transpose();
+        Ok(Drafts {
+            json: Place::open(output.json.as_deref())?,
+            csv: Place::open(output.csv.as_deref())?,
+            timeline: Place::open(output.timeline.as_deref())?,
+            html: Place::open(output.html.as_deref())?,
+            hgrm: open(&output.hgrm)?,
+            hlog: open(&output.hlog)?,
+        })
+    }
+
+    /// Prints `text`, and writes the files.
+    pub(super) fn publish(
+        self,
+        text: &str,
+        record: &Record,
+        histograms: Option<&Histograms>,
+    ) -> Result<(), Failure> {
+        print_beside(text, &[&self.json, &self.csv, &self.timeline, &self.html])?;
+        self.json
+            .publish(|| Ok(serde_json::to_string_pretty(record)? + "\n"))?;
+        self.csv.publish(|| Ok(csv::table(once(record))))?;
+        self.timeline.publish(|| Ok(csv::timeline(record)))?;
+        let content = || Content::Run(Box::new(record.clone()));
+        self.html
+            .publish(|| html_page(&record.scenario.name, content()))?;
+        let Some(histograms) = histograms else {
+            if self.hgrm.is_some() || self.hlog.is_some() {
+                return Err(failure(
+                    "nothing was delivered, so there is no latency histogram to write",
+                ));
+            }
+            return Ok(());
+        };
+        if let Some(draft) = self.hgrm {
+            let mut content = Vec::new();
+            write_hgrm(&histograms.corrected, &mut content)?;
+            publish(draft, &content)?;
+        }
+        if let Some(draft) = self.hlog {
+            let began = record
+                .measurement_started
+                .as_ref()
+                .unwrap_or(&record.started);
+            let since_epoch = began.parse::<Timestamp>()?.as_duration().unsigned_abs();
+            let began = SystemTime::UNIX_EPOCH + since_epoch;
+            let mut content = Vec::new();
+            write_hlog(&record.timeline, began, &mut content)?;
+            publish(draft, &content)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,174 @@
+//! The options that `run` and `sweep` share: a scenario, and a running server or one to start.
+
+use super::choice::{Choice, Links, cluster_size, servers_for};
+use super::endpoint::Endpoint;
+use super::generator::Generator;
+use super::site::{Site, server_processes};
+use super::{Failure, failure, listing};
+use crate::load::{Settings, Target};
+use crate::scenario::Scenario;
+use crate::scenario::file::explained;
+use crate::scenario::form::Form;
+use crate::server::Cluster;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Setup {
+    /// Name of a scenario (see `trunkline-bench scenarios`) [default: one publisher and one
+    /// subscriber]
+    #[arg(value_name = "SCENARIO")]
+    pub(super) scenario: Option<String>,
+    /// A file of scenarios, instead of the built-in ones
+    #[arg(long, value_name = "FILE")]
+    pub(super) file: Option<PathBuf>,
+    #[command(flatten)]
+    endpoint: Endpoint,
+    /// Start this server for the run (see `trunkline-bench servers`)
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["server", "context", "protocol", "pid", "js_domain", "js_api_prefix"], help_heading = "The server")]
+    pub(super) start: Option<String>,
+    /// Start so many servers as a cluster: the publishers connect to the first one, and the
+    /// subscribers to the others
+    #[arg(long, value_name = "COUNT", requires = "start", value_parser = cluster_size(1), help_heading = "The server")]
+    cluster: Option<u16>,
+    /// The server's process, to measure its CPU and memory; for a cluster, several with commas
+    /// [default: the process that listens]
+    #[arg(
+        long,
+        value_name = "PID",
+        value_delimiter = ',',
+        help_heading = "The server"
+    )]
+    pid: Vec<u32>,
+    /// Count system calls and their bytes; needs root and `perf`, and slows the server down
+    #[arg(long, help_heading = "The server")]
+    count_calls: bool,
+    #[command(flatten)]
+    load: Load,
+    #[command(flatten)]
+    generator: Generator,
+    #[command(flatten)]
+    links: Links,
+    #[command(flatten)]
+    pub(super) choice: Choice,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "The load")]
+struct Load {
+    #[command(flatten)]
+    form: Form,
+    /// Send requests, which a subscriber answers
+    #[arg(long)]
+    request: bool,
+    /// All subjects are equally likely; the same as --pick uniform
+    #[arg(long)]
+    uniform: bool,
+    /// Count deliveries, but do not verify their order and checksums
+    #[arg(long)]
+    no_verify: bool,
+    /// Do not record latencies
+    #[arg(long)]
+    no_latency: bool,
+}
+
+impl Setup {
+    pub(super) fn scenario(&self) -> Result<Scenario, Failure> {
+        let form = self.load.form()?;
+        // A scenario with another duration keeps its name.
+        let shape = Form {
+            duration: None,
+            messages: None,
+            warm_up: None,
+            ..form.clone()
+        };
+        let mut scenario = self.named_scenario(shape != Form::default())?;
+        form.apply(&mut scenario).map_err(failure)?;
+        scenario
+            .check()
+            .map_err(|error| failure(explained(&error)))?;
+        Ok(scenario)
+    }
+
+    fn named_scenario(&self, is_changed: bool) -> Result<Scenario, Failure> {
+        if let Some(name) = &self.scenario {
+            return Ok(listing::read(self.file.as_ref())?.named(name)?.clone());
+        }
+        let Some(file) = &self.file else {
+            let mut scenario = Scenario::default();
+            if is_changed {
+                "custom".clone_into(&mut scenario.name);
+            }
+            return Ok(scenario);
+        };
+        let file = listing::read(Some(file))?;
+        match file.scenarios() {
+            [only] => Ok(only.clone()),
+            _ => Err(failure(format!(
+                "name one of the scenarios in the file: {}",
+                file.names().collect::<Vec<_>>().join(", ")
+            ))),
+        }
+    }
+
+    /// The options that change the scenario.
+    pub(super) fn form(&self) -> &Form {
+        &self.load.form
+    }
+
+    pub(super) fn settings(&self) -> Settings {
+        self.generator.settings(self.start.is_some(), Vec::new())
+    }
+
+    /// Starts the server with `flags` before the user's own, or finds the running one.
+    pub(super) fn site(
+        &self,
+        scenario: &Scenario,
+        flags: &[String],
+        stop: &AtomicBool,
+    ) -> Result<Site, Failure> {
+        let Some(name) = &self.start else {
+            if !self.links.topology().is_routes() {
+                return Err(failure(
+                    "--leaf and --gateway need --start. For running servers, name both in --server",
+                ));
+            }
+            let target = self.endpoint.target(self.generator.spread)?;
+            let pids = self.pids(&target)?;
+            return Ok(Site::running("given", target, pids, self.count_calls));
+        };
+        self.links.check(scenario)?;
+        let server = self.choice.table()?.named(name)?.for_scenario(scenario);
+        let mut server = server.with_topology(self.links.topology());
+        server.flags = [flags, &server.flags].concat();
+        let size = servers_for(self.links.size(self.cluster), scenario.replicas())?;
+        let credentials = self.endpoint.credentials()?;
+        let cluster = Cluster::start(&server, size, &self.choice.pin_server, &credentials, stop)?;
+        Ok(Site::started(cluster, self.count_calls))
+    }
+
+    fn pids(&self, target: &Target) -> Result<Vec<u32>, Failure> {
+        if self.pid.is_empty() {
+            return Ok(server_processes(target));
+        }
+        if self.pid.len() != target.servers().count() {
+            return Err(failure(
+                "--pid needs one process for each address of --server",
+            ));
+        }
+        Ok(self.pid.clone())
+    }
+}
+
+impl Load {
+    fn form(&self) -> Result<Form, Failure> {
+        let mut form = self.form.clone();
+        if self.uniform {
+            form.pick = Some("uniform".parse().map_err(|error: String| failure(error))?);
+        }
+        form.request = self.request.then_some(true);
+        form.verify = self.no_verify.then_some(false);
+        form.latency = self.no_latency.then_some(false);
+        Ok(form)
+    }
+}

@@ -1,0 +1,111 @@
+//! The servers of one run, whether the generator has started them or they were running.
+
+use super::progress::ProgressLine;
+use super::{Failure, failure};
+use crate::cost::process_listening_at;
+use crate::load::{Settings, Target};
+use crate::record::{Record, ServerIdentity};
+use crate::run::{Outcome, Run};
+use crate::scenario::Scenario;
+use crate::server::Cluster;
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::atomic::AtomicBool;
+
+/// Any other process that listens may be a proxy, such as `docker-proxy` or `kubectl`.
+const SERVER_PROGRAMS: [&str; 5] = ["trunkline", "nats", "redis", "valkey", "mosquitto"];
+
+/// Dropping it stops the servers that were started.
+pub(super) struct Site {
+    identity: ServerIdentity,
+    pub(super) target: Target,
+    pub(super) pids: Vec<u32>,
+    started: Option<Cluster>,
+    is_counting_calls: bool,
+}
+
+impl Site {
+    pub(super) fn started(cluster: Cluster, is_counting_calls: bool) -> Site {
+        Site {
+            identity: cluster.identity(),
+            target: cluster.target.clone(),
+            pids: cluster.pids(),
+            started: Some(cluster),
+            is_counting_calls,
+        }
+    }
+
+    pub(super) fn running(
+        name: &str,
+        target: Target,
+        pids: Vec<u32>,
+        is_counting_calls: bool,
+    ) -> Site {
+        Site {
+            identity: ServerIdentity::new(name, &target, Vec::new()),
+            target,
+            pids,
+            started: None,
+            is_counting_calls,
+        }
+    }
+
+    /// Runs the scenario. An error includes a started server's output, which usually explains it.
+    pub(super) fn measure(
+        &self,
+        scenario: &Scenario,
+        settings: &Settings,
+        line: &mut ProgressLine,
+        stop: &AtomicBool,
+    ) -> Result<Outcome, Failure> {
+        let run = Run {
+            scenario,
+            server: self.identity.clone(),
+            target: self.target.clone(),
+            pids: &self.pids,
+            directory: self.started.as_ref().map(|it| it.servers[0].directory()),
+            is_counting_calls: self.is_counting_calls,
+            settings,
+        };
+        run.measure(&mut |progress| line.show(progress), stop)
+            .map_err(|error| self.with_log(&error.to_string()))
+    }
+
+    /// Like [`measure`](Self::measure), but an aborted run is an error.
+    pub(super) fn complete_run(
+        &self,
+        scenario: &Scenario,
+        settings: &Settings,
+        line: &mut ProgressLine,
+        stop: &AtomicBool,
+    ) -> Result<Record, Failure> {
+        let record = self.measure(scenario, settings, line, stop)?.record;
+        match &record.aborted {
+            Some(reason) => Err(self.with_log(reason)),
+            None => Ok(record),
+        }
+    }
+
+    pub(super) fn with_log(&self, error: &str) -> Failure {
+        let log = self.started.as_ref().map(Cluster::log).unwrap_or_default();
+        if log.is_empty() {
+            return failure(error);
+        }
+        failure(format!("{error}\nOutput of the server:\n{log}"))
+    }
+}
+
+/// The local processes of all servers, or none, because a part of a cluster's cost would mislead.
+pub(super) fn server_processes(target: &Target) -> Vec<u32> {
+    let is_server = |pid: &u32| {
+        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        SERVER_PROGRAMS.iter().any(|known| name.contains(known))
+    };
+    let process = |server: &Target| process_listening_at(&server.address).filter(is_server);
+    let pids: Option<Vec<u32>> = target.servers().map(process).collect();
+    let mut pids = pids.unwrap_or_default();
+    // Several URLs may lead to one server.
+    let mut seen = BTreeSet::new();
+    pids.retain(|pid| seen.insert(*pid));
+    pids
+}

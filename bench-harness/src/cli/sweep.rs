@@ -1,0 +1,262 @@
+//! `sweep`: one scenario at rising rates, or on several shard counts.
+
+use super::output::{Place, check_distinct, html_page, print_beside};
+use super::progress::ProgressLine;
+use super::run::{positive_ns, positive_rate};
+use super::setup::Setup;
+use super::site::Site;
+use super::{FAILED, Failure, INTERRUPTED, failure, signals};
+use crate::columns::align;
+use crate::load::{self, Settings};
+use crate::record::{Machine, Point, SCHEMA, Sweep, SweepKind};
+use crate::report::quantity::{counted, rate};
+use crate::report::{self, Content};
+use crate::run::now;
+use crate::scenario::{Length, Rate, Scenario};
+use crate::server::table::TRUNKLINE;
+use crate::sweep::{self, Attempt, Cpus};
+use std::fs;
+use std::iter::successors;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The default scenario of `--shards`. It has enough connections to keep 32 shards busy.
+const SHARDS_SCENARIO: &str = "pairs-64";
+/// Without `--duration`, a step takes at most this long.
+const STEP_S: f64 = 3.0;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Arguments {
+    /// Find the highest rate whose corrected p99 latency stays within this; exit with 1 if there is
+    /// none
+    #[arg(long, value_name = "TIME", value_parser = positive_ns, conflicts_with = "no_latency")]
+    max_p99: Option<f64>,
+    /// Measure only these rates, such as 10k,50k,100k [default: ten steps up to saturation, then a
+    /// search]
+    #[arg(long, value_name = "RATES", value_delimiter = ',', value_parser = positive_rate)]
+    rates: Vec<f64>,
+    /// Start Trunkline with each of these shard counts instead [default: 1, 2, 4 and so on, up to
+    /// the number of CPUs]
+    #[arg(
+        long,
+        value_name = "COUNTS",
+        num_args = 0..=1,
+        value_delimiter = ',',
+        value_parser = clap::value_parser!(u16).range(1..),
+        conflicts_with_all = ["rates", "max_p99", "server", "context", "pid", "cluster"]
+    )]
+    shards: Option<Vec<u16>>,
+    /// Runs for each shard count
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u16).range(1..),
+        requires = "shards"
+    )]
+    rounds: u16,
+    #[command(flatten)]
+    setup: Setup,
+    /// Write the result as JSON; - for standard output
+    #[arg(long, value_name = "FILE", help_heading = "Results")]
+    json: Option<PathBuf>,
+    /// Write an HTML page with plots
+    #[arg(long, value_name = "FILE", help_heading = "Results")]
+    html: Option<PathBuf>,
+    /// Print progress every second, also without a terminal
+    #[arg(long, help_heading = "Results")]
+    progress: bool,
+}
+
+pub(super) fn run(mut arguments: Arguments) -> Result<ExitCode, Failure> {
+    let setup = &mut arguments.setup;
+    if arguments.shards.is_some() {
+        let name = setup.start.get_or_insert_with(|| TRUNKLINE.to_owned());
+        if !name.contains(TRUNKLINE) {
+            return Err(failure(format!(
+                "--shards needs Trunkline, and {name} has no shards"
+            )));
+        }
+        if setup.file.is_none() {
+            setup
+                .scenario
+                .get_or_insert_with(|| SHARDS_SCENARIO.to_owned());
+        }
+    }
+    let scenario = arguments.scenario()?;
+    check_distinct(&[("json", &arguments.json), ("html", &arguments.html)])?;
+    let json = Place::open(arguments.json.as_deref())?;
+    let html = Place::open(arguments.html.as_deref())?;
+    let stop = signals::stop_flag()?;
+    let started = now();
+    let mut steps = Steps {
+        setup: &arguments.setup,
+        settings: arguments.setup.settings(),
+        line: ProgressLine::new(arguments.progress),
+        stop: &stop,
+    };
+    let (kind, points) = match &arguments.shards {
+        Some(counts) => (
+            SweepKind::Shards,
+            steps.shards(&scenario, counts, arguments.rounds)?,
+        ),
+        None => (
+            SweepKind::Rate,
+            steps.rates(&scenario, &arguments.rates, arguments.max_p99)?,
+        ),
+    };
+    steps.line.clear();
+    let sweep = Sweep {
+        schema: SCHEMA,
+        started,
+        machine: Machine::here(),
+        sweep: kind,
+        scenario,
+        interrupted: stop.load(Ordering::Relaxed),
+        max_p99_ns: arguments.max_p99,
+        highest_per_s: sweep::highest(&points),
+        points,
+    };
+    print_beside(&text(&sweep), &[&json, &html])?;
+    json.publish(|| Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
+    html.publish(|| {
+        html_page(
+            &sweep.scenario.name,
+            Content::Sweep(Box::new(sweep.clone())),
+        )
+    })?;
+    Ok(exit_code(&sweep))
+}
+
+fn text(sweep: &Sweep) -> String {
+    let server = sweep.records().next().map(|record| &record.server.version);
+    let server = server.map_or_else(String::new, |version| format!(" on {version}"));
+    let table = align(&report::sweep::rows(sweep), "  ");
+    let (_, conclusion) = report::sweep::conclusion(sweep);
+    format!("{}{server}\n\n{table}\n{conclusion}\n", sweep.scenario.name)
+}
+
+/// A rate sweep is meant to overload the server, so it may leave messages unanswered at some rates.
+fn exit_code(sweep: &Sweep) -> ExitCode {
+    let is_answered = match sweep.sweep {
+        SweepKind::Rate => sweep.highest_per_s.is_some(),
+        SweepKind::Shards => sweep.points.iter().all(|point| point.miss.is_none()),
+    };
+    if sweep.records().any(|record| record.verdict.has_faults()) {
+        ExitCode::from(FAILED)
+    } else if sweep.interrupted {
+        ExitCode::from(INTERRUPTED)
+    } else if is_answered {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(FAILED)
+    }
+}
+
+impl Arguments {
+    fn scenario(&self) -> Result<Scenario, Failure> {
+        let mut scenario = self.setup.scenario()?;
+        let form = self.setup.form();
+        if let Length::Seconds(seconds) = &mut scenario.length
+            && form.duration.is_none()
+        {
+            *seconds = seconds.min(STEP_S);
+        }
+        if self.shards.is_none() && form.rate.is_some() {
+            return Err(failure(
+                "a sweep sets the rate itself; use --rates instead of --rate",
+            ));
+        }
+        if self.shards.is_none() && scenario.publishers == 0 {
+            return Err(failure("a rate sweep needs a scenario with publishers"));
+        }
+        Ok(scenario)
+    }
+}
+
+/// Performs the runs of a sweep.
+struct Steps<'a> {
+    setup: &'a Setup,
+    settings: Settings,
+    line: ProgressLine,
+    stop: &'a AtomicBool,
+}
+
+impl Steps<'_> {
+    fn rates(
+        &mut self,
+        scenario: &Scenario,
+        given: &[f64],
+        max_p99_ns: Option<f64>,
+    ) -> Result<Vec<Point>, Failure> {
+        let mut step = |scenario: &Scenario| {
+            self.line.begin(match scenario.rate {
+                Rate::Saturate => "saturation: ".to_owned(),
+                Rate::PerSecond(offered) => format!("{}: ", rate(offered)),
+            });
+            scenario.check().map_err(|error| error.to_string())?;
+            let site = self.setup.site(scenario, &[], self.stop);
+            self.attempt(site, scenario)
+        };
+        sweep::rates(scenario, given, max_p99_ns, &mut step).map_err(failure)
+    }
+
+    fn shards(
+        &mut self,
+        scenario: &Scenario,
+        given: &[u16],
+        rounds: u16,
+    ) -> Result<Vec<Point>, Failure> {
+        let cpus = self.cpus(scenario)?;
+        let mut counts = given.to_vec();
+        if given.is_empty() {
+            let powers = successors(Some(1_u16), |count| count.checked_mul(2));
+            counts.extend(powers.take_while(|count| usize::from(*count) <= cpus.of_server));
+        }
+        counts.sort_unstable();
+        counts.dedup();
+        let mut step = |shards: u16| {
+            self.line
+                .begin(format!("{}: ", counted(shards.into(), "shard")));
+            let flags = ["--shards", &shards.to_string(), "--placement", "spread"];
+            let mut site = self
+                .setup
+                .site(scenario, &flags.map(str::to_owned), self.stop);
+            if let Ok(site) = &mut site {
+                // Shuffles the subscribers, which would otherwise each land on their publisher's shard.
+                site.target.pairs = vec![load::Pair { from: 0, to: 0 }];
+            }
+            self.attempt(site, scenario)
+        };
+        sweep::shards(&counts, rounds.into(), cpus, &mut step).map_err(failure)
+    }
+
+    fn attempt(&mut self, site: Result<Site, Failure>, scenario: &Scenario) -> Attempt {
+        let record = site.and_then(|site| {
+            site.complete_run(scenario, &self.settings, &mut self.line, self.stop)
+        });
+        if self.stop.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        record.map(Some).map_err(|failure| failure.text)
+    }
+
+    fn cpus(&self, scenario: &Scenario) -> Result<Cpus, Failure> {
+        let server_cores = &self.setup.choice.pin_server;
+        let load_cores = &self.settings.pin;
+        let is_separate = !server_cores.is_empty()
+            && !load_cores.is_empty()
+            && !load_cores.iter().any(|core| server_cores.contains(core));
+        let load_threads = load::thread_count(scenario, &self.settings)? as usize;
+        let smt = fs::read_to_string("/sys/devices/system/cpu/smt/active").unwrap_or_default();
+        Ok(Cpus {
+            of_server: match server_cores.len() {
+                0 => Machine::here().processors as usize,
+                pinned => pinned,
+            },
+            load_threads: if is_separate { 0 } else { load_threads },
+            per_core: if smt.trim() == "1" { 2 } else { 1 },
+        })
+    }
+}

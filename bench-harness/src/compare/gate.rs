@@ -1,0 +1,142 @@
+//! The regression gate: decides from a case's rounds whether the first server has become slower.
+//!
+//! Each figure is judged by its ratios so far, and an undecided figure asks for another round:
+//!
+//! | the figure is | if |
+//! |---|---|
+//! | regressed | its estimate is beyond the threshold, and differs from 1 at 99.99 % confidence |
+//! | within the threshold | its whole 95 % interval is |
+//! | undecided | otherwise |
+//!
+//! The first level is so strict because a job checks dozens of figures after each of many rounds,
+//! and every one of those checks could raise a false alarm.
+
+use super::ratios::each_round;
+use super::statistics::Estimate;
+use crate::record::{Case, Finding, Outcome, Round, Spread};
+use crate::report::difference::{COUNTS, CPU_PER_MESSAGE, Difference, Figure, THROUGHPUT};
+
+const REGRESSED_CONFIDENCE: f64 = 0.9999;
+const WITHIN_CONFIDENCE: f64 = 0.95;
+/// System calls and context switches that are rarer per message than this cost next to nothing.
+const COUNT_MIN: f64 = 0.1;
+
+/// The settings of the gate.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Gate {
+    /// The tolerated slowdown, such as 0.05.
+    pub max_regression: f64,
+    /// The servers that the first one must keep up with.
+    pub against: Vec<String>,
+    /// Scenarios whose regressions are reported, but do not fail the gate.
+    pub accepted: Vec<String>,
+}
+
+impl Gate {
+    /// Whether more rounds could still change the result against `other`.
+    pub(super) fn is_undecided(&self, rounds: &[Round], first: &str, other: &str) -> bool {
+        let judged = self.judge_figures(rounds, first, other);
+        let has = |wanted| judged.iter().any(|(_, outcome)| *outcome == wanted);
+        has(Outcome::Inconclusive) && !has(Outcome::Regressed)
+    }
+
+    /// The result of one case against `other`. `case` is `None` if no round was completed.
+    pub(super) fn judge(
+        &self,
+        scenario: &str,
+        case: Option<&Case>,
+        first: &str,
+        other: &str,
+    ) -> Finding {
+        let compared = case.and_then(|case| Some((case, case.ratios.get(other)?)));
+        let mut outcome = Outcome::Unknown;
+        let mut details = Vec::new();
+        if let Some((case, ratios)) = compared {
+            let judged = self.judge_figures(&case.rounds, first, other);
+            let worst = judged.iter().map(|(_, outcome)| *outcome).max();
+            outcome = worst.unwrap_or(Outcome::Unknown);
+            let is_cause = |it: &&(&Figure, Outcome)| it.1 == outcome && outcome != Outcome::Passed;
+            for (figure, _) in judged.iter().filter(is_cause) {
+                let difference = figure.difference(ratios);
+                let words = difference.as_ref().map(Difference::with_interval);
+                details.extend(words.map(|words| format!("{}: {words}", figure.name)));
+            }
+        }
+        Finding {
+            scenario: scenario.to_owned(),
+            against: other.to_owned(),
+            outcome,
+            accepted: self.accepted.iter().any(|name| name == scenario),
+            details,
+        }
+    }
+
+    /// Throughput and CPU time always count. System calls and context switches can only show a
+    /// regression, and only where they are steadier than the throughput.
+    fn judge_figures(
+        &self,
+        rounds: &[Round],
+        first: &str,
+        other: &str,
+    ) -> Vec<(&'static Figure, Outcome)> {
+        let estimate = |figure| Estimate::of(&each_round(rounds, first, other, figure));
+        let width = |estimate: Estimate| {
+            let interval = estimate.interval(WITHIN_CONFIDENCE);
+            interval.high / interval.low
+        };
+        let mut judged = Vec::new();
+        for figure in [&THROUGHPUT, &CPU_PER_MESSAGE] {
+            judged.extend(estimate(figure).map(|it| (figure, self.outcome(it))));
+        }
+        let rate_width = estimate(&THROUGHPUT).map_or(f64::INFINITY, width);
+        for figure in &COUNTS {
+            let records = rounds.iter().flat_map(|round| &round.records);
+            let of_first = records.filter(|record| record.server.name == first);
+            let values: Vec<f64> = of_first.filter_map(figure.value).collect();
+            if Spread::of(&values).is_some_and(|spread| spread.median >= COUNT_MIN)
+                && let Some(estimate) = estimate(figure)
+                && width(estimate) < rate_width
+                && self.outcome(estimate) == Outcome::Regressed
+            {
+                judged.push((figure, Outcome::Regressed));
+            }
+        }
+        judged
+    }
+
+    fn outcome(&self, estimate: Estimate) -> Outcome {
+        let limit = 1.0 / (1.0 + self.max_regression);
+        if estimate.ratio() < limit && estimate.interval(REGRESSED_CONFIDENCE).high < 1.0 {
+            Outcome::Regressed
+        } else if estimate.interval(WITHIN_CONFIDENCE).low >= limit {
+            Outcome::Passed
+        } else {
+            Outcome::Inconclusive
+        }
+    }
+}
+
+impl Finding {
+    /// Whether this case fails the gate. A case that could not be compared does.
+    pub fn fails(&self) -> bool {
+        matches!(self.outcome, Outcome::Regressed | Outcome::Unknown) && !self.accepted
+    }
+
+    /// A sentence for reports. `None` if the case has passed.
+    pub fn sentence(&self) -> Option<String> {
+        let what = match self.outcome {
+            Outcome::Passed => return None,
+            Outcome::Inconclusive => "too noisy to rule out a regression",
+            Outcome::Regressed => "a regression",
+            Outcome::Unknown => "could not be compared",
+        };
+        let mut text = format!("{} against {}: {what}", self.scenario, self.against);
+        if self.accepted && self.outcome != Outcome::Inconclusive {
+            text += ", accepted";
+        }
+        for detail in &self.details {
+            text += &format!(". {detail}");
+        }
+        Some(text)
+    }
+}

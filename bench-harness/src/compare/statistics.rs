@@ -1,0 +1,124 @@
+//! Confidence intervals for the ratio between two servers.
+//!
+//! Each round gives one ratio, of two runs that were seconds apart. Pairing them cancels the slow
+//! drift of a shared machine, which an unpaired test would count as noise. The interval is
+//! Student's t interval on the logarithms of the ratios. One run that a noisy neighbour has ruined
+//! would widen it a lot, so up to a quarter of the ratios is trimmed at each end, and the variance
+//! is winsorized to match (Tukey and McLaughlin).
+
+use crate::record::{Interval, Spread};
+use distrs::StudentsT;
+
+/// The confidence level of reports. A table has dozens of cells, so 95 % would colour one by chance.
+pub(crate) const REPORTED: f64 = 0.99;
+
+/// The trimmed mean of log ratios, with its standard error.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Estimate {
+    mean: f64,
+    standard_error: f64,
+    degrees_of_freedom: f64,
+}
+
+impl Estimate {
+    /// `None` for fewer than two ratios, which must be positive.
+    pub(crate) fn of(ratios: &[f64]) -> Option<Estimate> {
+        if ratios.len() < 2 {
+            return None;
+        }
+        let mut logs: Vec<f64> = ratios.iter().map(|ratio| ratio.ln()).collect();
+        logs.sort_by(f64::total_cmp);
+        let trimmed = (logs.len() - 2) / 4;
+        let kept = &logs[trimmed..logs.len() - trimmed];
+        let winsorize = |log: &f64| log.clamp(kept[0], kept[kept.len() - 1]);
+        let winsorized: Vec<f64> = logs.iter().map(winsorize).collect();
+        let center = mean(&winsorized);
+        let squares: f64 = winsorized.iter().map(|log| (log - center).powi(2)).sum();
+        let count = kept.len() as f64;
+        Some(Estimate {
+            mean: mean(kept),
+            standard_error: (squares / (count * (count - 1.0))).sqrt(),
+            degrees_of_freedom: count - 1.0,
+        })
+    }
+
+    pub(crate) fn ratio(&self) -> f64 {
+        self.mean.exp()
+    }
+
+    /// The two-sided interval at this confidence level, such as 0.99.
+    pub(crate) fn interval(&self, level: f64) -> Interval {
+        let quantile = StudentsT::ppf(f64::midpoint(level, 1.0), self.degrees_of_freedom);
+        let half_width = quantile * self.standard_error;
+        Interval {
+            low: (self.mean - half_width).exp(),
+            high: (self.mean + half_width).exp(),
+        }
+    }
+}
+
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+impl Interval {
+    /// Whether the servers differ: the interval excludes a ratio of 1.
+    pub fn is_significant(&self) -> bool {
+        self.low > 1.0 || self.high < 1.0
+    }
+}
+
+impl Spread {
+    /// Like [`Spread::of`], with the confidence interval.
+    pub fn of_ratios(ratios: &[f64]) -> Option<Spread> {
+        Some(Spread {
+            interval: Estimate::of(ratios).map(|estimate| estimate.interval(REPORTED)),
+            ..Spread::of(ratios)?
+        })
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::rng::Rng;
+
+    /// A factor near 1 with a standard deviation of `sigma`. One in twenty is three times as far off.
+    pub(in crate::compare) fn noise(rng: &mut Rng, sigma: f64) -> f64 {
+        let normal = (0..12).map(|_| rng.below(1000) as f64 / 999.0).sum::<f64>() - 6.0;
+        let scale = if rng.below(20) == 0 { 3.0 } else { 1.0 };
+        (normal * sigma * scale).exp()
+    }
+
+    #[test]
+    fn five_ratios_give_the_textbook_interval() {
+        // The logarithms have mean 0.2 and standard deviation 0.1 × √2.5; t(0.995, 4) is 4.604.
+        let ratios = [0.0, 0.1, 0.2, 0.3, 0.4].map(f64::exp);
+        let Interval { low, high } = Estimate::of(&ratios).unwrap().interval(0.99);
+        let half_width = 4.604 * 0.1 * 0.5_f64.sqrt();
+        assert!((low.ln() - (0.2 - half_width)).abs() < 1e-3, "{low}");
+        assert!((high.ln() - (0.2 + half_width)).abs() < 1e-3, "{high}");
+        assert!(Estimate::of(&[1.5]).is_none());
+    }
+
+    #[test]
+    fn equal_servers_differ_in_about_one_of_a_hundred_comparisons() {
+        let mut rng = Rng::new(1);
+        for rounds in [5, 8, 20] {
+            let differs = |_: &u32| {
+                let ratios: Vec<f64> = (0..rounds).map(|_| noise(&mut rng, 0.05)).collect();
+                let interval = Spread::of_ratios(&ratios).unwrap().interval;
+                interval.unwrap().is_significant()
+            };
+            let false_alarms = (0..4000).filter(differs).count();
+            assert!((10..80).contains(&false_alarms), "{rounds}: {false_alarms}");
+        }
+    }
+
+    #[test]
+    fn one_ruined_run_does_not_hide_a_difference() {
+        let ratios = [0.90, 0.91, 0.89, 0.92, 0.88, 0.90, 3.0];
+        let interval = Estimate::of(&ratios).unwrap().interval(REPORTED);
+        assert!(interval.high < 1.0, "{interval:?}");
+    }
+}

@@ -1,0 +1,288 @@
+//! Brings one connection up without blocking: TCP, TLS, the protocol's handshake, and
+//! subscriptions. The first connect and each reconnect use the same steps.
+
+use super::connect::{Spec, machine};
+use super::connection::{Connection, wrong_protocol};
+use super::counters::Counters;
+use super::pacing::Clock;
+use super::socket::Socket;
+use super::subscriber::Ignore;
+use super::websocket::WebSocket;
+use super::{Address, LoadError, Target};
+use crate::wire::{Greeting, Handshake, Wire};
+use mio::{Interest, Registry, Token};
+use std::io;
+
+/// Subscriptions are written in batches of about this size.
+const SUBSCRIBE_BATCH_BYTES: usize = 64 << 10;
+
+/// The progress of one connection that is being opened.
+#[derive(Debug)]
+pub(super) struct Opener {
+    pub(super) stage: Stage,
+    pub(super) greeting: Option<Greeting>,
+    /// Bytes of the handshake that have not been parsed yet.
+    unparsed: Vec<u8>,
+    /// Whether to wait until the server has processed the subscriptions. Messages that arrive
+    /// during that wait are discarded, so a reconnect does not wait.
+    confirms_subscriptions: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Connecting,
+    /// Waiting for the server's greeting, which precedes TLS.
+    Greeting,
+    Tls,
+    Handshake,
+    /// Holds the index of the next pattern.
+    Subscribing(usize),
+    /// Waiting for the reply to a flush.
+    Flushing,
+    Finished,
+}
+
+/// The connection that an [`Opener`] works on.
+pub(super) struct Attempt<'a, W> {
+    pub(super) connection: &'a mut Connection<W>,
+    pub(super) target: &'a Target,
+    pub(super) spec: &'a Spec,
+    /// Scratch space for reads.
+    pub(super) buffer: &'a mut [u8],
+    pub(super) counters: &'a mut Counters,
+}
+
+/// Starts to connect, and registers the socket. Returns `None` if the accept queue of a Unix socket
+/// is full.
+pub(super) fn dial<W: Wire>(
+    registry: &Registry,
+    token: Token,
+    target: &Target,
+    spec: &Spec,
+) -> Result<Option<Connection<W>>, LoadError> {
+    let address = &target.address;
+    let source = spec.source.filter(|_| address.is_loopback());
+    let mut socket = match Socket::connect(address, source) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
+        socket => socket.map_err(unreachable(address))?,
+    };
+    registry
+        .register(&mut socket, token, Interest::READABLE | Interest::WRITABLE)
+        .map_err(machine("watch a socket"))?;
+    let mut wire = W::new(&target.credentials, &spec.name);
+    if let Some(options) = &spec.mqtt {
+        wire.configure(options);
+    }
+    Ok(Some(Connection::new(socket, address.clone(), wire)))
+}
+
+impl Opener {
+    pub(super) fn new(confirms_subscriptions: bool) -> Opener {
+        Opener {
+            stage: Stage::Connecting,
+            greeting: None,
+            unparsed: Vec::new(),
+            confirms_subscriptions,
+        }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.stage == Stage::Finished
+    }
+
+    /// Handles an event of the socket, and continues until the connection has to wait again.
+    pub(super) fn advance<W: Wire>(
+        &mut self,
+        attempt: &mut Attempt<'_, W>,
+    ) -> Result<(), LoadError> {
+        attempt.connection.is_readable = true;
+        loop {
+            let next = match self.stage {
+                Stage::Connecting => attempt.check_connected()?,
+                Stage::Greeting => self.read_greeting(attempt).map_err(unanswered::<W>)?,
+                Stage::Tls => attempt.continue_tls()?,
+                Stage::Handshake => self.handshake(attempt).map_err(unanswered::<W>)?,
+                Stage::Subscribing(next) => self.subscribe(attempt, next)?,
+                Stage::Flushing => attempt.await_flush()?,
+                Stage::Finished => Stage::Finished,
+            };
+            if next == self.stage {
+                return Ok(());
+            }
+            self.stage = next;
+        }
+    }
+
+    /// Reads the server's greeting, which is one line. TLS starts after it.
+    fn read_greeting<W: Wire>(&mut self, attempt: &mut Attempt<'_, W>) -> Result<Stage, LoadError> {
+        while attempt.connection.is_readable && !self.unparsed.ends_with(b"\n") {
+            attempt.connection.receive_raw(&mut self.unparsed)?;
+        }
+        if self.unparsed.ends_with(b"\n") {
+            return attempt.start_tls();
+        }
+        Ok(Stage::Greeting)
+    }
+
+    fn handshake<W: Wire>(&mut self, attempt: &mut Attempt<'_, W>) -> Result<Stage, LoadError> {
+        let connection = &mut *attempt.connection;
+        let unparsed = &mut self.unparsed;
+        let address = || attempt.target.address.clone();
+        connection.send()?;
+        // A greeting that preceded TLS has been read already.
+        let mut has_more = !unparsed.is_empty();
+        while has_more || connection.is_readable && connection.receive_raw(unparsed)? {
+            has_more = false;
+            let (consumed, state) = connection
+                .wire
+                .handshake(unparsed, &mut connection.out.bytes);
+            match state {
+                Handshake::More => {
+                    unparsed.drain(..consumed);
+                    connection.send()?;
+                }
+                Handshake::Ready(greeting) => {
+                    connection.put_back(&unparsed[consumed..]);
+                    *unparsed = Vec::new();
+                    self.greeting = Some(greeting);
+                    return Ok(Stage::Subscribing(0));
+                }
+                Handshake::Refused(said) => {
+                    let address = address();
+                    return Err(LoadError::Refused { address, said });
+                }
+                Handshake::WrongProtocol => {
+                    return Err(wrong_protocol::<W>(&address(), &unparsed[consumed..]));
+                }
+                Handshake::Unable(what) => {
+                    let address = address();
+                    return Err(LoadError::Unable { address, what });
+                }
+            }
+        }
+        Ok(Stage::Handshake)
+    }
+
+    fn subscribe<W: Wire>(
+        &self,
+        attempt: &mut Attempt<'_, W>,
+        mut next: usize,
+    ) -> Result<Stage, LoadError> {
+        let Spec {
+            patterns, group, ..
+        } = attempt.spec;
+        let connection = &mut *attempt.connection;
+        while connection.send()? {
+            if next == patterns.len() {
+                if !self.confirms_subscriptions {
+                    return Ok(Stage::Finished);
+                }
+                connection.wire.flush(&mut connection.out.bytes);
+                return Ok(Stage::Flushing);
+            }
+            let out = &mut connection.out.bytes;
+            while next < patterns.len() && out.len() <= SUBSCRIBE_BATCH_BYTES {
+                let id = next as u64 + 1;
+                connection
+                    .wire
+                    .subscribe(out, id, &patterns[next], group.as_deref());
+                next += 1;
+            }
+        }
+        // Some protocols acknowledge subscriptions. Without reading, both sides would block.
+        attempt.discard_input()?;
+        Ok(Stage::Subscribing(next))
+    }
+}
+
+impl<W: Wire> Attempt<'_, W> {
+    fn check_connected(&mut self) -> Result<Stage, LoadError> {
+        let target = self.target;
+        let socket = &self.connection.pipe.transport.socket;
+        if !socket
+            .is_connected()
+            .map_err(unreachable(&target.address))?
+        {
+            return Ok(Stage::Connecting);
+        }
+        socket.send_at_once().map_err(machine("set up a socket"))?;
+        match &target.tls {
+            None => self.start_handshake(),
+            Some(tls) if tls.is_first || target.is_websocket => self.start_tls(),
+            Some(_) => Ok(Stage::Greeting),
+        }
+    }
+
+    fn start_tls(&mut self) -> Result<Stage, LoadError> {
+        let tls = self.target.tls.as_ref().expect("the target uses TLS");
+        let started = self.connection.pipe.transport.secure(tls);
+        started.map_err(insecure(&self.target.address))?;
+        self.connection.wire.secured();
+        Ok(Stage::Tls)
+    }
+
+    fn continue_tls(&mut self) -> Result<Stage, LoadError> {
+        let is_done = self.connection.pipe.transport.handshake();
+        if is_done.map_err(insecure(&self.target.address))? {
+            return self.start_handshake();
+        }
+        Ok(Stage::Tls)
+    }
+
+    /// Sends the client's first bytes.
+    fn start_handshake(&mut self) -> Result<Stage, LoadError> {
+        let connection = &mut *self.connection;
+        if self.target.is_websocket {
+            connection.pipe.websocket = Some(Box::new(WebSocket::new(self.target)));
+        }
+        connection.wire.open(&mut connection.out.bytes);
+        connection.send()?;
+        Ok(Stage::Handshake)
+    }
+
+    fn await_flush(&mut self) -> Result<Stage, LoadError> {
+        self.connection.send()?;
+        if self.discard_input()? {
+            return Ok(Stage::Finished);
+        }
+        Ok(Stage::Flushing)
+    }
+
+    /// Reads until the socket is empty or a flush is answered. Returns `true` in the second case.
+    fn discard_input(&mut self) -> Result<bool, LoadError> {
+        let clock = Clock::start();
+        while self.connection.is_readable {
+            let connection = &mut *self.connection;
+            if connection.receive(self.buffer, &clock, self.counters, &mut Ignore)? > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn unreachable(address: &Address) -> impl Fn(io::Error) -> LoadError {
+    |source| LoadError::Unreachable {
+        address: address.clone(),
+        source,
+    }
+}
+
+fn insecure(address: &Address) -> impl Fn(io::Error) -> LoadError {
+    |source| LoadError::Tls {
+        address: address.clone(),
+        source,
+    }
+}
+
+/// A server that closes the connection during the handshake may use another protocol.
+fn unanswered<W: Wire>(error: LoadError) -> LoadError {
+    match error {
+        LoadError::Closed { address, source } => LoadError::Unanswered {
+            address,
+            protocol: W::PROTOCOL,
+            source,
+        },
+        other => other,
+    }
+}

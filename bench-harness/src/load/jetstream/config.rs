@@ -1,0 +1,156 @@
+//! The configurations of a run's streams and consumers, and the creation of a stream.
+
+use super::api::Api;
+use crate::load::LoadError;
+use crate::scenario::jetstream::StreamName;
+use crate::scenario::{JetStream, Storage, Work};
+use serde_json::{Value, json};
+
+/// The largest `max_bytes` that the generator chooses by itself.
+const CHOSEN_BYTES_MAX: u64 = 4 << 30;
+
+/// Creates a stream. `max_bytes` is its limit, or 0 for none.
+pub(super) fn create_stream(
+    api: &mut Api,
+    jetstream: &JetStream,
+    name: &StreamName,
+    max_bytes: u64,
+) -> Result<(), LoadError> {
+    let mut config = if jetstream.work.has_buckets() {
+        bucket_config(jetstream, name)
+    } else {
+        stream_config(jetstream, name)
+    };
+    if max_bytes > 0 {
+        config["max_bytes"] = max_bytes.into();
+        // Discarding old messages would look like a loss.
+        config["discard"] = "new".into();
+    }
+    api.request(&format!("STREAM.CREATE.{}", name.stream), &config)?;
+    Ok(())
+}
+
+/// Whether the account has `max_bytes_required`.
+pub(super) fn requires_max_bytes(error: &LoadError) -> bool {
+    matches!(error, LoadError::JetStream { said, .. } if said.contains("max bytes set"))
+}
+
+/// Chooses a limit for each stream, given the response to `$JS.API.INFO`. Together, the streams
+/// reserve at most half of the account's free quota, because applications may need the rest.
+pub(super) fn choose_max_bytes(account: &Value, jetstream: &JetStream) -> u64 {
+    let tier = &account["tiers"][format!("R{}", jetstream.replicas)];
+    let usage = if tier.is_object() { tier } else { account };
+    let kind = match jetstream.storage {
+        Storage::File => "storage",
+        Storage::Memory => "memory",
+    };
+    // Absent limits are 0 or -1.
+    let limit = |name: String| usage["limits"][name].as_u64().filter(|bytes| *bytes > 0);
+    let used = |name: String| usage[name].as_u64().unwrap_or(0);
+    let taken = used(kind.to_owned()).max(used(format!("reserved_{kind}")));
+    let copies = u64::from(jetstream.streams * jetstream.replicas);
+    let share = limit(format!("max_{kind}")).map(|max| max.saturating_sub(taken) / 2 / copies);
+    let limits = [share, limit(format!("{kind}_max_stream_bytes"))];
+    let chosen = limits
+        .into_iter()
+        .flatten()
+        .fold(CHOSEN_BYTES_MAX, u64::min);
+    chosen.max(1)
+}
+
+/// The workers of a queue share a consumer, or one for each filter. Every other subscriber has
+/// its own.
+pub(super) fn consumer_name(jetstream: &JetStream, subscriber: u32) -> String {
+    match jetstream.work {
+        Work::Queue if jetstream.filters > 0 => {
+            format!("workers-{}", subscriber % jetstream.classes())
+        }
+        Work::Queue => "workers".to_owned(),
+        _ => format!("reader-{subscriber}"),
+    }
+}
+
+/// As client libraries create a durable consumer.
+pub(super) fn consumer_config(jetstream: &JetStream, stream: &str, consumer: &str) -> Value {
+    let ack = match jetstream.is_acknowledged() {
+        true => "explicit",
+        false => "none",
+    };
+    json!({
+        "stream_name": stream,
+        "action": "create",
+        "config": {
+            "name": consumer,
+            "durable_name": consumer,
+            "deliver_policy": "all",
+            "ack_policy": ack,
+            "replay_policy": "instant",
+        },
+    })
+}
+
+/// As client libraries create a bucket without limits, with one value for each key.
+fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
+    json!({
+        "name": name.stream,
+        "subjects": [name.pattern],
+        "storage": jetstream.storage.name(),
+        "retention": "limits",
+        "discard": "new",
+        "num_replicas": jetstream.replicas,
+        "max_consumers": -1,
+        "max_msgs": -1,
+        "max_msgs_per_subject": 1,
+        "max_bytes": -1,
+        "max_msg_size": -1,
+        "max_age": 0,
+        "duplicate_window": 120_000_000_000_u64,
+        "allow_rollup_hdrs": true,
+        "deny_delete": true,
+        "allow_direct": true,
+    })
+}
+
+/// As client libraries create a stream without limits.
+fn stream_config(jetstream: &JetStream, name: &StreamName) -> Value {
+    let retention = match jetstream.work {
+        Work::Queue => "workqueue",
+        _ => "limits",
+    };
+    json!({
+        "name": name.stream,
+        "subjects": [name.pattern],
+        "storage": jetstream.storage.name(),
+        "retention": retention,
+        "discard": "old",
+        "num_replicas": jetstream.replicas,
+        "max_consumers": -1,
+        "max_msgs": -1,
+        "max_msgs_per_subject": -1,
+        "max_bytes": -1,
+        "max_msg_size": -1,
+        "max_age": 0,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_chosen_limit_fits_the_account() {
+        let jetstream = JetStream {
+            streams: 2,
+            replicas: 3,
+            ..JetStream::default()
+        };
+        let chosen = |account| choose_max_bytes(&account, &jetstream);
+        assert_eq!(chosen(json!({})), CHOSEN_BYTES_MAX);
+        let limits = json!({"max_storage": 1400, "storage_max_stream_bytes": -1});
+        let usage = json!({"storage": 50, "reserved_storage": 200, "limits": limits});
+        assert_eq!(chosen(usage.clone()), 100);
+        assert_eq!(chosen(json!({"tiers": {"R3": usage}})), 100);
+        let limits = json!({"max_storage": -1, "storage_max_stream_bytes": 77});
+        assert_eq!(chosen(json!({"limits": limits})), 77);
+    }
+}

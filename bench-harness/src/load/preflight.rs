@@ -1,0 +1,128 @@
+//! Checks before a run: the scenario against the protocol, the server's limits and this process's.
+
+use super::connect::{self, Spec, machine};
+use super::envelope::HEADER_BYTES_MAX;
+use super::{LoadError, Settings, Target};
+use crate::scenario::{Exchange, Length, Scenario, Sharing, Work};
+use crate::wire::{Greeting, Protocol, Wire};
+use mio::Poll;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+pub(super) fn check_protocol<W: Wire>(
+    scenario: &Scenario,
+    target: &Target,
+) -> Result<(), LoadError> {
+    if target.credentials.signer.is_some() && !W::HAS_SIGNATURES {
+        return Err(LoadError::Settings(format!(
+            "{} has no nkeys and no credentials files; use --user, --password or --token",
+            W::PROTOCOL
+        )));
+    }
+    let lacks = |what| {
+        Err(LoadError::Unsupported {
+            protocol: W::PROTOCOL,
+            what,
+        })
+    };
+    if scenario.mqtt.is_some() && W::PROTOCOL != Protocol::Mqtt {
+        return Err(LoadError::Settings(format!(
+            "the scenario is for MQTT, but the server speaks {}. Use mqtt://HOST, or start a server such as trunkline-mqtt",
+            W::PROTOCOL
+        )));
+    }
+    match (&scenario.jetstream, W::PROTOCOL) {
+        (None, _) | (_, Protocol::Nats) => {}
+        (Some(_), Protocol::Mqtt) => return lacks("streams"),
+        (Some(jetstream), Protocol::Resp) if jetstream.work != Work::Publish => {
+            return lacks("JetStream consumers or buckets");
+        }
+        // The key of such a stream could be one of the user's, and it is deleted after the run.
+        (Some(_), Protocol::Resp) if scenario.subjects.name.is_some() => {
+            return lacks("streams for a fixed subject");
+        }
+        (Some(_), Protocol::Resp) => {}
+    }
+    let is_nats = |server: &Target| server.protocol == Protocol::Nats;
+    if !target.others.is_empty() && !target.servers().all(is_nats) {
+        return Err(LoadError::Settings(
+            "only NATS servers can be loaded as a cluster. Name one server".to_owned(),
+        ));
+    }
+    match (scenario.exchange, scenario.sharing) {
+        (Exchange::Request { .. }, _) if !W::HAS_REQUESTS => lacks("requests"),
+        (_, Sharing::Groups(_)) if !W::HAS_QUEUE_GROUPS => lacks("queue groups"),
+        _ if scenario.has_headers() && !W::HAS_HEADERS => lacks("NATS headers"),
+        _ if scenario.reply_share > 0.0 && !W::HAS_REQUESTS => lacks("reply subjects"),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that publishers and subscribers can run in separate processes, if the settings ask for it.
+pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(), LoadError> {
+    let problem = match settings.role {
+        None => return Ok(()),
+        Some(_) if settings.start_at.is_none() => "--role needs --start-at",
+        Some(_) if scenario.publishers == 0 || scenario.subscribers == 0 => {
+            "--role needs a scenario with both publishers and subscribers"
+        }
+        Some(_) if matches!(scenario.length, Length::Messages(_)) => {
+            "--role needs --duration instead of --messages, so that the subscribers know when to stop"
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(LoadError::Settings(problem.to_owned()))
+}
+
+/// Opens one connection, to find errors before the load begins.
+pub(super) fn greet<W: Wire>(target: &Target) -> Result<Greeting, LoadError> {
+    let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+    let spec = Spec::single("greeting", Arc::default());
+    let never = AtomicBool::new(false);
+    let opened = connect::open_all::<W>(&mut poll, target, &[spec], &never)?;
+    Ok(opened
+        .and_then(|opened| opened.greeting)
+        .unwrap_or_default())
+}
+
+pub(super) fn check_payloads(
+    scenario: &Scenario,
+    target: &Target,
+    greeting: &Greeting,
+) -> Result<(), LoadError> {
+    let header_bytes = u64::from(scenario.has_headers()) * HEADER_BYTES_MAX;
+    let bytes = u64::from(scenario.size.greatest()) + header_bytes;
+    match greeting.payload_bytes_max {
+        Some(bytes_max) if bytes > bytes_max => Err(LoadError::PayloadTooLong {
+            address: target.address.clone(),
+            bytes,
+            bytes_max,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Raises the limit of open files to the hard limit, if it is too low for the connections and some
+/// other files.
+pub(crate) fn allow_files(connections: u64, others: u64) -> Result<(), LoadError> {
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = connections + others;
+    if limit.current.is_none_or(|current| current >= wanted) {
+        return Ok(());
+    }
+    if let Some(allowed) = limit.maximum.filter(|maximum| *maximum < wanted) {
+        return Err(LoadError::TooManyConnections {
+            wanted: connections,
+            allowed: allowed.saturating_sub(others),
+        });
+    }
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
+    setrlimit(Resource::Nofile, raised).map_err(|error| LoadError::Machine {
+        what: "open more files",
+        source: error.into(),
+    })
+}

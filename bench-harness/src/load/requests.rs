@@ -1,0 +1,187 @@
+//! The core NATS requests of one connection that wait for their responses. *Hot path.*
+//!
+//! A response echoes its request's stamp, so nothing is stored per request for latencies. Timeouts
+//! come from checkpoints instead, which record how many requests had been sent at each tick.
+
+use super::counters::Counters;
+use crate::record::Verdict;
+use crate::scenario::{Rate, Scenario};
+use crate::stamp::Stamp;
+use crate::verification::OpenRequests;
+use crate::wire::{Message, decimal};
+use std::collections::VecDeque;
+
+/// A requester cycles through this many reply subjects.
+const REPLY_SUBJECTS: u64 = 10_000;
+
+#[derive(Debug)]
+pub(super) struct Requests {
+    /// The reply subject: a fixed prefix and a number.
+    reply: Vec<u8>,
+    prefix_length: usize,
+    /// The window. A load with a fixed rate has none.
+    in_flight_max: Option<u64>,
+    in_flight: u64,
+    sent: u64,
+    answered: u64,
+    damaged: u64,
+    /// `None` without verification.
+    open: Option<OpenRequests>,
+    /// Replies that did not identify their request, which therefore still looks open.
+    unmatched: u64,
+    /// Pairs of a time and the value of `sent` at that time, oldest first.
+    checkpoints: VecDeque<(u64, u64)>,
+    /// Requests below this number can no longer time out.
+    expired_below: u64,
+}
+
+impl Requests {
+    pub(super) fn new(scenario: &Scenario, window: u32, inbox: String) -> Requests {
+        Requests {
+            prefix_length: inbox.len(),
+            reply: inbox.into_bytes(),
+            in_flight_max: (scenario.rate == Rate::Saturate).then_some(window.into()),
+            in_flight: 0,
+            sent: 0,
+            answered: 0,
+            damaged: 0,
+            open: scenario.verify.then(OpenRequests::default),
+            unmatched: 0,
+            checkpoints: VecDeque::new(),
+            expired_below: 0,
+        }
+    }
+
+    /// How many requests may be sent now.
+    pub(super) fn room(&self) -> u64 {
+        match self.in_flight_max {
+            Some(max) => max.saturating_sub(self.in_flight),
+            None => u64::MAX,
+        }
+    }
+
+    /// Counts a request, and returns its reply subject.
+    pub(super) fn ask(&mut self) -> &[u8] {
+        self.reply.truncate(self.prefix_length);
+        decimal::write(&mut self.reply, self.sent % REPLY_SUBJECTS);
+        self.sent += 1;
+        self.in_flight += 1;
+        if let Some(open) = &mut self.open {
+            open.ask();
+        }
+        &self.reply
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        message: &Message<'_>,
+        now_ns: u64,
+        counters: &mut Counters,
+        is_stamped: bool,
+    ) {
+        if message.is_no_responders {
+            counters.reject(now_ns);
+            self.unmatched += 1;
+            self.in_flight = self.in_flight.saturating_sub(1);
+            return;
+        }
+        let stamp = match &mut self.open {
+            Some(open) => {
+                let stamp = Stamp::read(message.payload).ok();
+                match stamp {
+                    // A duplicate must not count as the response to another request.
+                    Some(stamp) if !open.answer(stamp.sequence) => return,
+                    Some(_) => {}
+                    None => {
+                        self.damaged += 1;
+                        self.unmatched += 1;
+                    }
+                }
+                stamp
+            }
+            None if is_stamped => Stamp::read_unverified(message.payload),
+            None => None,
+        };
+        counters.counts.acknowledged += 1;
+        counters.deliver(message.payload.len(), now_ns);
+        if let Some(stamp) = stamp {
+            let (corrected_ns, service_ns) = stamp.delays(now_ns);
+            counters.record(corrected_ns, service_ns);
+        }
+        self.answered += 1;
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// Times out the open requests that were written before the given time. Returns their number.
+    pub(super) fn expire(&mut self, now_ns: u64, written_before_ns: u64) -> u64 {
+        self.checkpoints.push_back((now_ns, self.sent));
+        let mut below = self.expired_below;
+        while let Some(&(time_ns, sent)) = self.checkpoints.front()
+            && time_ns < written_before_ns
+        {
+            self.checkpoints.pop_front();
+            below = below.max(sent);
+        }
+        self.expire_below(below)
+    }
+
+    /// Times out all open requests. Returns their number.
+    pub(super) fn expire_all(&mut self) -> u64 {
+        self.expire_below(self.sent)
+    }
+
+    fn expire_below(&mut self, below: u64) -> u64 {
+        let expired = match &self.open {
+            Some(open) => {
+                let open = open.count_within(self.expired_below..below);
+                let replied = open.min(self.unmatched);
+                self.unmatched -= replied;
+                open - replied
+            }
+            // Without verification, responses are assumed to arrive in order.
+            None => self.in_flight.saturating_sub(self.sent - below),
+        };
+        self.expired_below = below;
+        self.in_flight = self.in_flight.saturating_sub(expired);
+        expired
+    }
+
+    pub(super) fn verdict(&self, is_complete: bool) -> Verdict {
+        let mut verdict = match &self.open {
+            Some(open) => open.verdict(is_complete),
+            None => Verdict {
+                unanswered: u64::from(is_complete) * self.sent.saturating_sub(self.answered),
+                duplicated: self.answered.saturating_sub(self.sent),
+                ..Verdict::default()
+            },
+        };
+        // A damaged response does not say which request it belongs to.
+        verdict.damaged = self.damaged;
+        verdict.unanswered = verdict.unanswered.saturating_sub(self.damaged);
+        verdict
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_without_a_response_times_out_once_and_frees_its_slot() {
+        for verify in [true, false] {
+            let scenario = Scenario {
+                verify,
+                ..Scenario::default()
+            };
+            let mut requests = Requests::new(&scenario, 2, "inbox.".to_owned());
+            requests.ask();
+            assert_eq!(requests.expire(100, 0), 0);
+            requests.ask();
+            assert_eq!((requests.expire(200, 100), requests.room()), (0, 0));
+            assert_eq!((requests.expire(300, 101), requests.room()), (1, 1));
+            assert_eq!(requests.expire_all(), 1);
+            assert_eq!(requests.expire(900, 800), 0);
+            assert_eq!(requests.verdict(true).unanswered, 2);
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! The line charts of the page: a run over time, and sweeps.
+
+use super::Text;
+use super::tables;
+use crate::record::{Distribution, Point, Record, Sweep, SweepKind};
+use crate::report::difference::{P50_LATENCY, P99_LATENCY, THROUGHPUT};
+use crate::report::plot::{Chart, Line, swatch};
+use crate::report::quantity::{plain, rate, time};
+use crate::report::{sweep, timeline};
+use crate::scenario::Rate;
+use crate::timeline::{Counts, Interval};
+use std::fmt::Write as _;
+
+/// Rates, problems and latencies for each second. Empty for a run of less than two intervals.
+pub(super) fn timeline(id: &str, label: &str, run: &Record) -> String {
+    if run.timeline.len() < 2 {
+        return String::new();
+    }
+    let line = |label: &str, slot, value: &dyn Fn(&Interval) -> Option<f64>| {
+        let point = |it: &Interval| (it.start_s + it.duration_s / 2.0, value(it));
+        Line {
+            label: label.to_owned(),
+            slot,
+            is_dashed: false,
+            points: run.timeline.iter().map(point).collect(),
+        }
+    };
+    let chart = |name: &str, title, y_unit, is_logarithmic, lines| Chart {
+        id: format!("{name}-{id}"),
+        title,
+        x_name: "seconds",
+        x_unit: plain,
+        y_unit,
+        is_logarithmic,
+        lines,
+    };
+    let totals = run.totals().unwrap_or_default();
+    let mut rates = Vec::new();
+    if let Rate::PerSecond(offered) = run.scenario.rate {
+        rates.push(Line {
+            is_dashed: true,
+            ..line("offered", 7, &|_| Some(offered))
+        });
+    }
+    for (slot, (name, count)) in timeline::flows(run).into_iter().enumerate() {
+        rates.push(line(name, slot, &|it| Some(it.per_s(count(&it.counts)))));
+    }
+    let mut problems = Vec::new();
+    for (index, (name, total)) in totals.problems().into_iter().enumerate() {
+        let count = |counts: &Counts| counts.problems()[index].1 as f64;
+        if total > 0 {
+            problems.push(line(name, 3 + index, &|it| Some(count(&it.counts))));
+        }
+    }
+    let percentile = |name, slot, pick: fn(&Distribution) -> u64| {
+        line(name, slot, &|it| {
+            Some(pick(&it.latency.as_ref()?.corrected) as f64)
+        })
+    };
+    let latencies = vec![
+        percentile("p50", 0, |it| it.p50_ns),
+        percentile("p99", 1, |it| it.p99_ns),
+        percentile("max", 2, |it| it.max_ns),
+    ];
+    let mut text = figure(
+        &format!("{label}: messages per second. A failover shows as a dip."),
+        &chart("rates", "Messages per second over time", rate, false, rates),
+    );
+    text += &figure(
+        &format!(
+            "{label}: problems in each second, on a logarithmic scale. Seconds without any have no mark."
+        ),
+        &chart(
+            "problems",
+            "Problems over time",
+            plain,
+            true,
+            without_zeros(problems),
+        ),
+    );
+    text += &figure(
+        &format!(
+            "{label}: corrected latency of the messages that arrived in each second. Lower is better."
+        ),
+        &chart("latency", "Latency over time", time, true, latencies),
+    );
+    let table = tables::plain_table(&format!("{label}, each second"), &timeline::rows(run));
+    text + &format!("<details>\n<summary>Figures of each second</summary>\n{table}</details>\n")
+}
+
+fn without_zeros(mut lines: Vec<Line>) -> Vec<Line> {
+    for point in lines.iter_mut().flat_map(|line| &mut line.points) {
+        point.1 = point.1.filter(|count| *count > 0.0);
+    }
+    lines
+}
+
+/// The charts and tables of sweeps of one kind, with a line for each sweep.
+pub(super) fn sweeps(id: usize, sweeps: &[(String, &Sweep)]) -> String {
+    let mut text = match sweeps.first().map(|(_, sweep)| sweep.sweep) {
+        None => return String::new(),
+        Some(SweepKind::Rate) => rate_chart(id, sweeps),
+        Some(SweepKind::Shards) => shard_charts(id, sweeps),
+    };
+    for (label, sweep) in sweeps {
+        text += &tables::plain_table(label, &sweep::rows(sweep));
+    }
+    text
+}
+
+fn lines(sweeps: &[(String, &Sweep)], point: impl Fn(&Point) -> (f64, Option<f64>)) -> Vec<Line> {
+    let line = |(slot, (label, sweep)): (usize, &(String, &Sweep))| {
+        let measured = sweep.points.iter().filter(|it| !it.records.is_empty());
+        Line {
+            label: label.clone(),
+            slot,
+            is_dashed: false,
+            points: measured.map(&point).collect(),
+        }
+    };
+    sweeps.iter().enumerate().map(line).collect()
+}
+
+fn rate_chart(id: usize, sweeps: &[(String, &Sweep)]) -> String {
+    let achieved = |point: &Point| point.median(sweep::achieved_per_s).unwrap_or_default();
+    let p50 = lines(sweeps, |it| (achieved(it), it.median(P50_LATENCY.value)));
+    let mut all = lines(sweeps, |it| (achieved(it), it.median(P99_LATENCY.value)));
+    all.extend(p50.into_iter().map(|line| Line {
+        label: format!("{}, p50", line.label),
+        is_dashed: true,
+        ..line
+    }));
+    let xs = all.iter().flat_map(|line| &line.points).map(|it| it.0);
+    let end = xs.fold(0.0, f64::max);
+    if let Some(limit_ns) = sweeps[0].1.max_p99_ns {
+        all.push(Line {
+            label: "limit".to_owned(),
+            slot: 7,
+            is_dashed: true,
+            points: vec![(0.0, Some(limit_ns)), (end, Some(limit_ns))],
+        });
+    }
+    let chart = Chart {
+        id: format!("sweep-latency-{id}"),
+        title: "Latency against throughput",
+        x_name: "messages sent per second",
+        x_unit: rate,
+        y_unit: time,
+        is_logarithmic: true,
+        lines: all,
+    };
+    figure(
+        "Corrected p99 latency against the rate that each run achieved. Lower is better.",
+        &chart,
+    )
+}
+
+fn shard_charts(id: usize, sweeps: &[(String, &Sweep)]) -> String {
+    let shards = |point: &Point| f64::from(point.shards.unwrap_or_default());
+    let chart = |name: &str, title, y_unit, lines| Chart {
+        id: format!("sweep-{name}-{id}"),
+        title,
+        x_name: "shards",
+        x_unit: plain,
+        y_unit,
+        is_logarithmic: false,
+        lines,
+    };
+    let throughput = lines(sweeps, |it| (shards(it), it.median(THROUGHPUT.value)));
+    let percent = |point: &Point| Some(point.median(sweep::busiest_thread)? * 100.0);
+    let mut shares = lines(sweeps, |it| (shards(it), percent(it)));
+    let even = lines(&sweeps[..1], |it| (shards(it), Some(100.0 / shards(it))));
+    shares.extend(even.into_iter().map(|line| Line {
+        label: "an even split".to_owned(),
+        slot: 7,
+        is_dashed: true,
+        ..line
+    }));
+    figure(
+        "Throughput against the number of shards. Higher is better.",
+        &chart("throughput", "Throughput by shards", rate, throughput),
+    ) + &figure(
+        "The busiest thread's share of the server's CPU time. It limits what more cores can give.",
+        &chart(
+            "share",
+            "The busiest thread's share",
+            |it| format!("{} %", plain(it)),
+            shares,
+        ),
+    )
+}
+
+/// A chart with its caption and legend. Empty if there is nothing to draw.
+fn figure(caption: &str, chart: &Chart<'_>) -> String {
+    let svg = chart.svg();
+    if svg.is_empty() {
+        return svg;
+    }
+    let mut legend = String::new();
+    for line in &chart.lines {
+        let swatch = swatch(line.slot, line.is_dashed);
+        let _ = writeln!(legend, "<li>{swatch} {}</li>", Text(&line.label));
+    }
+    format!(
+        "<figure>\n<figcaption>{}</figcaption>\n<ul class=\"legend\">\n{legend}</ul>\n{svg}</figure>\n",
+        Text(caption)
+    )
+}

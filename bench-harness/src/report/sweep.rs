@@ -1,0 +1,144 @@
+//! A sweep as a table and a conclusion, for the terminal and for both pages.
+
+use super::difference::{CPU_PER_MESSAGE, Figure, P50_LATENCY, P99_LATENCY, THROUGHPUT};
+use super::quantity::{ABSENT, counted, plain, rate, time};
+use crate::columns::{Row, row};
+use crate::record::{Point, Record, Sweep, SweepKind};
+
+/// The publishes per second that succeeded.
+pub(super) fn achieved_per_s(record: &Record) -> Option<f64> {
+    let totals = record.totals().unwrap_or_default();
+    if totals.rejected + totals.timed_out > 0 && record.measured_s > 0.0 {
+        return Some(totals.acknowledged as f64 / record.measured_s);
+    }
+    Some(record.published.messages_per_s)
+}
+
+pub(super) fn busiest_thread(record: &Record) -> Option<f64> {
+    record.server_cost.as_ref()?.busiest_thread
+}
+
+/// A row of headings, then a row for each point. The last column has remarks.
+pub(crate) fn rows(sweep: &Sweep) -> Vec<Row> {
+    let head = match sweep.sweep {
+        SweepKind::Rate => row([
+            "offered",
+            "achieved",
+            "p50",
+            "p99",
+            "CPU per message",
+            "remarks",
+        ]),
+        SweepKind::Shards => row([
+            "shards",
+            "throughput",
+            "speed-up",
+            "busiest thread",
+            "CPU per message",
+            "remarks",
+        ]),
+    };
+    let base = sweep
+        .points
+        .first()
+        .and_then(|it| it.median(THROUGHPUT.value));
+    let text =
+        |value: Option<f64>, unit: fn(f64) -> String| value.map_or_else(|| ABSENT.to_owned(), unit);
+    let of_point = |point: &Point| {
+        let figure = |figure: Figure| text(point.median(figure.value), figure.unit);
+        let mut row = match sweep.sweep {
+            SweepKind::Rate => vec![
+                text(point.rate_per_s, rate),
+                text(point.median(achieved_per_s), rate),
+                figure(P50_LATENCY),
+                figure(P99_LATENCY),
+            ],
+            SweepKind::Shards => {
+                let speed_up = point.median(THROUGHPUT.value).zip(base);
+                vec![
+                    text(point.shards.map(f64::from), plain),
+                    figure(THROUGHPUT),
+                    text(speed_up.map(|(own, base)| own / base), |it| {
+                        format!("{it:.2}")
+                    }),
+                    text(point.median(busiest_thread), |it| {
+                        format!("{:.0} %", it * 100.0)
+                    }),
+                ]
+            }
+        };
+        row.extend([figure(CPU_PER_MESSAGE), remarks(point)]);
+        row
+    };
+    let mut rows = vec![head];
+    rows.extend(sweep.points.iter().map(of_point));
+    rows
+}
+
+fn remarks(point: &Point) -> String {
+    let limited = point
+        .records
+        .iter()
+        .filter(|it| it.generator_cost.was_bottleneck);
+    let is_limited = 2 * limited.count() > point.records.len();
+    let remarks = [
+        // An error may be followed by the server's log.
+        point.miss.as_deref().and_then(|miss| miss.lines().next()),
+        point.sharing.as_deref(),
+        is_limited.then_some("limited by the load generator"),
+    ];
+    remarks.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+/// The sweep's answer in a sentence or two, and whether it is good news.
+pub(crate) fn conclusion(sweep: &Sweep) -> (bool, String) {
+    let (mut is_good, mut text) = match sweep.sweep {
+        SweepKind::Rate => rate_conclusion(sweep),
+        SweepKind::Shards => shard_conclusion(sweep),
+    };
+    let failed = sweep.records().filter(|it| it.verdict.has_faults()).count();
+    if failed > 0 {
+        is_good = false;
+        text += &format!(" {} failed verification.", counted(failed, "run"));
+    }
+    if sweep.interrupted {
+        is_good = false;
+        text += " The sweep was interrupted.";
+    }
+    (is_good, text)
+}
+
+fn rate_conclusion(sweep: &Sweep) -> (bool, String) {
+    let condition = match sweep.max_p99_ns {
+        Some(limit_ns) => format!("sustained with a p99 of at most {}", time(limit_ns)),
+        None => "sustained".to_owned(),
+    };
+    let Some(highest) = sweep.highest_per_s else {
+        return (false, format!("No rate was {condition}."));
+    };
+    let mut text = format!("The highest rate {condition} is {}.", rate(highest));
+    let is_limited = |run: &Record| run.generator_cost.was_bottleneck && run.verdict.is_clean();
+    match sweep.points.iter().find(|it| it.rate_per_s > Some(highest)) {
+        None => text += " No higher rate was tried.",
+        Some(next) if next.records.iter().any(is_limited) => {
+            text += " Above it, the load generator was a limit, so the server may take more.";
+        }
+        Some(_) => {}
+    }
+    (true, text)
+}
+
+fn shard_conclusion(sweep: &Sweep) -> (bool, String) {
+    let shared = sweep.points.iter().find(|point| point.sharing.is_some());
+    match shared.and_then(|point| point.shards) {
+        None => (true, "Each shard had a core of its own.".to_owned()),
+        Some(shards) => {
+            let text = format!(
+                "From {} on, the shards share cores, so their throughput does not show how the \
+                 server scales. The busiest thread's share still shows how evenly it divides its work.",
+                counted(shards.into(), "shard")
+            );
+            (false, text)
+        }
+    }
+}

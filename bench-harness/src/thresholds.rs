@@ -1,0 +1,172 @@
+//! Judges a run's figures: whether it reached its rate, and whether it meets the user's limits.
+//!
+//! A figure that was not measured never meets a limit.
+
+use crate::load::Role;
+use crate::record::{Record, Verdict};
+use crate::report::quantity::{count, rate, time};
+use crate::scenario::quantity::Count;
+use crate::scenario::{Length, Rate};
+use crate::timeline::{self, Counts};
+use std::str::FromStr;
+
+/// A run has reached its rate if it achieves this share of it.
+const RATE_SHARE_MIN: f64 = 0.95;
+/// The last deliveries may take this long without counting against the rate.
+const RATE_SLACK_S: f64 = 0.1;
+
+/// Limits for one run. Without any, a run passes if its verdict is clean.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Thresholds {
+    /// Applies to the [throughput](Record::throughput_per_s).
+    pub min_per_s: Option<f64>,
+    pub max_p99_ns: Option<f64>,
+    pub max_server_ns_per_message: Option<f64>,
+    /// Tolerates unanswered and uncertain messages, as a failover causes them.
+    pub max_errors: Option<Allowance>,
+}
+
+/// A number of messages: `100` or `0.5%`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Allowance {
+    Messages(u64),
+    /// A share of the messages sent.
+    Share(f64),
+}
+
+impl FromStr for Allowance {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Allowance, String> {
+        if text.ends_with('%') {
+            return percentage(text).map(Allowance::Share);
+        }
+        let parsed = text.parse().map(|Count(count)| Allowance::Messages(count));
+        parsed.map_err(|_| format!("`{text}` is neither a count nor a percentage: write 100 or 1%"))
+    }
+}
+
+/// Parses `5%` as 0.05.
+pub(crate) fn percentage(text: &str) -> Result<f64, String> {
+    let number = text.strip_suffix('%').and_then(|it| it.trim().parse().ok());
+    match number {
+        Some(percent) if (0.0..=100.0).contains(&percent) => Ok(percent / 100.0),
+        _ => Err(format!("`{text}` is not a percentage up to 100: write 5%")),
+    }
+}
+
+impl Thresholds {
+    /// Why the run fails, as sentences. Empty if it passes.
+    pub fn violations(&self, record: &Record) -> Vec<String> {
+        let mut violations = Vec::from_iter(self.verdict_violation(record));
+        // Messages that were never sent are missing from the latencies, which flatters them.
+        let limits = [self.max_p99_ns, self.max_server_ns_per_message];
+        if limits.iter().any(Option::is_some) {
+            violations.extend(record.missed_rate());
+        }
+        if let Some(min) = self.min_per_s
+            && record.throughput_per_s() < min
+        {
+            let throughput = rate(record.throughput_per_s());
+            violations.push(format!(
+                "the throughput of {throughput} is below {}",
+                rate(min)
+            ));
+        }
+        // Messages without a reply have no latency. From 1 % on, they decide the p99.
+        let has_p99 = record.verdict.unanswered <= record.published.messages / 100;
+        let latency = record.latency.as_ref().filter(|_| has_p99);
+        let p99_ns = latency.map(|it| it.corrected.p99_ns as f64);
+        violations.extend(above("the p99 latency", p99_ns, self.max_p99_ns));
+        let cpu_ns = record.server_cost.as_ref().map(|it| it.ns_per_message);
+        let max_cpu_ns = self.max_server_ns_per_message;
+        violations.extend(above("the CPU time per message", cpu_ns, max_cpu_ns));
+        violations
+    }
+
+    fn verdict_violation(&self, record: &Record) -> Option<String> {
+        let verdict = record.verdict;
+        let errors = verdict.unanswered.saturating_add(verdict.uncertain);
+        let warm_up = record.warm_up.unwrap_or_default();
+        let sent = record.published.messages.saturating_add(warm_up.sent);
+        let is_tolerated = match self.max_errors {
+            None => errors == 0,
+            Some(Allowance::Messages(max)) => errors <= max,
+            Some(Allowance::Share(max)) => errors as f64 <= max * sent as f64,
+        };
+        (verdict.has_faults() || !is_tolerated).then(|| format!("verification found {verdict}"))
+    }
+}
+
+fn above(name: &str, value_ns: Option<f64>, max_ns: Option<f64>) -> Option<String> {
+    let max_ns = max_ns?;
+    match value_ns {
+        None => Some(format!("{name} is unknown")),
+        Some(ns) if ns > max_ns => {
+            Some(format!("{name} of {} is above {}", time(ns), time(max_ns)))
+        }
+        Some(_) => None,
+    }
+}
+
+impl Verdict {
+    /// Whether the server broke a promise. Unanswered and uncertain messages are no such fault.
+    pub fn has_faults(&self) -> bool {
+        let faults = Verdict {
+            unanswered: 0,
+            uncertain: 0,
+            ..*self
+        };
+        !faults.is_clean()
+    }
+}
+
+impl Record {
+    /// Deliveries or successful replies per second. If there are neither, publishes.
+    pub fn throughput_per_s(&self) -> f64 {
+        let scenario = &self.scenario;
+        let has_receivers = scenario.subscribers > 0 && self.role() != Some(Role::Publishers);
+        let is_answered = scenario.exchange != crate::scenario::Exchange::Publish;
+        if has_receivers || is_answered {
+            self.delivered.messages_per_s
+        } else {
+            self.published.messages_per_s
+        }
+    }
+
+    /// The counts of the measurement. `None` for records from before 0.7, which have no timeline.
+    pub fn totals(&self) -> Option<Counts> {
+        (!self.timeline.is_empty()).then(|| timeline::totals(&self.timeline))
+    }
+
+    pub fn role(&self) -> Option<Role> {
+        self.part.as_ref().map(|part| part.role)
+    }
+
+    /// A sentence if the run had a fixed rate and did not reach it.
+    pub fn missed_rate(&self) -> Option<String> {
+        let Rate::PerSecond(offered) = self.scenario.rate else {
+            return None;
+        };
+        let is_cut_short = self.interrupted || self.aborted.is_some();
+        if is_cut_short || self.role() == Some(Role::Subscribers) {
+            return None;
+        }
+        let planned_s = match self.scenario.length {
+            Length::Seconds(seconds) => seconds,
+            Length::Messages(messages) => messages as f64 / offered,
+        };
+        let sent = self.published.messages as f64;
+        let needed = (self.measured_s - RATE_SLACK_S).max(planned_s) * offered * RATE_SHARE_MIN;
+        let unsent = self.totals().map_or(0, |totals| totals.unsent);
+        if unsent == 0 && sent >= needed.floor() {
+            return None;
+        }
+        let achieved = sent / self.measured_s.max(planned_s);
+        let mut text = format!("the run reached {} of {}", rate(achieved), rate(offered));
+        if unsent > 0 {
+            text += &format!(", and {} messages were never sent", count(unsent));
+        }
+        Some(text)
+    }
+}

@@ -1,0 +1,45 @@
+//! `trunkline-bench sweep` with a real server and short runs.
+
+use crate::command::{ran_line, refusal, result};
+use bench_harness::record::{Machine, Sweep};
+use std::fs;
+
+#[test]
+fn a_rate_sweep_names_the_highest_rate_that_was_reached() {
+    let page = tempfile::NamedTempFile::new().unwrap();
+    let line = "sweep stream-publish-1 --start trunkline --duration 500ms --warm-up 0";
+    let (sweep, text) = result::<Sweep>(&format!(
+        "{line} --rates 10,1M --max-p99 1h --html {}",
+        page.path().display()
+    ));
+    assert_eq!(sweep.highest_per_s, Some(10.0), "{text}");
+    assert!(sweep.points[1].miss.as_ref().unwrap().contains("reached"));
+    assert!(fs::read_to_string(&page).unwrap().contains("<svg"));
+
+    let none = ran_line(&format!("{line} --rates 10 --max-p99 0.001us"));
+    assert_eq!(none.code, Some(1), "{none:?}");
+    assert!(refusal(&format!("{line} --rate 10")).contains("--rates"));
+}
+
+#[test]
+fn a_shard_sweep_says_when_shards_share_cores() {
+    let many = Machine::here().processors + 1;
+    let (sweep, text) = result::<Sweep>(&format!(
+        "sweep --shards 1,{many} --rounds 1 --rate 5k --duration 200ms --warm-up 0"
+    ));
+    let threads = &sweep.points[1].records[0]
+        .server_cost
+        .as_ref()
+        .unwrap()
+        .threads;
+    let last_shard = format!("shard-{}", many - 1);
+    assert!(
+        threads.iter().any(|it| it.name == last_shard),
+        "{threads:?}"
+    );
+    assert!(
+        text.contains("shards share cores with each other"),
+        "{text}"
+    );
+    assert!(text.contains("busiest thread"), "{text}");
+}
