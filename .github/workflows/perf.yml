@@ -1,5 +1,5 @@
-# Shows what a change does to speed: Trunkline beside nats-server, also with streams and replicas, and beside the commit that
-# the change is based on. The tables are in the job's summary. No figure fails the job; `scripts/perf-job` does the same anywhere.
+# Compares the speed of a change with its base commit and with nats-server, and fails on a significant
+# regression. The tables are in the job's summary. `scripts/perf-job` does the same anywhere.
 name: perf
 
 on:
