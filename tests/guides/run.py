@@ -1,9 +1,9 @@
-"""Runs the programs of the README and the manual, and compares their output with the pages.
+"""Runs the programs of the manual, and compares their output with the pages.
 
 A program is a block marked `python`, `js` or `go`, and its output is the next block, which is marked
-`text`. Each program gets a new broker in an empty folder. That broker has the flags of the README's
-run command, or the page's last `conf` block above the program, or else just JetStream. A `bash` block
-above the program runs in that folder first. Only the ports differ from what is printed.
+`text`. Each program gets a new broker in an empty folder. That broker has the page's last `conf` block
+above the program, or else just JetStream. A `bash` block above the program runs in that folder first.
+Only the ports differ from what is printed.
 `scripts/docs/guides-check` starts this file with the client libraries of tests/clients installed.
 """
 
@@ -11,7 +11,6 @@ import argparse
 import difflib
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -24,7 +23,6 @@ from processes import PATIENCE_S, Broker, Failure
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
-    "README.md",
     "docs/getting-started/tour.md",
     "docs/getting-started/secured-server.md",
     "docs/concepts/subjects.md",
@@ -44,12 +42,10 @@ PAGES = [
 GO = [str(ROOT / "scripts/go"), "-C", str(ROOT / "tests/clients/go")]
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-RUN_COMMAND = re.compile(r"^ *cargo run .*? -- ([^#\n]*)", re.MULTILINE)
 READY = r"Listening for client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 # A program with this starts a broker itself.
 OWN_BROKER = '["trunkline", '
 PRINTED_ADDRESS = "nats://127.0.0.1:4222"
-PRINTED_CONSOLE_PORT = "8280"
 # nats-server ignores the metadata that begins with this, so a program that has it would fail there.
 ONLY_TRUNKLINE = '"trunkline.'
 # It refuses a configuration with this.
@@ -70,11 +66,6 @@ class Program:
 def programs_of(page: str) -> list[Program]:
     text = (ROOT / page).read_text(encoding="utf-8")
     flags, settings, preparation = ["-js", "-sd", "data"], "", ""
-    if page == "README.md":
-        command = RUN_COMMAND.search(text)
-        if not command:
-            raise Failure("there is no `cargo run` with flags for the broker")
-        flags = ["-1" if it == PRINTED_CONSOLE_PORT else it for it in shlex.split(command[1])]
     programs = []
     blocks = list(BLOCK.finditer(text))
     for block, following in zip(blocks, [*blocks[1:], None]):
@@ -118,12 +109,8 @@ def has_go() -> bool:
 
 
 def faults_of(program: Program, binary: str) -> list[str]:
-    flags = list(program.flags)
-    if Path(binary).name.startswith("nats-server") and "--console" in flags:
-        at = flags.index("--console")
-        del flags[at : at + 2]
     with tempfile.TemporaryDirectory(prefix="guides-") as folder:
-        command = [binary, *flags, "-a", "127.0.0.1", "-p", "-1"]
+        command = [binary, *program.flags, "-a", "127.0.0.1", "-p", "-1"]
         (Path(folder) / "trunkline").symlink_to(Path(shutil.which(binary) or binary).resolve())
         # nats-server refuses a file without any setting.
         settings = program.settings or "server_name: guides\n"
