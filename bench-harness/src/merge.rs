@@ -1,8 +1,8 @@
 //! Combines the records of processes that ran at the same time.
 //!
-//! There are two cases. Two processes with `--role` ran one scenario together, and only their merged
-//! record can say whether every message arrived. Or each process ran the whole scenario on subjects
-//! of its own, and the merged record has the sum of the loads.
+//! There are two cases. Two processes with `--role` ran one scenario together, and only their
+//! merged record can say whether every message arrived. Or each process ran the whole scenario on
+//! subjects of its own, and the merged record has the sum of the loads.
 //!
 //! Intervals are matched by their offsets, so all processes need the same `--start-at`.
 

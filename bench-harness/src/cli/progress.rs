@@ -1,5 +1,5 @@
-//! The progress line, which shows the last interval of the timeline. On a terminal it is rewritten in
-//! place. Otherwise there is one line a second, if the user asks for it.
+//! The progress line, which shows the last interval of the timeline. On a terminal it is rewritten
+//! in place. Otherwise there is one line a second, if the user asks for it.
 
 use crate::load::{Phase, Progress};
 use crate::report::{quantity, timeline};

@@ -224,7 +224,8 @@ impl Steps<'_> {
                 .setup
                 .site(scenario, &flags.map(str::to_owned), self.stop);
             if let Ok(site) = &mut site {
-                // Shuffles the subscribers, which would otherwise each land on their publisher's shard.
+                // Shuffles the subscribers, which would otherwise each land on their publisher's
+                // shard.
                 site.target.pairs = vec![load::Pair { from: 0, to: 0 }];
             }
             self.attempt(site, scenario)

@@ -9,7 +9,8 @@
 use crate::record::{Interval, Spread};
 use distrs::StudentsT;
 
-/// The confidence level of reports. A table has dozens of cells, so 95 % would colour one by chance.
+/// The confidence level of reports. A table has dozens of cells, so 95 % would colour one by
+/// chance.
 pub(crate) const REPORTED: f64 = 0.99;
 
 /// The trimmed mean of log ratios, with its standard error.
@@ -83,7 +84,8 @@ pub(super) mod tests {
     use super::*;
     use crate::rng::Rng;
 
-    /// A factor near 1 with a standard deviation of `sigma`. One in twenty is three times as far off.
+    /// A factor near 1 with a standard deviation of `sigma`. One in twenty is three times as far
+    /// off.
     pub(in crate::compare) fn noise(rng: &mut Rng, sigma: f64) -> f64 {
         let normal = (0..12).map(|_| rng.below(1000) as f64 / 999.0).sum::<f64>() - 6.0;
         let scale = if rng.below(20) == 0 { 3.0 } else { 1.0 };

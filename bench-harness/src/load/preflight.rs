@@ -59,7 +59,8 @@ pub(super) fn check_protocol<W: Wire>(
     }
 }
 
-/// Checks that publishers and subscribers can run in separate processes, if the settings ask for it.
+/// Checks that publishers and subscribers can run in separate processes, if the settings ask for
+/// it.
 pub(super) fn check_role(scenario: &Scenario, settings: &Settings) -> Result<(), LoadError> {
     let problem = match settings.role {
         None => return Ok(()),
