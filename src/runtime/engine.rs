@@ -161,10 +161,7 @@ pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
 
 /// What an operator can do about an error in setting up io_uring.
 pub(super) fn remedy(error: &io::Error) -> String {
-    // glommio's errors have a kind and no number.
-    let is_out_of_memory = error.kind() == io::ErrorKind::OutOfMemory;
-    let number = is_out_of_memory.then_some(libc::ENOMEM);
-    match number.or_else(|| error.raw_os_error()) {
+    match errno_of(error) {
         Some(libc::ENOSYS) => "this kernel has no io_uring, or a seccomp filter hides it: use Linux \
             6.1 or newer; in a container allow io_uring_setup, io_uring_enter and \
             io_uring_register in the seccomp profile (podman run --security-opt \
@@ -194,6 +191,16 @@ pub(super) fn remedy(error: &io::Error) -> String {
     }
 }
 
+/// glommio's errors have no `errno`. It survives only in their kind or in their text.
+fn errno_of(error: &io::Error) -> Option<i32> {
+    if error.kind() == io::ErrorKind::OutOfMemory {
+        return Some(libc::ENOMEM);
+    }
+    let text = error.to_string();
+    let (_, rest) = text.split_once("(os error ")?;
+    rest.split_once(')')?.0.parse().ok()
+}
+
 fn disabled_by_sysctl() -> Option<u32> {
     let text = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok()?;
     text.trim().parse().ok().filter(|level| *level > 0)
@@ -212,7 +219,10 @@ mod tests {
             (libc::ENOMEM, "MEMLOCK"),
             (libc::EMFILE, "ulimit -n"),
         ] {
-            assert!(remedy(&io::Error::from_raw_os_error(code)).contains(word));
+            let error = io::Error::from_raw_os_error(code);
+            assert!(remedy(&error).contains(word));
+            let wrapped = io::Error::other(format!("failed to create an io_uring: {error}"));
+            assert!(remedy(&wrapped).contains(word));
         }
     }
 }
