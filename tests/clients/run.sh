@@ -238,4 +238,5 @@ for language in "${languages[@]}"; do
   fi
 done
 echo "clients: $passed passed, $failed failed, ${#skipped[@]} skipped"
+[ -z "${TRUNKLINE_NO_INSTALL:-}" ] || [ $((passed + failed)) -gt 0 ] || exit 69
 [ "$failed" -eq 0 ]
