@@ -63,7 +63,7 @@ jobs:
         run: |
           install -D --strip --target-directory="$NAME" target/pgo/trunkline target/release/trunkline-bench
           cp LICENSE README.md CHANGELOG.md target/release/third-party-notices "$NAME"
-          cp --recursive target/release/completions scripts/packaging/trunkline.8 "$NAME"
+          cp --recursive target/release/completions scripts/packaging/{trunkline.8,trunkline-bench.1} "$NAME"
           "$NAME/trunkline" --version
           tar --create --gzip --file="dist/$NAME.tar.gz" "$NAME"
       - uses: actions/upload-artifact@v4
