@@ -97,12 +97,18 @@ spec:
           resources:
             requests: { cpu: 250m, memory: 256Mi }
             limits: { cpu: "2", memory: 1Gi }
-          # Without `mesh=true`: one lost server would make the probes of all others fail.
-          readinessProbe:
+          # Only the startup probe waits for streams and replicas. A restart fixes neither a full disk
+          # nor a missing majority, so the other two must pass then.
+          startupProbe:
             httpGet: { port: monitor, path: /healthz }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 450
+          readinessProbe:
+            httpGet: { port: monitor, path: "/healthz?js-server-only=true" }
             periodSeconds: 5
           livenessProbe:
-            httpGet: { port: monitor, path: /healthz }
+            httpGet: { port: monitor, path: "/healthz?js-enabled-only=true" }
             periodSeconds: 10
             timeoutSeconds: 5
           lifecycle:

@@ -110,6 +110,15 @@ fn the_stateful_set_makes_a_cluster_whose_probes_survive_a_lost_pod() {
     assert!(poll(|| status(server, "/healthz?mesh=true") == 503));
     let probes = MANIFEST.split("port: monitor, path: ").skip(1);
     let paths = probes.filter_map(|rest| rest.split_whitespace().next());
+    let paths = paths.map(|path| path.trim_matches('"'));
     let statuses: Vec<_> = paths.map(|path| status(server, path)).collect();
-    assert_eq!(statuses, [200, 200]);
+    assert_eq!(statuses, [200, 200, 200]);
+}
+
+/// Plain `/healthz` fails without a majority, which would get the remaining servers restarted.
+#[test]
+fn the_liveness_probe_does_not_depend_on_other_servers() {
+    let (_, probe) = MANIFEST.split_once("livenessProbe:").expect("a probe");
+    let request = probe.lines().nth(1).expect("its request");
+    assert!(request.contains("?js-enabled-only=true"), "{request}");
 }
