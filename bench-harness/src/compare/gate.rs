@@ -9,10 +9,11 @@
 //! | undecided | otherwise |
 //!
 //! The first level is so strict because a job checks dozens of figures after each of many rounds,
-//! and every one of those checks could raise a false alarm.
+//! and every one of those checks could raise a false alarm. After the last round there is only one
+//! more check, so a figure whose whole 99 % interval is beyond the threshold has then regressed too.
 
 use super::ratios::each_round;
-use super::statistics::Estimate;
+use super::statistics::{Estimate, REPORTED};
 use crate::record::{Case, Finding, Outcome, Round, Spread};
 use crate::report::difference::{COUNTS, CPU_PER_MESSAGE, Difference, Figure, THROUGHPUT};
 
@@ -35,7 +36,7 @@ pub struct Gate {
 impl Gate {
     /// Whether more rounds could still change the result against `other`.
     pub(super) fn is_undecided(&self, rounds: &[Round], first: &str, other: &str) -> bool {
-        let judged = self.judge_figures(rounds, first, other);
+        let judged = self.judge_figures(rounds, first, other, false);
         let has = |wanted| judged.iter().any(|(_, outcome)| *outcome == wanted);
         has(Outcome::Inconclusive) && !has(Outcome::Regressed)
     }
@@ -52,7 +53,7 @@ impl Gate {
         let mut outcome = Outcome::Unknown;
         let mut details = Vec::new();
         if let Some((case, ratios)) = compared {
-            let judged = self.judge_figures(&case.rounds, first, other);
+            let judged = self.judge_figures(&case.rounds, first, other, true);
             let worst = judged.iter().map(|(_, outcome)| *outcome).max();
             outcome = worst.unwrap_or(Outcome::Unknown);
             let is_cause = |it: &&(&Figure, Outcome)| it.1 == outcome && outcome != Outcome::Passed;
@@ -78,6 +79,7 @@ impl Gate {
         rounds: &[Round],
         first: &str,
         other: &str,
+        is_last: bool,
     ) -> Vec<(&'static Figure, Outcome)> {
         let estimate = |figure| Estimate::of(&each_round(rounds, first, other, figure));
         let width = |estimate: Estimate| {
@@ -86,7 +88,7 @@ impl Gate {
         };
         let mut judged = Vec::new();
         for figure in [&THROUGHPUT, &CPU_PER_MESSAGE] {
-            judged.extend(estimate(figure).map(|it| (figure, self.outcome(it))));
+            judged.extend(estimate(figure).map(|it| (figure, self.outcome(it, is_last))));
         }
         let rate_width = estimate(&THROUGHPUT).map_or(f64::INFINITY, width);
         for figure in &COUNTS {
@@ -96,7 +98,7 @@ impl Gate {
             if Spread::of(&values).is_some_and(|spread| spread.median >= COUNT_MIN)
                 && let Some(estimate) = estimate(figure)
                 && width(estimate) < rate_width
-                && self.outcome(estimate) == Outcome::Regressed
+                && self.outcome(estimate, false) == Outcome::Regressed
             {
                 judged.push((figure, Outcome::Regressed));
             }
@@ -104,9 +106,11 @@ impl Gate {
         judged
     }
 
-    fn outcome(&self, estimate: Estimate) -> Outcome {
+    fn outcome(&self, estimate: Estimate, is_last: bool) -> Outcome {
         let limit = 1.0 / (1.0 + self.max_regression);
-        if estimate.ratio() < limit && estimate.interval(REGRESSED_CONFIDENCE).high < 1.0 {
+        let is_certain = estimate.interval(REGRESSED_CONFIDENCE).high < 1.0
+            || is_last && estimate.interval(REPORTED).high < limit;
+        if estimate.ratio() < limit && is_certain {
             Outcome::Regressed
         } else if estimate.interval(WITHIN_CONFIDENCE).low >= limit {
             Outcome::Passed
@@ -138,5 +142,22 @@ impl Finding {
             text += &format!(". {detail}");
         }
         Some(text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_noisy_slowdown_fails_when_the_rounds_run_out() {
+        let gate = Gate {
+            max_regression: 0.05,
+            against: Vec::new(),
+            accepted: Vec::new(),
+        };
+        let estimate = Estimate::of(&[0.4, 0.45, 0.5, 0.55, 0.6]).unwrap();
+        assert_eq!(gate.outcome(estimate, false), Outcome::Inconclusive);
+        assert_eq!(gate.outcome(estimate, true), Outcome::Regressed);
     }
 }

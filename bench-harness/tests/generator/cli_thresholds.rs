@@ -70,17 +70,17 @@ fn each_threshold_sets_the_exit_code() {
     }
 }
 
-/// The first server pauses for 40 ms after each read, which no noise can hide.
+/// The first server pauses for 200 ms after each read, which no noise can hide.
 #[test]
 fn a_regression_fails_the_gate_unless_it_is_accepted() {
     let line = "compare --first simplest-broker --against simplest-broker-eager --at saturation \
-                --scenarios one-to-one-16k --duration 100ms --warm-up 0 --max-pairs 12";
+                --scenarios one-to-one-16k --duration 100ms --warm-up 0";
     let broker = example("simplest_broker");
     let file = tempfile::NamedTempFile::new().unwrap();
     let table = |name: &str, more: &str| {
         format!("[{name}]\nprotocol = 'nats'\ncommand = ['{broker}', '{{port}}'{more}]\n")
     };
-    let tables = table("simplest-broker", ", '40000'") + &table("simplest-broker-eager", "");
+    let tables = table("simplest-broker", ", '200000'") + &table("simplest-broker-eager", "");
     fs::write(&file, tables).unwrap();
     let line = format!("{line} --servers {}", file.path().display());
 
