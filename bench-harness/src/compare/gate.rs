@@ -10,7 +10,8 @@
 //!
 //! The first level is so strict because a job checks dozens of figures after each of many rounds,
 //! and every one of those checks could raise a false alarm. After the last round there is only one
-//! more check, so a figure whose whole 99 % interval is beyond the threshold has then regressed too.
+//! more check, so a figure whose whole 99 % interval is beyond the threshold has then regressed
+//! too.
 
 use super::ratios::each_round;
 use super::statistics::{Estimate, REPORTED};
