@@ -45,7 +45,7 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Counts>,
     pub verdict: Verdict,
-    /// What the streams held after the run, if they were read back.
+    /// Message counts from reading the streams back after the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<Stored>,
     /// Set if this process ran only the publishers or only the subscribers.
@@ -68,7 +68,7 @@ pub struct Record {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
     pub messages: u64,
-    /// Those of them whose publisher got an error or no reply.
+    /// Stored messages whose publisher got an error or no reply.
     pub unacknowledged: u64,
 }
 
@@ -76,7 +76,7 @@ pub struct Stored {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Part {
     pub role: Role,
-    /// What the clients sent or received, in a format that only `merge` reads.
+    /// Per-client send and receive records, in a format that only `merge` reads.
     pub evidence: serde_json::Value,
 }
 
@@ -293,7 +293,7 @@ pub struct Point {
     /// Why this point failed, or missed its rate or the latency limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub miss: Option<String>,
-    /// What the shards shared their cores with.
+    /// A remark if the shards had to share cores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sharing: Option<String>,
     /// Empty if the run failed.

@@ -156,7 +156,7 @@ pub struct Cpus {
 }
 
 impl Cpus {
-    /// What the shards share their cores with, if they do.
+    /// Returns a remark for the report if this many shards have to share cores.
     pub fn sharing(&self, shards: usize) -> Option<&'static str> {
         if shards > self.of_server {
             Some("shards share cores with each other")

@@ -64,7 +64,7 @@ struct Limits {
     /// Exit with 1 if the server needs more CPU time per message, or if --rate is not reached
     #[arg(long, value_name = "TIME", value_parser = positive_ns)]
     max_cpu: Option<f64>,
-    /// Tolerate so many messages without an ack, or undelivered in a failover, such as 100 or 1%.
+    /// Tolerate this many messages without an ack, or undelivered in a failover, such as 100 or 1%.
     /// The loss of an acknowledged message always fails the run
     #[arg(long, value_name = "COUNT")]
     max_errors: Option<Allowance>,

@@ -295,7 +295,7 @@ pub struct Measurement {
     pub timeline: Vec<Interval>,
     pub warm_up: Counts,
     pub verdict: Verdict,
-    /// What the streams held after the run, if they were read.
+    /// Message counts from reading the streams back after the run.
     pub stored: Option<Stored>,
     /// Only with [`Settings::role`].
     pub part: Option<Part>,

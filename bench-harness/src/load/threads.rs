@@ -154,7 +154,7 @@ pub(crate) fn tag() -> String {
     tag_of(nanoseconds ^ u64::from(std::process::id()) << 40)
 }
 
-/// The same six letters for the same seed.
+/// Derives a six-letter tag from the seed.
 pub(super) fn tag_of(seed: u64) -> String {
     let mut rng = Rng::new(seed);
     let letter = |_| char::from(b'a' + u8::try_from(rng.below(26)).unwrap_or(0));

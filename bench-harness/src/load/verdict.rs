@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::mem;
 
-/// What the clients of a run have sent and received, including the warm-up. If publishers and
+/// Per-client send and receive records of a run, including the warm-up. If publishers and
 /// subscribers run in two processes, each stores its evidence in its record.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Evidence {

@@ -60,7 +60,7 @@ impl Names {
         }
     }
 
-    /// The same names for a user with these prefixes for reply subjects and the JetStream API.
+    /// Sets the prefixes of reply subjects and of the JetStream API.
     #[must_use]
     pub fn with_prefixes(mut self, inbox_prefix: &str, api_prefix: &str) -> Names {
         self.inbox_root = format!("{inbox_prefix}.{}", self.tag);

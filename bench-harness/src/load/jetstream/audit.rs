@@ -39,7 +39,7 @@ struct Ledger {
     unconfirmed: SequenceSet,
     /// The unconfirmed and the overdue messages.
     unordered: SequenceSet,
-    /// Those of `unordered` that the stream has.
+    /// The subset of `unordered` that was found in the stream.
     found: SequenceSet,
 }
 

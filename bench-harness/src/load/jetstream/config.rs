@@ -72,9 +72,10 @@ pub(super) fn consumer_name(jetstream: &JetStream, subscriber: u32) -> String {
 
 /// As client libraries create a durable consumer.
 pub(super) fn consumer_config(jetstream: &JetStream, stream: &str, consumer: &str) -> Value {
-    let ack = match jetstream.is_acknowledged() {
-        true => "explicit",
-        false => "none",
+    let ack = if jetstream.is_acknowledged() {
+        "explicit"
+    } else {
+        "none"
     };
     json!({
         "stream_name": stream,
