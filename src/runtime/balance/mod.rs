@@ -8,6 +8,7 @@
 //! - A shard without room gives connections to those with the most room, if the machine has a core
 //!   to spare, or if it cannot keep up.
 //! - A shard gives all that are active to an earlier shard, if that can take them easily.
+//! - A shard whose clients mostly use its own streams keeps them for longer.
 //! - A publisher takes its subscriber along, unless that also talks with connections that stay.
 //!
 //! Each shard measures how busy it is, and decides about its own connections. It helps soon, and
@@ -62,6 +63,9 @@ const SATURATED_WINDOWS: u32 = 15;
 const EASY_WINDOWS: u32 = 50;
 /// With a higher load, a shard has no room.
 const FULL: u64 = 600;
+/// The same for a shard whose clients mostly use its own streams. A client that leaves relieves it
+/// of the socket only, and each request then crosses two lanes and wakes another core twice.
+const FULL_WITH_STREAMS: u64 = 900;
 /// With a higher load, a shard cannot keep up.
 const SATURATED: u64 = 970;
 /// Two shards that have less together become one.
@@ -76,6 +80,15 @@ pub(super) trait Connections {
 
     /// How many subscriptions would go along. `None` if the connection cannot move now.
     fn subscriptions_to_move(&self, id: ConnectionId, to: ShardId) -> Option<usize>;
+
+    fn message_counts(&self) -> MessageCounts;
+}
+
+/// Counts of a shard since its start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct MessageCounts {
+    published: u64,
+    received_by_streams: u64,
 }
 
 impl Connections for Shard {
@@ -85,6 +98,13 @@ impl Connections for Shard {
 
     fn subscriptions_to_move(&self, id: ConnectionId, to: ShardId) -> Option<usize> {
         self.weigh_move(id, to).ok()
+    }
+
+    fn message_counts(&self) -> MessageCounts {
+        MessageCounts {
+            published: self.published(),
+            received_by_streams: self.received_by_streams(),
+        }
     }
 }
 
@@ -113,6 +133,8 @@ pub(super) struct Balance {
     /// Windows in a row in which another shard could have taken all.
     easy: u32,
     traffic: Traffic,
+    /// The counts when the current window began.
+    counts: MessageCounts,
     pub(super) streams: StreamBalance,
 }
 
@@ -133,6 +155,7 @@ impl Balance {
             spare_core: SpareCore::new(IdleTimes::read),
             easy: 0,
             traffic: Traffic::default(),
+            counts: MessageCounts::default(),
         }
     }
 
@@ -152,6 +175,12 @@ impl Balance {
     #[inline]
     pub(super) fn rests(&mut self, now: Now) {
         self.idle_since = Some(self.loads.time(now));
+    }
+
+    /// The shard has waited for another thread in the middle of a turn, which is no load.
+    #[inline]
+    pub(super) fn has_waited(&mut self, from: Now, until: Now) {
+        self.idle += self.loads.time(until).since(self.loads.time(from));
     }
 
     /// Connections have come.
@@ -211,10 +240,23 @@ impl Balance {
         load
     }
 
+    /// The load from which the shard has no room, judged by the window that ends.
+    fn full_load(&mut self, counts: MessageCounts) -> u64 {
+        let before = std::mem::replace(&mut self.counts, counts);
+        let published = counts.published.saturating_sub(before.published);
+        let for_streams = counts.received_by_streams - before.received_by_streams;
+        if 2 * for_streams > published {
+            FULL_WITH_STREAMS
+        } else {
+            FULL
+        }
+    }
+
     fn decide(&mut self, load: u64, now: Now, connections: &impl Connections) -> Option<Plan> {
         let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
-        let is_full = load >= FULL && loads.iter().any(|(_, there)| there + GAIN_MIN < load);
+        let full = self.full_load(connections.message_counts());
+        let is_full = load >= full && loads.iter().any(|(_, there)| there + GAIN_MIN < load);
         let count = |windows: u32, holds| if holds { windows.saturating_add(1) } else { 0 };
         self.full = count(self.full, is_full);
         self.saturated = count(self.saturated, load >= SATURATED);

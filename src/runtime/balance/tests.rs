@@ -72,6 +72,10 @@ struct Model {
     clients: Vec<Client>,
     /// A client is active in one of so many windows.
     period: usize,
+    /// The clients publish to a stream on their first shard.
+    has_stream: bool,
+    /// Number of windows that have ended.
+    window: u32,
     moves: usize,
     /// The window of the last move.
     moved_last: u32,
@@ -87,6 +91,14 @@ impl Connections for Model {
     fn subscriptions_to_move(&self, id: ConnectionId, _: ShardId) -> Option<usize> {
         (!self.clients[id.slot.index()].is_immovable).then_some(1)
     }
+
+    fn message_counts(&self) -> MessageCounts {
+        let published = 100 * u64::from(self.window);
+        MessageCounts {
+            published,
+            received_by_streams: if self.has_stream { published } else { 0 },
+        }
+    }
 }
 
 impl Model {
@@ -97,6 +109,8 @@ impl Model {
             others: 0,
             clients,
             period: 1,
+            has_stream: false,
+            window: 0,
             moves: 0,
             moved_last: 0,
         }
@@ -113,6 +127,7 @@ impl Model {
         let mut balances: Vec<_> = (0..self.shards).map(balance).collect();
         let length = WINDOW * u32::from(self.shards / self.cores);
         for window in 1..=WINDOWS {
+            self.window = window;
             IDLE_TICKS.set(2 * u64::from(window) * (1000 - self.others) / 1000);
             let active = self.clients.iter().enumerate();
             let active = active.skip(window as usize % self.period);
@@ -175,6 +190,18 @@ fn run_beside(others: u64, shards: u8, loads: &[u64]) -> (Vec<u64>, usize) {
 #[test]
 fn light_loads_stay_on_one_shard() {
     assert_eq!(run(4, &[100, 50, 200, 0, 100]), (vec![450, 0, 0, 0], 0));
+}
+
+#[test]
+fn publishers_stay_with_their_stream_until_its_shard_is_nearly_saturated() {
+    let loads_with = |load| {
+        let mut model = Model::new(2, vec![publisher(load); 8]);
+        model.has_stream = true;
+        model.run()
+    };
+    assert_eq!(run(2, &[100; 8]).0, [400, 400]);
+    assert_eq!(loads_with(100), [800, 0]);
+    assert_eq!(loads_with(120), [480, 480]);
 }
 
 #[test]

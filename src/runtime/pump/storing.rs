@@ -45,10 +45,7 @@ impl Pump {
     pub(super) fn begin_write(&mut self, write: Write) {
         let wal = &mut existing(&mut self.store).wal;
         if write.file.is_early_log() {
-            if let Some(done) = wal.write_early(write) {
-                self.take_stored(done);
-            }
-            return;
+            return self.write_early(write);
         }
         wal.begin(&write, self.io.now);
         let ring = self.io.driver.ring();
@@ -57,6 +54,18 @@ impl Pump {
             None => wal.write_on_thread(write),
         }
         self.idle.await_disk();
+    }
+
+    /// Waits briefly for a write to the early log.
+    fn write_early(&mut self, write: Write) {
+        let started = self.io.clock.now();
+        let done = existing(&mut self.store).wal.write_early(write);
+        if let Some(balance) = &mut self.io.balance {
+            balance.has_waited(started, self.io.clock.now());
+        }
+        if let Some(done) = done {
+            self.take_stored(done);
+        }
     }
 
     /// A write on the ring has completed.

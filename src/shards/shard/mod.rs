@@ -596,6 +596,16 @@ impl Shard {
         counters.published.messages + counters.delivered.messages + of_links + frames
     }
 
+    /// Number of messages that its clients have published.
+    pub fn published(&self) -> u64 {
+        self.sessions.router.counters.published.messages
+    }
+
+    /// Number of publishes, acks and requests that its streams have received, from any shard.
+    pub fn received_by_streams(&self) -> u64 {
+        self.sessions.router.outboxes.arrived_at_sinks()
+    }
+
     pub fn snapshot(&self) -> Snapshot {
         let Sessions {
             router,

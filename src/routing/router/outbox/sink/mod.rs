@@ -45,6 +45,8 @@ pub(super) struct Sinks {
     /// Sinks with messages of which their sessions do not know.
     unread: Vec<Slot>,
     spare: Vec<SinkBatch>,
+    /// Number of messages that all sinks have ever received.
+    arrived: u64,
 }
 
 #[derive(Debug, Default)]
@@ -156,6 +158,7 @@ impl Outboxes {
     /// Counts messages that were put into a sink, and announces them.
     #[inline]
     fn note_arrivals(&mut self, slot: Slot, sender: Sender, (count, bytes): (usize, usize)) {
+        self.sinks.arrived += count as u64;
         let Sinks {
             by_slot, unread, ..
         } = &mut self.sinks;
@@ -174,6 +177,11 @@ impl Outboxes {
         if before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
             self.pause(sender, Pause::Long);
         }
+    }
+
+    /// Number of messages that the sinks of this shard have ever received.
+    pub fn arrived_at_sinks(&self) -> u64 {
+        self.sinks.arrived
     }
 
     /// A sink with messages. Its session reads them, and goes on by itself until
