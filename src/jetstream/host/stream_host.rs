@@ -442,7 +442,11 @@ impl StreamHost {
             if slot.is_leaving {
                 self.moves.ask_wal(&self.streams, &mut self.context, key);
             }
-            self.view(key).count();
+            // The stream is counted when it runs, but that of a resting account does not run.
+            self.context.scheduler.changed.add(key);
+            if self.streams[key].orders_out == 0 {
+                self.view(key).count();
+            }
         } else {
             self.view(key).removal_done(ticket, result);
         }

@@ -3,6 +3,7 @@
 use super::Pump;
 use rustix::io::Errno;
 use trunkline_base::ids::ShardId;
+use trunkline_base::limits::CHORE_STEPS;
 use trunkline_disk::wal::WalWriter;
 use trunkline_disk::workers::{Done, StoreWorkers};
 use trunkline_jetstream::file_work::FileWork;
@@ -56,7 +57,8 @@ impl Pump {
         self.idle.await_disk();
     }
 
-    /// Waits briefly for a write to the early log.
+    /// Waits briefly for a write to the early log. If that is done in time, the streams release
+    /// their acks at once, so that these leave in this turn.
     fn write_early(&mut self, write: Write) {
         let started = self.io.clock.now();
         let done = existing(&mut self.store).wal.write_early(write);
@@ -65,6 +67,8 @@ impl Pump {
         }
         if let Some(done) = done {
             self.take_stored(done);
+            self.io.shard.grant(CHORE_STEPS);
+            self.io.shard.run_chores();
         }
     }
 
