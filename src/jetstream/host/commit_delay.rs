@@ -10,11 +10,14 @@
 //!     ▲────────────── all its streams are durable ───────┘
 //! ```
 //!
-//! Other clients do not come back in time. Each wait in vain turns the delay off for longer.
+//! Clients that publish at random times gain nothing from that. They give themselves away by
+//! publishing during the flush, when waiting clients are silent. Each wait in vain turns the delay
+//! off for longer.
 //!
 //! Invariant: no message waits here for longer than twice [`DELAY_MAX`].
 //!
-//! Gain: where a flush takes 2 ms, eight clients have two thirds of their rate without it.
+//! Gain: eight clients have two thirds of their rate without it where a flush takes 2 ms, and about
+//! three quarters where it takes 0.1 ms.
 
 use crate::ids::StreamId;
 use std::time::Duration;
@@ -26,6 +29,12 @@ const DELAY_MAX: Duration = Duration::from_millis(20);
 const MESSAGES_MAX: usize = 256;
 /// So many streams keep the server busy during a flush, too.
 const STREAMS_MAX: usize = 32;
+/// From this many answers on, a round is a *group*: it waits longer for its clients, and the return
+/// of most of them is a success. Fewer messages come back by chance too often.
+const GROUP_MIN: usize = 4;
+/// A group waits this much longer. Each write also costs several wake-ups on the cores that the
+/// clients' messages need, which matters where the flush itself is short.
+const GROUP_EXTRA_WAIT: Duration = Duration::from_micros(160);
 /// The longest pause lasts for two to the power of so many flushes.
 const PENALTY_MAX: u32 = 9;
 
@@ -34,12 +43,15 @@ pub(super) struct CommitDelay {
     /// The streams that wait for the next round, and the count of their messages.
     held: Vec<StreamId>,
     messages: usize,
+    /// Those of them that came during a flush.
+    late: usize,
     /// One of these has had to wait.
     has_delayed: bool,
     /// The streams of the round that is being flushed, each with its end.
     flushing: Vec<(StreamId, Position)>,
     begun_at: Now,
-    /// The answers of the last round after which no message has come yet.
+    /// The answers of the last round, and those of them after which no message has come yet.
+    answered: usize,
     missing: usize,
     /// When the next round begins at the latest.
     deadline: Now,
@@ -47,6 +59,8 @@ pub(super) struct CommitDelay {
     flush_time: Duration,
     penalty: u32,
     paused_until: Now,
+    /// The next round is the first one after a pause, so the clients still form two groups.
+    is_probing: bool,
 }
 
 impl CommitDelay {
@@ -62,6 +76,8 @@ impl CommitDelay {
         self.messages += count;
         if self.flushing.is_empty() {
             self.missing = self.missing.saturating_sub(count);
+        } else {
+            self.late += count;
         }
     }
 
@@ -100,7 +116,8 @@ impl CommitDelay {
             self.has_delayed = true;
             return;
         }
-        let is_in_vain = is_crowded || self.has_delayed && !is_complete;
+        let is_in_vain = is_crowded || self.has_delayed && !self.has_wait_paid();
+        self.is_probing = is_in_vain;
         if is_in_vain {
             self.paused_until = now.after(self.flush_time * ((1 << self.penalty) - 1));
             self.penalty = PENALTY_MAX.min(self.penalty + 2);
@@ -117,10 +134,31 @@ impl CommitDelay {
         } else {
             self.flushing.clear();
             self.flushing.extend(ends);
-            (self.begun_at, self.missing) = (now, self.messages);
+            self.begun_at = now;
+            self.answered = self.messages;
+            self.missing = self.messages;
             self.deadline = now.after(DELAY_MAX.min(3 * self.flush_time));
         }
-        (self.messages, self.has_delayed) = (0, false);
+        self.messages = 0;
+        self.late = 0;
+        self.has_delayed = false;
+    }
+
+    /// Whether the messages of this round look like the return of the answered clients.
+    fn has_wait_paid(&self) -> bool {
+        if !self.flushing.is_empty() {
+            return false;
+        }
+        if self.missing == 0 && self.answered < GROUP_MIN {
+            return true;
+        }
+        let returned = self.messages - self.late;
+        let late_max = if self.is_probing {
+            returned
+        } else {
+            returned / GROUP_MIN
+        };
+        2 * self.missing < self.answered && self.late <= late_max
     }
 
     /// Ends the round if all its streams are durable.
@@ -138,7 +176,11 @@ impl CommitDelay {
             let took = now.since(self.begun_at).min(DELAY_MAX);
             self.flush_time = (7 * self.flush_time + took) / 8;
             // After a whole flush, two groups that take turns would be as fast.
-            self.deadline = now.after(self.flush_time * 3 / 4);
+            let mut wait = self.flush_time * 3 / 4;
+            if self.answered >= GROUP_MIN {
+                wait += GROUP_EXTRA_WAIT;
+            }
+            self.deadline = now.after(wait);
         }
     }
 }
@@ -149,19 +191,20 @@ mod tests {
     use trunkline_base::rng::Rng;
     use trunkline_log::Log;
 
-    /// In steps of 10 µs.
-    const FLUSH: u64 = 200;
-    const STEPS: u64 = 2000 * FLUSH;
+    /// The time of a flush on a slow and on a fast disk, in steps of 10 µs.
+    const SLOW: u64 = 200;
+    const FAST: u64 = 12;
+    const FLUSHES: u64 = 4000;
 
     /// The mean wait for an answer, in flushes. A client publishes at each of the `times`, and
-    /// again after each answer if it has a `round_trip`.
-    fn mean_wait(mut times: Vec<u64>, round_trip: Option<u64>, has_delay: bool) -> f64 {
+    /// again after each answer if it has a `round_trip`. The answers leave 20 µs apart.
+    fn mean_wait(mut times: Vec<u64>, round_trip: Option<u64>, flush: u64, has_delay: bool) -> f64 {
         let (mut delay, mut log, stream) =
             (CommitDelay::default(), Log::in_memory(1, 1), StreamId(1));
         let (mut open, mut out, mut waits) = (Vec::new(), Vec::new(), Vec::new());
         let (mut durable, mut submitted, mut done_at) = (log.end(), log.end(), 0);
         times.reverse();
-        for step in 0..STEPS {
+        for step in 0..FLUSHES * flush {
             let now = Now::from_duration(Duration::from_micros(10 * step));
             while times.pop_if(|at| *at <= step).is_some() {
                 log.skip();
@@ -172,38 +215,70 @@ mod tests {
                 durable = submitted;
                 for (since, place) in out.drain(..).zip(0..) {
                     waits.push(step - since);
-                    times.splice(0..0, round_trip.map(|it| step + it + 2 * place));
+                    times.extend(round_trip.map(|it| step + it + 2 * place));
+                }
+                if round_trip.is_some() {
+                    times.sort_unstable_by(|a, b| b.cmp(a));
                 }
             }
             delay.begin_round(now, |_| Some(log.end()));
             delay.end_round(now, |_, end| end <= durable);
             if out.is_empty() && !(has_delay && delay.holds(stream)) {
-                (out, submitted, done_at) = (std::mem::take(&mut open), log.end(), step + FLUSH);
+                (out, submitted, done_at) = (std::mem::take(&mut open), log.end(), step + flush);
             }
         }
-        waits.iter().sum::<u64>() as f64 / waits.len() as f64 / FLUSH as f64
+        waits.iter().sum::<u64>() as f64 / waits.len() as f64 / flush as f64
     }
 
     #[test]
     fn eight_waiting_clients_share_one_flush() {
-        let wait = |has_delay| mean_wait((0..8).collect(), Some(5), has_delay);
+        let wait = |has_delay| mean_wait((0..8).collect(), Some(5), SLOW, has_delay);
         assert!(wait(false) > 1.9 && wait(true) < 1.1, "{}", wait(true));
+    }
+
+    /// The last client is back after more than a flush.
+    #[test]
+    fn a_group_is_gathered_on_a_fast_disk() {
+        let mut delay = CommitDelay {
+            flush_time: Duration::from_micros(10 * FAST),
+            ..CommitDelay::default()
+        };
+        let end = Log::in_memory(1, 1).end();
+        let mut now = Now::ZERO;
+        for round in 0..100 {
+            for client in 0..8 {
+                now = now.after(Duration::from_micros(25));
+                delay.note_messages(StreamId(1), 1, now);
+                if round > 0 || client == 7 {
+                    delay.begin_round(now, |_| Some(end));
+                }
+                assert_eq!(delay.holds(StreamId(1)), client < 7, "in round {round}");
+            }
+            now = now.after(Duration::from_micros(10 * FAST));
+            delay.end_round(now, |_, _| true);
+        }
     }
 
     #[test]
     fn a_single_client_never_waits() {
-        for round_trip in [5, FLUSH / 2, 3 * FLUSH] {
-            assert_eq!(mean_wait(vec![0], Some(round_trip), true), 1.0);
+        for flush in [SLOW, FAST] {
+            for round_trip in [5, flush / 2, 3 * flush] {
+                assert_eq!(mean_wait(vec![0], Some(round_trip), flush, true), 1.0);
+            }
         }
     }
 
     #[test]
     fn clients_that_come_at_random_times_hardly_wait_longer() {
         let mut rng = Rng::from_seed(1);
-        for one_in in [5, 50, 100, 200, 1000] {
-            let times: Vec<u64> = (0..STEPS).filter(|_| rng.below(one_in) == 0).collect();
-            let ratio = mean_wait(times.clone(), None, true) / mean_wait(times, None, false);
-            assert!(ratio < 1.03, "{ratio} with one in {one_in}");
+        for flush in [SLOW, FAST] {
+            for tenths_per_flush in [2, 10, 20, 40, 100, 400] {
+                let chance = |_: &u64| u64::from(rng.below(2400)) * flush < 240 * tenths_per_flush;
+                let times: Vec<u64> = (0..FLUSHES * flush).filter(chance).collect();
+                let wait = |has_delay| mean_wait(times.clone(), None, flush, has_delay);
+                let ratio = wait(true) / wait(false);
+                assert!(ratio < 1.03, "{ratio} with {tenths_per_flush} and {flush}");
+            }
         }
     }
 }
