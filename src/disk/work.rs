@@ -198,10 +198,7 @@ impl Chain<'_> {
                 if order.directory.account == RAFT_ACCOUNT {
                     store.admit_to_catalog(pieces)?;
                 }
-                match order.is_append && matches!(self.syncs, Syncs::AtOnce { .. }) {
-                    true => self.writable(order)?.write_batch(offset, pieces)?,
-                    false => self.writable(order)?.write(offset, pieces)?,
-                }
+                self.writable(order)?.write(offset, pieces)?;
             }
             Work::Sync => {
                 match self.syncs {

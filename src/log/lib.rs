@@ -108,7 +108,6 @@ pub use messages::listing::Listing;
 pub use messages::removing::{Dropped, Leading};
 pub use messages::search::{Count, Verdicts};
 pub use messages::subjects::{SubjectId, SubjectState};
-pub use messages::tail::BLOCK;
 pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;
 pub use replication::{Applied, EARLY_SEQUENCES_MAX, MARK_STATE, Replication, Replicator};

@@ -8,7 +8,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket};
 
 /// Offsets, lengths and addresses of writes are multiples of this, as direct I/O needs.
-pub const BLOCK: usize = trunkline_log::BLOCK;
+pub const BLOCK: usize = 4096;
 
 /// Something that the shard has to do for its WAL. `O` names an owner.
 #[derive(Debug)]

@@ -5,7 +5,6 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `direct` | writes large commit batches past the kernel's cache |
 //! | `encrypted` | the header of an encrypted file, and its stream cipher |
 //! | `keys` | the key of the store, sealed with the configured one |
 //! | `packed` | the frames of a compressed segment |
@@ -16,7 +15,6 @@
 //! Invariant: the format of a store says that it has layers before the first such file is there.
 //! Other stores pay nothing for them.
 
-pub(super) mod direct;
 mod encrypted;
 pub(super) mod keys;
 mod packed;
@@ -215,15 +213,6 @@ impl LogFile {
         match self.cipher {
             Some(_) => Ok(()),
             None => work::allocate(&self.stored, bytes),
-        }
-    }
-
-    /// Writes a commit batch that is flushed next.
-    pub(super) fn write_batch(&self, offset: u32, pieces: &[Bytes]) -> io::Result<()> {
-        match self.cipher.is_none() && self.packed.is_none() && direct::suits(&self.stored, pieces)
-        {
-            true => direct::write(&self.stored, offset, pieces),
-            false => self.write(offset, pieces),
         }
     }
 

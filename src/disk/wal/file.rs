@@ -2,7 +2,6 @@
 //! durable after one request to the disk. *On threads that may wait.*
 
 use super::directory::UNFINISHED;
-use crate::layers::direct::DIRECT_FILE_SYSTEMS;
 use crate::removal::remove_file;
 use rustix::fs::{
     AtFlags, CWD, FallocateFlags, IFlags, StatxFlags, fallocate, ioctl_setflags, statx,
@@ -18,6 +17,9 @@ use trunkline_wal::{BLANK_FILE_HEAD, BLOCK};
 /// Zeros that are written at once. Batches may wait in the disk behind each piece.
 const ZEROS_BYTES: usize = 256 << 10;
 
+/// The types of ext4 and XFS, which are known to flush a direct write with `O_DSYNC` just once.
+/// btrfs does it twice. Those that pass writes on to a server or a program may drop the flag.
+const DIRECT_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
 const BTRFS: u32 = 0x9123_683e;
 /// The types of btrfs, ZFS, overlay and tmpfs. Like ext4 and XFS, they never renumber an inode.
 const OTHER_LOCAL_FILE_SYSTEMS: [u32; 4] = [BTRFS, 0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];

@@ -9,7 +9,6 @@
 //! Records for a file get their checksums together: when the tail is closed, or before a batch
 //! takes them. One after the other they cost half as much as each behind its own copy.
 
-use super::tail::{BLOCK, Tail};
 use crate::format::record::{self, Salt, length};
 use bytes::Bytes;
 use std::cell::Cell;
@@ -21,16 +20,13 @@ pub(crate) const PIECE_BYTES: usize = 256 << 10;
 /// The memory that a tail begins with.
 const TAIL_BYTES_MIN: usize = 512;
 
-/// The room that a tail for large records has behind them, for a commit record.
-const TAIL_BYTES_SPARE: usize = 256;
-
 /// Bytes of removed messages for which a tail is not closed early. No limit counts them.
 const TAIL_REMOVED_KEPT: usize = 32 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     pieces: Vec<Piece>,
-    tail: Tail,
+    tail: Vec<u8>,
     /// The place of the tail.
     tail_start: u32,
     tail_removed: u32,
@@ -127,27 +123,35 @@ impl Content {
         if self.tail.len() + size > self.tail.capacity().min(PIECE_BYTES) {
             *closed = self.make_room(size);
         }
-        self.tail.end()
+        &mut self.tail
     }
 
     #[cold]
     fn make_room(&mut self, size: usize) -> Option<Range<u32>> {
         let mut closed = None;
-        if self.tail.len() + size > PIECE_BYTES || self.tail.is_aligned() {
+        if self.tail.len() + size > PIECE_BYTES {
             closed = self.close();
-            // A tail that grew again step by step would copy each record once more.
-            if self.salt.is_some() {
-                self.tail = Tail::aligned(self.tail_start, aligned_capacity(size));
-            } else if size <= PIECE_BYTES / 4 {
-                self.tail.set_capacity(PIECE_BYTES);
+            if size <= PIECE_BYTES / 4 {
+                // A tail that grew again step by step would copy each record once more.
+                self.set_tail_capacity(PIECE_BYTES);
             }
         }
         if self.tail.capacity() - self.tail.len() < size {
             // Doubled, and never more than a piece needs.
             let wanted = (self.tail.capacity() * 2).clamp(TAIL_BYTES_MIN, PIECE_BYTES);
-            self.tail.set_capacity(wanted.max(self.tail.len() + size));
+            self.set_tail_capacity(wanted.max(self.tail.len() + size));
         }
         closed
+    }
+
+    fn set_tail_capacity(&mut self, bytes: usize) {
+        if bytes < self.tail.capacity() {
+            // With `shrink_to`, the allocator would keep the larger block.
+            let mut smaller = Vec::with_capacity(bytes);
+            smaller.extend_from_slice(&self.tail);
+            self.tail = smaller;
+        }
+        self.tail.reserve_exact(bytes - self.tail.len());
     }
 
     /// Gives all records their checksums.
@@ -228,7 +232,7 @@ impl Content {
         let tail = self
             .tail
             .get(from.saturating_sub(self.tail_start) as usize..);
-        bytes.extend(tail.map(|tail| copy_of(tail, from.max(self.tail_start))));
+        bytes.extend(tail.map(Bytes::copy_from_slice));
         bytes
     }
 
@@ -281,7 +285,7 @@ impl Content {
         let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
         let enough = 2 * self.tail.len().max(TAIL_BYTES_MIN);
         if before < PIECE_BYTES / 4 && self.tail.capacity() >= 2 * enough {
-            self.tail.set_capacity(enough);
+            self.set_tail_capacity(enough);
         }
     }
 
@@ -347,9 +351,9 @@ impl Content {
         let range = self.tail_start..self.end();
         if self.tail.capacity() > 2 * self.tail.len().max(TAIL_BYTES_MIN) {
             // Only the records of a piece are counted.
-            self.tail.set_capacity(self.tail.len());
+            self.set_tail_capacity(self.tail.len());
         }
-        let bytes = std::mem::take(&mut self.tail).into_bytes();
+        let bytes = Bytes::from(std::mem::take(&mut self.tail));
         let removed = std::mem::take(&mut self.tail_removed) as usize;
         self.pieces.push(Piece::new(range.clone(), bytes, removed));
         (self.tail_start, self.tail_sealed) = (range.end, 0);
@@ -358,7 +362,7 @@ impl Content {
 
     /// The same for a tail that is not full. The piece takes no more memory than its records.
     pub(crate) fn close_early(&mut self) -> Option<Range<u32>> {
-        self.tail.set_capacity(self.tail.len());
+        self.set_tail_capacity(self.tail.len());
         let range = self.close()?;
         self.pieces.last()?.need.set(Need::Unused);
         Some(range)
@@ -366,7 +370,7 @@ impl Content {
 
     /// The memory of the tail.
     pub(crate) fn tail_bytes(&self) -> usize {
-        self.tail.memory()
+        self.tail.capacity()
     }
 
     pub(crate) fn pieces(&self) -> impl Iterator<Item = Range<u32>> {
@@ -385,25 +389,6 @@ impl Content {
         }
         Some(self.last_found.get())
     }
-}
-
-/// The room of an aligned tail that begins with a record of this size.
-fn aligned_capacity(size: usize) -> usize {
-    let full = PIECE_BYTES - BLOCK;
-    match size <= PIECE_BYTES / 4 {
-        true => full,
-        false => size * ((full - TAIL_BYTES_SPARE) / size).max(1) + TAIL_BYTES_SPARE,
-    }
-}
-
-/// A copy of the records at `place`. A long one is aligned.
-fn copy_of(records: &[u8], place: u32) -> Bytes {
-    if records.len() < PIECE_BYTES / 4 {
-        return Bytes::copy_from_slice(records);
-    }
-    let mut copy = Tail::aligned(place, records.len());
-    copy.end().extend_from_slice(records);
-    copy.into_bytes()
 }
 
 impl Piece {
@@ -461,25 +446,5 @@ mod tests {
         }
         content.replace(0, vec![0; 1024]);
         assert_eq!(content.tail_bytes(), PIECE_BYTES);
-    }
-
-    #[test]
-    fn the_pieces_of_a_file_are_aligned_from_the_second_one_on() {
-        for size in [100, 16 << 10, 100 << 10, 128 << 10, PIECE_BYTES, 1 << 20] {
-            let mut record = vec![7; size];
-            record[..4].copy_from_slice(&length(size).to_le_bytes());
-            let mut content = Content::new(64);
-            while content.pieces().count() < 4 {
-                content.room(size, Some(Salt(1)), &mut None).extend(&record);
-            }
-            let mut place = 64;
-            for (number, piece) in content.from(64).iter().enumerate() {
-                let is_aligned = piece.as_ptr().addr() % BLOCK == place % BLOCK;
-                assert!(is_aligned || number == 0 || piece.len() < PIECE_BYTES / 4);
-                assert!(piece.chunks(size).all(|it| it[8..] == record[8..]));
-                place += piece.len();
-            }
-            assert_eq!(length(place), content.end());
-        }
     }
 }

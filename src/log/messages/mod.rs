@@ -3,7 +3,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `segments.rs`, `segment` | keep the entries of the messages, by sequence |
-//! | `content.rs`, `tail.rs` | keep the records that are in memory |
+//! | `content.rs` | keeps the records that are in memory |
 //! | `subjects`, `tally.rs` | count the messages of each subject, in the log and in a segment |
 //! | `cold.rs`, `cold_segments.rs` | do without those counts in old segments with many subjects |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
@@ -35,7 +35,6 @@ pub(crate) mod segment;
 pub(crate) mod segments;
 pub(crate) mod sieve;
 pub(crate) mod subjects;
-pub(crate) mod tail;
 mod tally;
 mod walking;
 pub(crate) mod wanted;
