@@ -27,7 +27,7 @@ const BLOCK_BYTES: u64 = BLOCK as u64;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The first write to allocated space also changes metadata. From this length on, that costs less
 /// than to write the space with zeros in advance.
-const LARGE_BATCH_BYTES: u64 = 128 << 10;
+const LARGE_BATCH_BYTES: u64 = 32 << 10;
 /// With so many files in use, the entries in the oldest one have mostly been stored.
 const USED_FILES: usize = 3;
 /// Files grow if one lasts less than this for each stream that its retirement hurries. They grow no
