@@ -74,6 +74,7 @@ impl Log {
     }
 
     /// The position that makes a message durable. Until then it must not be shown.
+    #[inline]
     pub fn position_of(&self, sequence: Sequence) -> Position {
         if let Some(own) = &self.replication {
             return own.position_of(sequence);

@@ -270,6 +270,7 @@ impl Interest {
         self.hasher.hash_bytes(bytes)
     }
 
+    #[inline]
     pub fn subscription(&self, id: SubscriptionId) -> &Subscription {
         &self.own.subscriptions[id]
     }

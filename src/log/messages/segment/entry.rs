@@ -43,7 +43,7 @@ impl Entry {
     }
 
     /// Appends all but its sequence, with the number that the file has for its subject.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn write(&self, before: &Entry, subject: SubjectId, out: &mut Vec<u8>) {
         let gap = self.offset.checked_sub(before.end());
         let numbers = [
@@ -58,7 +58,7 @@ impl Entry {
     }
 
     /// The reverse of [`Entry::write`]. `None` if no file can have such a record.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(rest: &mut &[u8], before: &Entry) -> Option<Entry> {
         let time = before.time.wrapping_add(rest.number()?);
         let mut number = || u32::try_from(rest.number()?).ok();

@@ -138,6 +138,8 @@ impl IndexFile {
         segment: &SegmentFile,
     ) -> Option<Vec<Entry>> {
         let mut entries = Vec::with_capacity(blocks.len() * BLOCK_ENTRIES);
+        let mut distance_min = 0;
+        let mut end = 0;
         for block in blocks {
             let place = self.place_of(block..block + 1);
             let mut rest = self.verified(place, &mut bytes, segment)?;
@@ -148,13 +150,15 @@ impl IndexFile {
                     distance: before.distance.checked_add(step)?,
                     ..Entry::read(&mut rest, &before)?
                 };
+                if u64::from(before.distance) < distance_min || before.offset < end {
+                    return None;
+                }
+                distance_min = u64::from(before.distance) + 1;
+                end = before.end();
                 entries.push(before);
             }
         }
-        let ascend =
-            |one: &Entry, next: &Entry| one.distance < next.distance && one.end() <= next.offset;
-        let is_inside = entries.last()?.end() <= segment.durable;
-        (is_inside && entries.is_sorted_by(ascend)).then_some(entries)
+        (!entries.is_empty() && end <= segment.durable).then_some(entries)
     }
 
     /// Where some blocks are in the file.
