@@ -26,9 +26,10 @@ pub(super) struct WrittenIndex {
     hurried: (u64, u64),
 }
 
-/// Frames stay in flight until their flush, so a member may have more, as long as they are small.
-const SMALL_IN_FLIGHT_MAX: usize = 256;
-const SMALL_IN_FLIGHT_BYTES: usize = 1 << 20;
+/// For Raft, appends stay in flight until their flush. So a member that reports early may have more
+/// of them, up to the bytes of a burst that its early log can hold.
+const EARLY_IN_FLIGHT_MAX: usize = 256;
+const EARLY_IN_FLIGHT_BYTES: usize = 16 << 20;
 
 impl Group {
     pub(super) fn wants_written(&self) -> bool {
@@ -45,10 +46,10 @@ impl Group {
         self.written.asked_up_to = self.last().0;
         for place in 0..self.members().0.len() {
             let id = self.members().0[place].id;
-            let is_small = is_wanted
-                && self.node.store().bytes_after(self.matched(id)) < SMALL_IN_FLIGHT_BYTES;
-            let max = if is_small {
-                SMALL_IN_FLIGHT_MAX
+            let has_room = is_wanted
+                && self.node.store().bytes_after(self.matched(id)) < EARLY_IN_FLIGHT_BYTES;
+            let max = if has_room {
+                EARLY_IN_FLIGHT_MAX
             } else {
                 IN_FLIGHT_MAX
             };
@@ -107,6 +108,18 @@ impl Group {
         let reports = &mut self.written.reports;
         reports.retain(|(id, (own, _))| *id != from && *own == term);
         reports.push((from, (term, index)));
+        if from != self.identity().member {
+            self.send_more(from);
+        }
+    }
+
+    /// Raft sends one append for each proposal, and the rest when the member has flushed. A report
+    /// must have the same effect, or the end of a burst would wait for that flush.
+    fn send_more(&mut self, id: u64) {
+        let progress = self.node.raft.prs().get(id);
+        if progress.is_some_and(|it| it.next_idx <= self.last().0) {
+            self.node.raft.send_append(id);
+        }
     }
 
     fn matched(&self, id: u64) -> u64 {

@@ -140,7 +140,7 @@ impl Job {
                 _ => {}
             }
         }
-        match (self.can_wait(), is_synced) {
+        match (self.can_wait(), is_synced || self.orders[0].is_append) {
             (true, true) => (Kind::Copy, written as u64),
             (false, true) if written > 0 => (Kind::CommitBatch, written as u64),
             (false, _) if read > 0 => (Kind::Read, read as u64),

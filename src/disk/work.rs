@@ -97,7 +97,7 @@ pub(super) fn perform_with_reserve(
     let mut ahead = Some(ahead);
     let mut results = Vec::with_capacity(orders.len());
     for order in orders {
-        let is_early = order.is_early;
+        let is_early = order.is_early && order.is_linked;
         let ticket = order.ticket;
         let result = perform(order);
         let ahead = ahead.take_if(|_| is_early && result.is_ok());

@@ -128,7 +128,10 @@ pub(crate) enum Watched {
         settles: bool,
     },
     /// The write of one that may be answered before its flush.
-    EarlyWrite,
+    EarlyWrite {
+        /// Its length, if no sync is linked to it.
+        unsynced_bytes: Option<usize>,
+    },
     Removal,
 }
 
@@ -408,18 +411,25 @@ impl<O: Copy + Ord> DeferredStream<O> {
         let last = chain.last().expect("a chain has orders");
         let watched = match last.work {
             Work::RemoveStream => Some(Watched::Removal),
-            _ => last.is_append.then(|| Watched::Commit {
+            Work::Sync if last.is_append => Some(Watched::Commit {
                 end: End::of(&chain),
                 settles,
             }),
+            _ => None,
         };
         self.is_being_removed |= matches!(watched, Some(Watched::Removal));
         self.is_removed &= !last.is_append;
         let watched = watched.map(|it| ((owner, last.ticket), (self.directory.number, it)));
         effects.watched.extend(watched);
         for order in chain {
-            if order.is_early {
-                let watched = (self.directory.number, Watched::EarlyWrite);
+            if let Work::Write { pieces, .. } = &order.work
+                && order.is_early
+            {
+                let unsynced_bytes = (!order.is_linked).then(|| bytes_of(pieces));
+                let watched = (
+                    self.directory.number,
+                    Watched::EarlyWrite { unsynced_bytes },
+                );
                 effects.watched.insert((owner, order.ticket), watched);
             }
             let is_harmless = matches!(
@@ -450,7 +460,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
                     self.tail.open(&self.directory, end, identity);
                 }
             }
-            Watched::EarlyWrite => {}
+            Watched::EarlyWrite { .. } => {}
             Watched::Removal => {
                 (self.is_being_removed, self.is_removed) = (false, result.is_ok());
                 if self.is_removed {

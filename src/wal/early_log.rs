@@ -23,21 +23,21 @@ use crate::format::{Batch, EMPTY_BATCH_BYTES, Head, Key, Marks, RECORD_BYTES_MAX
 use crate::output_queue::{OutputQueue, Purpose};
 use crate::outputs::{Chore, Output, Write};
 use crate::settings::Settings;
+use crate::unflushed::Unflushed;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::FileError;
 
 /// No record is taken while an earlier one has waited so long for its flush.
-const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
+pub(crate) const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
+/// While the WAL keeps up, only this much of each half is used. The rest is for bursts.
+pub const USUAL_HALF_BYTES: usize = 1 << 20;
+/// Limits the buffer of a batch. One turn receives less than this.
+const BATCH_BYTES_MAX: usize = 4 << 20;
 /// A mark goes when its stream has been idle for one such period.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 /// After a failed write, owners wait for their flushes for so long.
 const PAUSE: Duration = Duration::from_secs(10);
-
-/// The streams with answered messages that only the cached pages of their segments have, each with
-/// the error of its flush.
-pub(crate) type Unflushed = BTreeMap<u64, Option<FileError>>;
 
 #[derive(Debug)]
 pub(crate) struct EarlyLog {
@@ -175,13 +175,14 @@ impl EarlyLog {
                 EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes,
             );
             // It changes early if it can, so that the rest of the turn finds room.
-            if self.half_end - self.offset < needed.max(half / 2)
-                && self.other_half_last <= self.flushed
-            {
+            let left = self.half_end - self.offset;
+            let is_due = left < needed || half - left > (half / 2).min(USUAL_HALF_BYTES / 2);
+            if is_due && self.other_half_last <= self.flushed {
                 self.offset = self.half_end % (2 * half);
                 (self.half_end, self.other_half_last) = (self.offset + half, number - 1);
             }
             let room = Some(self.half_end - self.offset).filter(|room| *room >= needed)?;
+            let room = room.min(BATCH_BYTES_MAX.max(needed));
             self.open = Some(Batch::new(
                 number,
                 room,
@@ -282,14 +283,14 @@ impl EarlyLog {
         if self.sweep_at <= now {
             let (before, flushed) = (self.marks.len(), self.flushed);
             self.marks.retain(|stream, it| {
-                let is_needed = it.last_batch > flushed || streams.contains_key(stream);
+                let is_needed = it.last_batch > flushed || streams.contains(*stream);
                 std::mem::take(&mut it.is_used) || is_needed
             });
             self.version += u64::from(self.marks.len() < before);
             self.sweep_at = now.after(SWEEP_EVERY);
             self.is_closing |= self.marks.is_empty();
         }
-        let has_failed = streams.values().any(Option::is_some);
+        let has_failed = streams.error().is_some();
         self.is_closing |= has_failed;
         if self.retry_at <= now {
             self.retry_at = Now::NEVER;
@@ -397,7 +398,7 @@ impl EarlyLog {
         let has_marks = matches!(files, Files::LogAndMarks | Files::ShortLogAndMarks);
         assert!(has_marks || !self.has_unflushed() && streams.is_empty());
         let in_log = marks.values().filter(|it| it.last_batch > *flushed);
-        for mark in in_log.chain(streams.keys().map(|stream| &marks[stream])) {
+        for mark in in_log.chain(streams.streams().map(|stream| &marks[&stream])) {
             assert!(mark.version <= *durable_version, "the mark comes first");
         }
     }

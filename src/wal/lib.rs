@@ -14,6 +14,7 @@
 //! | `write_behind`, `deferred_stream` | the write-behind, and one of its streams |
 //! | `stream_write_buffer` | the bytes of a stream that only the WAL has |
 //! | `early_log` | a copy in the page cache of what is acknowledged before its flush |
+//! | `unflushed` | the streams with such batches in the cached pages of their own segments |
 //! | `file_ring` | the files: their turns, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
 //! | `format`, `file_name` | the bytes of a batch, and the names of files |
@@ -44,10 +45,12 @@ mod stream_write_buffer;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod unflushed;
 mod wal;
 mod write_behind;
 
 pub use deferred_stream::DEFERRED_MESSAGES_MAX;
+pub use early_log::USUAL_HALF_BYTES as EARLY_LOG_USUAL_HALF_BYTES;
 pub use file_name::{DIRECTORY, FileName};
 pub use format::BLANK_FILE_HEAD;
 pub use outputs::{BLOCK, Chore, ChoreId, News, Note, Output, Write, eligible};

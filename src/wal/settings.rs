@@ -69,6 +69,13 @@ impl Settings {
         }
     }
 
+    /// A value for `early_log_kib` in a cluster, where bursts of Raft entries pass through the
+    /// early log. A single server writes its bursts to their segments.
+    pub fn early_log_kib_for_replicas(bytes_max: u64) -> u32 {
+        let mib = ((bytes_max / 4) >> 20).clamp(2, 32);
+        u32::try_from(mib << 10).expect("it is clamped")
+    }
+
     /// A value for `bytes_max`. `room` is the lesser of the volume's size and `max_file_store`.
     /// A start holds all files in memory, so they also stay within a quarter of `memory`.
     pub fn share_of(room: u64, memory: u64, shards: usize) -> u64 {

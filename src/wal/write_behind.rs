@@ -3,18 +3,19 @@
 //! While the shard is busy with small commit batches, one that continues the last successful one of
 //! its stream is *deferred*: it is done when the WAL has it, and reaches its segment later.
 //!
-//! With `durability: written`, a larger one goes to its segment as always, and is *unflushed* from
-//! its write on: it is answered then, under the stream's mark in the early log.
+//! With `durability: written`, a larger one goes to its segment, and is answered as soon as it is in
+//! the page cache. The stream's mark in the early log covers it while it is [`Unflushed`].
 //!
 //! Gain: `streams-500` has a quarter of its rate without it.
 
 use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
-use crate::early_log::{EarlyLog, Unflushed};
+use crate::early_log::EarlyLog;
 use crate::format::{Batch, Key};
 use crate::member_table::ERASE_STREAM_AFTER;
 use crate::output_queue::OutputQueue;
 use crate::outputs::Output;
 use crate::stream_write_buffer::{bytes_of, write_in};
+use crate::unflushed::Unflushed;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,16 +90,21 @@ impl RateWindow {
     }
 }
 
-/// Whether these orders add a commit batch to a segment that a start would find.
-fn appends_to_segment(chain: &[FileOp]) -> bool {
-    write_in(chain).is_some() && !chain.iter().any(|it| matches!(it.work, Work::Make))
+/// The write with which these orders add a commit batch to a segment that a start would find.
+fn append_to_segment(chain: &mut [FileOp]) -> Option<&mut FileOp> {
+    if chain.iter().any(|it| matches!(it.work, Work::Make)) {
+        return None;
+    }
+    let is_append =
+        |order: &&mut FileOp| order.is_append && matches!(order.work, Work::Write { .. });
+    chain.iter_mut().find(is_append)
 }
 
 impl<O: Copy + Ord> WriteBehind<O> {
     pub(crate) fn new(busy_count: Option<u32>) -> WriteBehind<O> {
         WriteBehind {
             streams: BTreeMap::new(),
-            unflushed: Unflushed::new(),
+            unflushed: Unflushed::default(),
             has_bursts: false,
             chain: Vec::new(),
             watched: BTreeMap::new(),
@@ -179,17 +185,20 @@ impl<O: Copy + Ord> WriteBehind<O> {
             return false;
         }
         let mut chain = std::mem::take(&mut self.chain);
-        let is_small = write_in(&chain).is_some_and(|(.., it)| deferral.takes(bytes_of(it)));
-        let is_burst = !is_small && deferral == Deferral::Written && appends_to_segment(&chain);
+        // A short write whose sync covers a burst is not small.
+        let is_small = write_in(&chain).is_some_and(|(.., pieces)| {
+            deferral.takes(bytes_of(pieces) + self.unflushed.begin_sync(stream))
+        });
+        let burst =
+            append_to_segment(&mut chain).filter(|_| !is_small && deferral == Deferral::Written);
+        let is_burst = burst.is_some();
         if is_small || is_burst {
             self.count_small(deferral, view.now);
         }
         let is_wanted = (is_small || is_burst) && self.is_busy(view.now) && !view.is_stopping;
         self.has_bursts |= is_burst && is_wanted;
-        if let [.., write, _] = &mut chain[..]
-            && let Some(early) = early.as_mut().filter(|_| is_burst && is_wanted)
-        {
-            write.is_early = early.admits(stream, view.now);
+        if let Some(write) = burst.filter(|_| is_wanted) {
+            write.is_early = self.may_answer_early(stream, early.as_deref_mut(), view.now);
         }
         if is_wanted {
             let new = || DeferredStream::new(Arc::clone(&chain[0].directory));
@@ -213,6 +222,10 @@ impl<O: Copy + Ord> WriteBehind<O> {
         outputs.due.extend(passed);
         self.chain = chain;
         is_known
+    }
+
+    fn may_answer_early(&self, stream: u64, early: Option<&mut EarlyLog>, now: Now) -> bool {
+        !self.unflushed.is_overdue(stream, now) && early.is_some_and(|it| it.admits(stream, now))
     }
 
     /// Changes a stream, lets it do what it can, and notes what it waits for. Returns whether the
@@ -245,7 +258,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         if own.has_records() && !std::mem::replace(&mut own.is_queued, true) {
             self.queue.push_back(stream);
         }
-        let is_needed = own.has_held_orders() || self.unflushed.contains_key(&stream);
+        let is_needed = own.has_held_orders() || self.unflushed.contains(stream);
         if own.is_waiting() && own.is_forgotten() && !is_needed {
             if view.erasures_begun < own.clean_after {
                 // A stream that moves may erase a message on its next shard.
@@ -281,30 +294,24 @@ impl<O: Copy + Ord> WriteBehind<O> {
             return false;
         };
         match (watched, &mut *result) {
-            (Watched::EarlyWrite, Ok(receipt)) => {
-                if early.is_some_and(|early| early.admits(stream, view.now)) {
-                    self.unflushed.insert(stream, None);
+            (Watched::EarlyWrite { unsynced_bytes }, Ok(receipt)) => {
+                if self.may_answer_early(stream, early, view.now) {
+                    match unsynced_bytes {
+                        Some(bytes) => self.unflushed.add_unsynced(stream, bytes, view.now),
+                        None => self.unflushed.add_syncing(stream, view.now),
+                    }
                     *receipt = WRITTEN_EARLY;
                 }
             }
-            // The commit batch after a failed one has all of that.
-            (Watched::Commit { .. } | Watched::Removal, Ok(_)) => {
-                self.unflushed.remove(&stream);
+            (Watched::Commit { .. }, result) => {
+                let error = result.as_ref().err().copied();
+                self.unflushed.end_sync(stream, error);
             }
-            (Watched::Commit { .. }, Err(error)) => {
-                self.unflushed
-                    .entry(stream)
-                    .and_modify(|it| *it = Some(*error));
-            }
-            (Watched::EarlyWrite | Watched::Removal, Err(_)) => {}
+            (Watched::Removal, Ok(_)) => self.unflushed.remove(stream),
+            (Watched::EarlyWrite { .. } | Watched::Removal, Err(_)) => {}
         }
         let result = result.as_deref().map_err(|error| *error);
         self.change(stream, view, outputs, |own| own.saw(watched, result))
-    }
-
-    /// Why a commit batch that was answered is not durable.
-    pub(crate) fn flush_error(&self) -> Option<FileError> {
-        self.unflushed.values().find_map(|error| *error)
     }
 
     pub(crate) fn appended(
@@ -423,7 +430,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             );
         }
         assert!(
-            unflushed.keys().all(|it| streams.contains_key(it)),
+            unflushed.streams().all(|it| streams.contains_key(&it)),
             "the flush of an answered commit batch is watched"
         );
         let waiting = streams.values().map(|own| own.tail.waiting() as u64);

@@ -18,12 +18,17 @@ use trunkline::wal::FileName;
 
 const LOSS: &str = "may have lost messages from";
 
-pub(super) fn start(servers: usize, jetstream: &str) -> Cluster {
+pub(super) fn plan(servers: usize, jetstream: &str) -> Cluster {
     let mut cluster = Cluster::plan(trunkline(), servers);
     for member in &mut cluster.members {
         member.jetstream = Some(jetstream.to_owned());
         member.routes.retain(|_| servers > 1);
     }
+    cluster
+}
+
+pub(super) fn start(servers: usize, jetstream: &str) -> Cluster {
+    let mut cluster = plan(servers, jetstream);
     start_again(&mut cluster);
     cluster
 }

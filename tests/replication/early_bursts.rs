@@ -1,13 +1,16 @@
-//! With `durability: written`, a stream without replicas answers a large commit batch between its
-//! write and its flush.
+//! With `durability: written`, bursts are answered while the disk is still busy with earlier ones.
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY};
-use super::durability::{lose_page_cache, start, writes_early};
+use super::durability::{lose_page_cache, plan, start, writes_early};
+use super::repeats::Repeats;
+use super::samples::{pack, unpack_sample};
 use crate::support::cluster::{Cluster, eventually, require};
 use serde_json::{Value, json};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
+use trunkline::wal::FileName;
 
 fn burst(letter: &str) -> String {
     letter.repeat(300 << 10)
@@ -17,24 +20,32 @@ fn is_flush(call: &Call) -> bool {
     call.kind == Kind::Flush && call.is_on_segment()
 }
 
-/// A server whose stream has got nothing but bursts, and whose flushes stall from now on. Returns
-/// the sequence of a burst that is answered and not flushed.
-fn answered_burst(is_stalled: &AtomicBool) -> (Cluster, Client, u64) {
-    let cluster = start(1, "durability: written");
+/// Servers whose stream has got nothing but bursts, and whose flushes stall from now on. Returns
+/// the sequence of the last of `count` bursts that are answered and not flushed.
+fn answered_bursts(
+    servers: usize,
+    count: usize,
+    is_stalled: &AtomicBool,
+) -> (Cluster, Client, u64) {
+    let cluster = start(servers, "durability: written");
     let mut client = cluster[0].client();
-    client.add_stream("S", json!({"num_replicas": 1}));
-    let answer = eventually("a burst is answered before its flush", || {
-        // After an info, the next batch waits for its flush, unless the info has needed one itself.
+    client.add_stream("S", json!({"num_replicas": servers}));
+    let last = eventually("bursts are answered before their flush", || {
+        // This one takes earlier small batches to the segment. Its flush should be over.
         client.store("S.a", &[], &burst("a"));
-        client.info("S");
+        std::thread::sleep(Duration::from_millis(100));
         is_stalled.store(true, SeqCst);
-        let reply = client.begin("S.a", &[], &burst("a"));
-        let answer = client.answer(&reply, Duration::from_millis(500));
-        is_stalled.store(answer.is_some(), SeqCst);
-        answer.ok_or_else(|| "no answer".to_owned())
+        let last = (0..count).try_fold(0, |_, done| {
+            let reply = client.begin("S.a", &[], &burst("a"));
+            let answer = client.answer(&reply, Duration::from_millis(500));
+            let answer = answer.ok_or_else(|| format!("no answer after {done} bursts"))?;
+            let ack: Value = serde_json::from_slice(answer.payload()).expect("an acknowledgement");
+            Ok(ack["seq"].as_u64().expect("a sequence"))
+        });
+        is_stalled.store(last.is_ok(), SeqCst);
+        last
     });
-    let ack: Value = serde_json::from_slice(answer.payload()).expect("an acknowledgement");
-    (cluster, client, ack["seq"].as_u64().expect("a sequence"))
+    (cluster, client, last)
 }
 
 /// Starts the server. Returns the next sequence, and the first one that is reported as lost.
@@ -53,10 +64,7 @@ fn a_burst_outlives_a_kill_before_its_flush_and_a_power_cut_is_reported() {
         let is_stalled = AtomicBool::new(false);
         let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
         calls::stall(must_wait, || {
-            let (mut cluster, mut client, last) = answered_burst(&is_stalled);
-            let reply = client.begin("S.a", &[], &burst("b"));
-            let second = client.answer(&reply, Duration::from_millis(300));
-            assert!(second.is_none(), "only one batch is ahead of the disk");
+            let (mut cluster, _, last) = answered_bursts(1, 4, &is_stalled);
             cluster.stop_all("KILL");
             is_stalled.store(false, SeqCst);
             let expected = match has_power {
@@ -72,11 +80,71 @@ fn a_burst_outlives_a_kill_before_its_flush_and_a_power_cut_is_reported() {
 }
 
 #[test]
+fn bursts_wait_once_a_flush_has_stalled_for_a_second() {
+    let is_stalled = AtomicBool::new(false);
+    let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
+    calls::stall(must_wait, || {
+        let (_cluster, mut client, last) = answered_bursts(1, 2, &is_stalled);
+        std::thread::sleep(Duration::from_millis(1100));
+        let reply = client.begin("S.a", &[], &burst("b"));
+        assert!(client.answer(&reply, Duration::from_millis(300)).is_none());
+        is_stalled.store(false, SeqCst);
+        assert_eq!(client.info("S")["state"]["last_seq"], last + 1);
+    });
+}
+
+#[test]
+fn replicas_answer_megabytes_while_their_wals_stall() {
+    let is_stalled = AtomicBool::new(false);
+    let must_wait = |call: &Call| {
+        let name = call.path.file_name().and_then(|it| it.to_str());
+        let file = name.and_then(FileName::parse);
+        let is_of_wal = file.is_some_and(|it| !it.is_early_log());
+        is_of_wal && call.kind == Kind::Write && is_stalled.load(SeqCst)
+    };
+    calls::stall(must_wait, || {
+        let (mut cluster, _, last) = answered_bursts(3, 10, &is_stalled);
+        cluster.stop_all("KILL");
+        is_stalled.store(false, SeqCst);
+        cluster.start_all();
+        let _repeats = Repeats::allow();
+        let mut client = cluster.client();
+        client.await_messages("S", last);
+        assert!(client.get("S", json!({"seq": last})) == burst("a"));
+        assert_eq!(client.store("S.a", &[], "later"), last + 1);
+    });
+}
+
+/// `tests/store/11-unsynced.tar.gz` has a segment that ends with batches without a sync of their
+/// own. `WRITE_STORE=DIR` writes it.
+#[test]
+fn a_store_that_ends_with_unsynced_batches_is_read() {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        let is_stalled = AtomicBool::new(false);
+        let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
+        let cluster = calls::stall(must_wait, || {
+            let (mut cluster, _, last) = answered_bursts(1, 4, &is_stalled);
+            println!("the last sequence is {last}");
+            cluster.stop_all("KILL");
+            cluster
+        });
+        return pack(&cluster, &Path::new(&folder).join("11-unsynced.tar.gz"));
+    }
+    const LAST: u64 = 18;
+    let mut cluster = plan(1, "durability: written");
+    unpack_sample("11-unsynced", &cluster);
+    assert_eq!(
+        go_on(&mut cluster, LAST),
+        (LAST + 1 + 65_536, Some(LAST + 1))
+    );
+}
+
+#[test]
 fn the_info_of_a_stream_waits_for_the_flush_of_a_burst() {
     let is_stalled = AtomicBool::new(false);
     let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
     calls::stall(must_wait, || {
-        let (_cluster, mut client, last) = answered_burst(&is_stalled);
+        let (_cluster, mut client, last) = answered_bursts(1, 2, &is_stalled);
         let reply = client.begin("$JS.API.STREAM.INFO.S", &[], "");
         assert!(client.answer(&reply, Duration::from_millis(300)).is_none());
         is_stalled.store(false, SeqCst);

@@ -184,10 +184,14 @@ fn sample() -> Cluster {
 }
 
 pub(super) fn sample_of(format: &str) -> Cluster {
-    let (cluster, folder) = (
-        Cluster::plan(trunkline(), 3),
-        Folder::create().expect("a folder"),
-    );
+    let cluster = Cluster::plan(trunkline(), 3);
+    unpack_sample(format, &cluster);
+    cluster
+}
+
+/// Gives each server its store from the sample.
+pub(super) fn unpack_sample(format: &str, cluster: &Cluster) {
+    let folder = Folder::create().expect("a folder");
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/store/{format}.tar.gz"));
     let mut tar = Command::new("tar");
@@ -196,7 +200,6 @@ pub(super) fn sample_of(format: &str) -> Cluster {
     for member in &cluster.members {
         files::copy(&folder.path().join(&member.name), member.store());
     }
-    cluster
 }
 
 /// The exit code and the output of a command of `trunkline store`.
@@ -285,7 +288,7 @@ pub(super) fn pack(cluster: &Cluster, archive: &Path) {
     let mut tar = Command::new("tar");
     tar.arg("-czf").arg(archive).arg("-C").arg(folder.path());
     assert!(
-        tar.args(["s0", "s1", "s2"])
+        tar.args(cluster.members.iter().map(|member| &member.name))
             .status()
             .expect("tar runs")
             .success()

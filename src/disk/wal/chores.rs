@@ -90,7 +90,7 @@ impl ChoreJob {
                 let path = path_of(root, *name);
                 if let Some(open) = self.file.filter(|_| name.is_early_log()) {
                     // The kernel may have written back a message that is erased now.
-                    let _ = open.zero(name.bytes());
+                    let _ = open.zero_used();
                 }
                 disk.attempt(&path, || {
                     if self.is_last {

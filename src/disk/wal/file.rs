@@ -4,15 +4,18 @@
 use super::directory::UNFINISHED;
 use crate::removal::remove_file;
 use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, IFlags, StatxFlags, fallocate, ioctl_setflags, statx,
+    AtFlags, CWD, FallocateFlags, IFlags, SeekFrom, StatxFlags, fallocate, ioctl_setflags, seek,
+    statx,
 };
+use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use trunkline_os::progress;
-use trunkline_wal::{BLANK_FILE_HEAD, BLOCK};
+use trunkline_wal::{BLANK_FILE_HEAD, BLOCK, EARLY_LOG_USUAL_HALF_BYTES};
 
 /// Zeros that are written at once. Batches may wait in the disk behind each piece.
 const ZEROS_BYTES: usize = 256 << 10;
@@ -89,11 +92,16 @@ impl WalFile {
 
     /// Makes an early log, whose pages stay in the cache. After a failure there is none.
     pub(super) fn make_cached(path: &Path, bytes: u64) -> io::Result<WalFile> {
-        // A longer write would make large pages, each small change of which costs more.
         let fill = |file: &File| {
-            (0..bytes)
-                .step_by(BLOCK)
-                .try_for_each(|at| file.write_all_at(&[0; BLOCK], at))
+            match fallocate(file, FallocateFlags::empty(), 0, bytes) {
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
+                allocated => allocated?,
+            }
+            // Only the parts that are always in use get their pages in advance.
+            let half = bytes / 2;
+            let usual = half.min(EARLY_LOG_USUAL_HALF_BYTES as u64);
+            zero_by_blocks(file, 0..usual)?;
+            zero_by_blocks(file, half..half + usual)
         };
         let file = replace(path, fill).inspect_err(|_| drop(remove_file(path)))?;
         Ok(WalFile {
@@ -134,6 +142,19 @@ impl WalFile {
         self.flush()
     }
 
+    /// Overwrites the parts of an early log that have ever been written, durably.
+    pub(super) fn zero_used(&self) -> io::Result<()> {
+        let mut end = 0;
+        loop {
+            let start = match seek(&self.file, SeekFrom::Data(end)) {
+                Err(Errno::NXIO) => return self.flush(),
+                start => start?,
+            };
+            end = seek(&self.file, SeekFrom::Hole(start))?;
+            zero_by_blocks(&self.file, start..end)?;
+        }
+    }
+
     fn flush(&self) -> io::Result<()> {
         match self.is_direct {
             true => Ok(()),
@@ -170,6 +191,12 @@ pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io
 fn inode_at(path: &Path) -> Option<u64> {
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
     found.ok().map(|it| it.stx_ino)
+}
+
+/// A longer write would make large folios, in which each small change costs more.
+fn zero_by_blocks(file: &File, range: Range<u64>) -> io::Result<()> {
+    let mut blocks = range.step_by(BLOCK);
+    blocks.try_for_each(|offset| file.write_all_at(&[0; BLOCK], offset))
 }
 
 fn write_blank(file: &File, bytes: u64) -> io::Result<()> {

@@ -22,6 +22,9 @@ use trunkline_wal::Write;
 /// microseconds. Until a slower one is done, acknowledgements wait for the flush.
 const WAIT_MAX: Duration = Duration::from_millis(1);
 
+/// A large batch gets this much longer for each KiB, which it takes to copy.
+const WAIT_PER_KIB: Duration = Duration::from_micros(2);
+
 /// The way to a thread.
 pub(crate) type Handover = WorkQueue<WriterThread>;
 
@@ -66,6 +69,8 @@ pub(super) fn give(
     if !thread.work.is_running {
         return Err(job);
     }
+    let kib = u32::try_from(job.write.bytes().len() >> 10).expect("a batch is small");
+    let wait_max = WAIT_MAX + WAIT_PER_KIB * kib;
     let earlier = thread.work.waiting.replace(job);
     assert!(earlier.is_none(), "one batch is out at a time");
     let core = is_awaited.then(Core::current);
@@ -77,7 +82,7 @@ pub(super) fn give(
     };
     let mut thread = handover.lock();
     thread.work.shard = Shard::Sleeps(core);
-    let mut thread = handover.wait_while(thread, WAIT_MAX, |it| it.result.is_none());
+    let mut thread = handover.wait_while(thread, wait_max, |it| it.result.is_none());
     thread.work.shard = Shard::GoesOn;
     Ok(thread.work.result.take())
 }

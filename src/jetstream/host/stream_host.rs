@@ -372,7 +372,10 @@ impl StreamHost {
                 replicas[key].take_updates(shard, |it| requests.push(WalRequest::Update(it)));
             }
             match &mut slot.state {
-                State::Open(_) if slot.is_leaving && !self.context.scheduler.is_stopping => {}
+                State::Open(open)
+                    if slot.is_leaving
+                        && !self.context.scheduler.is_stopping
+                        && !open.stream.log().files().has_unflushed_answers() => {}
                 State::Open(open) | State::Recovering(open) => {
                     let is_delayed = now < Now::NEVER && self.context.commit_delay.holds(slot.id);
                     let later = open.take_orders(now, is_delayed, &mut orders);

@@ -368,6 +368,7 @@ impl Checkpointer<'_> {
         if is_last
             && files.end_mark.is_wanted
             && files.orders.batch().is_none()
+            && !files.writer.has_unsynced()
             && let Some(open) = self.messages.segments.back_mut()
             && let Some(file) = open.file.as_mut()
             && file.durable > 0

@@ -2,7 +2,7 @@
 //! and what its result means for them. *Hot path.*
 
 use super::Files;
-use super::writer::CommitBatch;
+use super::writer::{BatchKind, CommitBatch};
 use crate::Sequence;
 use crate::format::file_op::FileError;
 use crate::format::head::HEAD_BYTES;
@@ -17,6 +17,7 @@ impl Files {
     /// Adds the records of all parts to the batch that has begun, and orders its write.
     pub(crate) fn write_batch(
         &mut self,
+        kind: BatchKind,
         messages: &mut Messages,
         first: Sequence,
         removed: &[RangeInclusive<Sequence>],
@@ -34,16 +35,19 @@ impl Files {
             self.append_record(segments, &Record::Removed(&bytes));
             segments.note_removed(removed);
         }
-        if let Some(change) = &self
-            .manifests
-            .take_changed(segments, &self.emptied, &self.states)
+        // Files are removed on the strength of a manifest, so it belongs in a synced batch.
+        if kind == BatchKind::Synced
+            && let Some(change) =
+                &self
+                    .manifests
+                    .take_changed(segments, &self.emptied, &self.states)
         {
             let name = manifest::NAME;
             self.append_record(segments, &Record::ChangeState { name, change });
         }
         self.holes.committed_first = first;
         self.writer
-            .submit(messages, first, &mut self.cache, &mut self.orders);
+            .submit(kind, messages, first, &mut self.cache, &mut self.orders);
     }
 
     /// Adds a record to the open segment.

@@ -85,9 +85,8 @@ impl EndMark {
         if !self.is_wanted {
             return;
         }
-        let is_writing =
-            |purpose: &Purpose| matches!(purpose, Purpose::CommitBatch(_) | Purpose::MarkEnd);
-        if orders.purposes().any(is_writing) || self.failures >= ATTEMPTS {
+        let is_marking = orders.purposes().any(|it| matches!(it, Purpose::MarkEnd));
+        if is_marking || orders.batch().is_some() || self.failures >= ATTEMPTS {
             return;
         }
         // The mark would say that nothing was answered behind it.

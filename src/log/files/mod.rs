@@ -190,6 +190,9 @@ impl Files {
             (Purpose::CommitBatch(batch), Some(error)) => {
                 self.batch_has_failed(batch, error, segments)
             }
+            (Purpose::UnsyncedBatch(batch), error) => {
+                self.writer.end_unsynced(&batch, error.is_none());
+            }
             (Purpose::Read(file, range), _) => {
                 self.reader().finish_read(segments, file, range, result);
             }

@@ -37,6 +37,8 @@ struct Job {
 #[derive(Clone, Debug)]
 pub(crate) enum Purpose {
     CommitBatch(CommitBatch),
+    /// A commit batch that the next [`Purpose::CommitBatch`] will sync.
+    UnsyncedBatch(CommitBatch),
     Read(FileNumber, Range<u32>),
     ReadForView(ViewId, FileNumber, Range<u32>),
     Index(FileNumber, Indexing),
@@ -56,6 +58,15 @@ pub(crate) enum Purpose {
     Checkpoint,
     /// Remove all files, and with them the stream.
     RemoveStream,
+}
+
+impl Purpose {
+    fn batch(&self) -> Option<&CommitBatch> {
+        match self {
+            Purpose::CommitBatch(batch) | Purpose::UnsyncedBatch(batch) => Some(batch),
+            _ => None,
+        }
+    }
 }
 
 impl Orders {
@@ -78,24 +89,16 @@ impl Orders {
         self.jobs.shrink_to_fit();
     }
 
-    /// The batch in flight.
+    /// A batch in flight. If there are two, they are in the same file.
     pub(crate) fn batch(&self) -> Option<&CommitBatch> {
-        self.purposes().find_map(|purpose| match purpose {
-            Purpose::CommitBatch(batch) => Some(batch),
-            _ => None,
-        })
+        self.purposes().find_map(Purpose::batch)
     }
 
-    /// The batch in flight, if the next result of its orders is that of this one.
+    /// The batch in flight whose next result is that of this ticket.
     pub(super) fn batch_with(&self, ticket: Ticket) -> Option<&CommitBatch> {
-        let job = self
-            .jobs
-            .iter()
-            .find(|job| *job.tickets.start() == ticket)?;
-        match &job.purpose {
-            Purpose::CommitBatch(batch) => Some(batch),
-            _ => None,
-        }
+        let mut jobs = self.jobs.iter();
+        let job = jobs.find(|job| *job.tickets.start() == ticket)?;
+        job.purpose.batch()
     }
 
     pub(super) fn add_index(&mut self, file: FileNumber, purpose: Indexing, work: Work) {
@@ -120,7 +123,7 @@ impl Orders {
                 | Purpose::MarkEnd
                 | Purpose::Checkpoint
         );
-        let is_append = matches!(purpose, Purpose::CommitBatch(_));
+        let is_append = purpose.batch().is_some();
         for (file, work) in works {
             let ticket = Ticket(self.next_ticket);
             self.next_ticket += 1;

@@ -26,6 +26,12 @@ impl FileStatus<'_> {
         self.files.is_some_and(|files| files.writer.is_batch_early)
     }
 
+    /// Whether a commit batch was answered and is not synced yet.
+    pub fn has_unflushed_answers(self) -> bool {
+        self.files
+            .is_some_and(|files| files.writer.has_unflushed_answers())
+    }
+
     pub fn has_batch_out(self) -> bool {
         self.files
             .is_some_and(|files| files.orders.batch().is_some())

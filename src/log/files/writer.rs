@@ -1,19 +1,29 @@
-//! How changes of a log come into its files. *Hot path.*
+//! Writes the changes of a log to its open segment, in commit batches. *Hot path.*
 //!
-//! What happens to a log since the last *commit batch* is in memory, at the end of the open
-//! segment. A batch writes all of it and syncs the file, as linked orders. One batch is in flight
-//! at most, so batches grow while a flush takes its time.
+//! Changes since the last *commit batch* are in memory, at the end of the open segment. A batch
+//! writes all of them and syncs the file, as linked orders. At most one sync is in flight, so
+//! batches grow while the disk is busy.
 //!
-//! A batch ends with a commit record. A record at its beginning would need
-//! the batch's length before it is known. With the record at the end, a batch without a valid
-//! one is not there: batches are whole or absent, and what is in one batch is atomic.
+//! A batch ends with a commit record, because a record at its start would need the batch's length
+//! in advance. A batch without a valid commit record does not count, which makes it atomic. The
+//! record names the offset up to which the segment was durable when the batch began.
+//!
+//! With `durability: written`, a batch is answered as soon as it is in the page cache. Further
+//! batches need not wait for its sync either. They are *unsynced*: each is only written, and the
+//! next synced batch covers them.
+//!
+//! ```text
+//!            a              b          c          d
+//! ─ durable ─┤ synced batch │ unsynced │ unsynced │ next synced batch │
+//! commit record names:      a          a          a                   b
+//! ```
 //!
 //! Invariants
-//! - A batch begins when the one before is durable. So a commit record proves that everything
-//!   before its batch was durable, and a recovery can tell a torn batch from damage.
-//! - A file that has failed is not written again. What was not durable goes to a new file.
-//! - A batch that is answered before its flush counts as answered only. The files treat it as any
-//!   other one in flight, and keep its bytes until it or its copy is durable.
+//! - Everything before the offset in a commit record was durable when the record was written. So
+//!   recovery can tell a torn batch from damage.
+//! - At most one write is in flight, so a killed process leaves no hole.
+//! - A file whose sync has failed is not written again. What was not durable goes to a new file.
+//! - The bytes of an answered batch stay in memory until they, or their copy, are durable.
 
 use super::cache::Cache;
 use super::orders::{Orders, Purpose};
@@ -23,6 +33,7 @@ use crate::format::head::{HEAD_BYTES, Head};
 use crate::format::ranges::Ranges;
 use crate::format::record::{Commit, Record};
 use crate::messages::Messages;
+use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
@@ -41,8 +52,14 @@ pub(crate) struct CommitWriter {
     /// That holds for the last batch, and does not for the next one.
     pub(crate) is_batch_early: bool,
     needs_flush: bool,
-    /// The changes that batches have taken.
+    /// The last write was answered, so an unsynced batch may follow it.
+    is_write_answered: bool,
+    /// The changes that synced batches have taken.
     submitted: u64,
+    /// The changes that batches of either kind have taken.
+    taken: u64,
+    /// The end of the unsynced batches that the kernel has and no synced batch covers.
+    unsynced_end: Option<u32>,
     /// The changes that are durable, and what the log was like after them.
     durable: u64,
     durable_next: Sequence,
@@ -58,10 +75,19 @@ pub(crate) struct CommitWriter {
     pub(crate) removed: Ranges,
 }
 
-/// The changes that one write and one sync make durable.
+/// Whether a batch ends with a sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BatchKind {
+    Synced,
+    /// It is written while the sync of an earlier batch is in flight.
+    Unsynced,
+}
+
+/// A batch in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitBatch {
     pub(crate) file: FileNumber,
+    /// The segment was durable up to here when the batch began.
     pub(crate) start: u32,
     end: u32,
     pub(crate) changes: u64,
@@ -99,6 +125,11 @@ impl CommitWriter {
 
     pub(crate) fn has_unflushed_answers(&self) -> bool {
         self.answered.is_some()
+    }
+
+    /// Whether the open segment's file has batches that no sync covers.
+    pub(crate) fn has_unsynced(&self) -> bool {
+        self.unsynced_end.is_some()
     }
 
     pub(crate) fn fault(&self) -> Option<FileError> {
@@ -139,7 +170,7 @@ impl CommitWriter {
     /// Lets the next batch wait for its flush. Returns whether one is needed without any change.
     pub(crate) fn require_flush(&mut self, changes: u64) -> bool {
         self.needs_flush = true;
-        self.is_batch_early && self.submitted == changes
+        self.is_batch_early && self.taken == changes
     }
 
     pub(crate) fn hold_back(&mut self, is_held_back: bool) {
@@ -161,22 +192,45 @@ impl CommitWriter {
         }
     }
 
-    /// Takes the wish for a flush, if a batch can begin now. Returns whether the log's `changes`
-    /// need one. While `is_cutting`, a checkpoint cuts the open segment to its length.
-    pub(crate) fn take_flush(&mut self, changes: u64, is_cutting: bool, orders: &Orders) -> bool {
-        let can_begin = !self.is_held_back && self.fault.is_none() && !is_cutting;
-        if !self.is_flush_wanted || !can_begin || orders.batch().is_some() {
-            return false;
+    /// The kind of batch that should begin now, if any. While `is_cutting`, a checkpoint cuts the
+    /// open segment to its length.
+    pub(crate) fn next_batch(
+        &mut self,
+        changes: u64,
+        is_cutting: bool,
+        messages: &Messages,
+        orders: &Orders,
+    ) -> Option<BatchKind> {
+        if !self.is_flush_wanted || self.is_held_back || self.fault.is_some() || is_cutting {
+            return None;
         }
-        self.is_flush_wanted = false;
-        assert!(self.submitted <= changes, "positions ascend");
-        self.submitted < changes
+        assert!(self.taken <= changes, "positions ascend");
+        let Some(in_flight) = orders.batch() else {
+            self.is_flush_wanted = false;
+            return (self.submitted < changes).then_some(BatchKind::Synced);
+        };
+        // The flush stays wanted, so a synced batch follows as soon as it can.
+        let can_answer = self.is_write_answered
+            && self.is_early
+            && !self.needs_flush
+            && messages.next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX
+            && messages.segments.back().map(Segment::number) == Some(in_flight.file);
+        (can_answer && self.taken < changes).then_some(BatchKind::Unsynced)
     }
 
-    /// Begins a batch with so many changes. Returns the removals from `first` on that it must
-    /// record.
-    pub(crate) fn begin(&mut self, changes: u64, first: Sequence) -> Vec<RangeInclusive<Sequence>> {
-        self.submitted = changes;
+    /// Begins a batch that takes the log up to `changes`. Returns the removals from `first` on that
+    /// it must record.
+    pub(crate) fn begin(
+        &mut self,
+        kind: BatchKind,
+        changes: u64,
+        first: Sequence,
+    ) -> Vec<RangeInclusive<Sequence>> {
+        if kind == BatchKind::Synced {
+            self.submitted = changes;
+        }
+        self.taken = changes;
+        self.is_write_answered = false;
         self.is_batch_early = !std::mem::take(&mut self.needs_flush) && self.is_early;
         self.removed.take(first)
     }
@@ -184,6 +238,7 @@ impl CommitWriter {
     /// Ends the batch with its commit record, and orders its write. `first` is the first message.
     pub(crate) fn submit(
         &mut self,
+        kind: BatchKind,
         messages: &mut Messages,
         first: Sequence,
         cache: &mut Cache,
@@ -194,12 +249,12 @@ impl CommitWriter {
         let previous = messages.segments.previous_of(messages.segments.len() - 1);
         let segment = messages.segments.back_mut().expect("one segment is open");
         let file = segment.file.as_ref().expect("a segment of a log in files");
-        let start = file.submitted;
-        assert_eq!(
-            start,
-            file.durable.max(HEAD_BYTES),
-            "the batch before is durable"
+        let start = file.durable.max(HEAD_BYTES);
+        assert!(
+            kind == BatchKind::Unsynced || start == file.submitted,
+            "the synced batch before is durable"
         );
+        let mut offset = self.unsynced_end.unwrap_or(file.submitted);
         let closed = segment.append_record(&Record::Commit(Commit {
             start,
             first,
@@ -208,18 +263,16 @@ impl CommitWriter {
         }));
         let end = segment.content.end();
         segment.content.seal();
-        let mut pieces = segment.content.from(start);
+        let mut pieces = segment.content.from(offset);
         let base = segment.base;
         let file = segment.file.as_mut().expect("a segment of a log in files");
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
-        assert_eq!(bytes, (end - start) as usize, "a batch is whole in memory");
+        assert_eq!(bytes, (end - offset) as usize, "a batch is whole in memory");
         let number = file.number;
         if let Some(closed) = closed {
             cache.add(number, closed);
         }
-        file.submitted = end;
-        let mut works = Vec::new();
-        let mut offset = start;
+        let mut works = Vec::with_capacity(2);
         if file.durable == 0 {
             let head = Head {
                 stream: orders.directory.number,
@@ -246,33 +299,54 @@ impl CommitWriter {
             works.push((number, Work::Allocate { bytes }));
         }
         works.push((number, Work::Write { offset, pieces }));
-        works.push((number, Work::Sync));
         let batch = CommitBatch {
             file: number,
             start,
             end,
-            changes: self.submitted,
+            changes: self.taken,
             next,
             last_time,
         };
-        orders.add(Purpose::CommitBatch(batch), works);
+        let purpose = match kind {
+            BatchKind::Synced => {
+                file.submitted = end;
+                self.unsynced_end = None;
+                works.push((number, Work::Sync));
+                Purpose::CommitBatch(batch)
+            }
+            BatchKind::Unsynced => Purpose::UnsyncedBatch(batch),
+        };
+        orders.add(purpose, works);
     }
 
-    /// The kernel has the batch in flight, and its flush is still to come.
+    /// The kernel has a batch, which may be answered before its sync.
     pub(super) fn mark_written_early(&mut self, batch: &CommitBatch) {
+        // An unsynced batch can finish after the sync before it has failed.
+        if self.failures > 0 {
+            return;
+        }
         assert!(self.is_batch_early, "the batch need not wait for its flush");
         self.answered = Some((batch.changes, batch.next));
+        self.is_write_answered = true;
+    }
+
+    /// The write of an unsynced batch has ended. After a failure, the next synced batch repeats it.
+    pub(super) fn end_unsynced(&mut self, batch: &CommitBatch, is_written: bool) {
+        if is_written && self.failures == 0 {
+            self.unsynced_end = Some(batch.end);
+        }
     }
 
     pub(super) fn mark_durable(&mut self, batch: CommitBatch, segments: &mut Segments) {
         assert!(self.durable <= batch.changes, "positions ascend");
         assert!(self.durable_next <= batch.next, "sequences ascend");
-        assert!(
-            self.answered() <= batch.changes,
-            "it has all that is answered"
-        );
         self.durable = batch.changes;
-        self.answered = None;
+        let has_later_answers = self.answered() > batch.changes;
+        assert!(
+            !has_later_answers || self.unsynced_end.is_some(),
+            "only unsynced batches are answered beyond it"
+        );
+        self.answered = self.answered.filter(|_| has_later_answers);
         self.durable_next = batch.next;
         self.durable_last_time = batch.last_time;
         (self.failures, self.batches) = (0, self.batches.saturating_add(1));
@@ -293,11 +367,15 @@ impl CommitWriter {
         self.fault = (self.failures > 1).then_some(error);
         (self.is_flush_wanted, self.needs_flush) = (true, true);
         self.submitted = self.durable;
+        self.taken = self.durable;
+        self.is_write_answered = false;
+        self.unsynced_end = None;
     }
 
     pub(crate) fn check_invariants(&self, changes: u64, next: Sequence) {
         let Self {
             submitted,
+            taken,
             durable,
             durable_next,
             answered,
@@ -307,6 +385,8 @@ impl CommitWriter {
             is_early: _,
             is_batch_early: _,
             needs_flush: _,
+            is_write_answered: _,
+            unsynced_end: _,
             durable_last_time: _,
             batches: _,
             failures: _,
@@ -314,7 +394,7 @@ impl CommitWriter {
             removed: _,
         } = self;
         assert!(
-            *durable.max(submitted) <= changes,
+            submitted <= taken && *durable.max(taken) <= changes,
             "no later change counts as written"
         );
         assert!(

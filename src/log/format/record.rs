@@ -78,7 +78,8 @@ impl<'a> Record<'a> {
 /// Ends a batch. Without it, the batch is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Commit {
-    /// Where the batch begins. Everything before is durable.
+    /// Everything before this offset is durable. The batch begins here, unless it follows one that
+    /// was not synced yet.
     pub(crate) start: u32,
     /// No message is left before this sequence.
     pub(crate) first: Sequence,

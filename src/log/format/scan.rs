@@ -4,8 +4,8 @@
 //! server died. No client was told of it, so the segment ends before it. A damaged one was durable:
 //! its other records are still good, and all that follows is.
 //!
-//! A batch was durable if a later batch began, or if the next segment did. Commit records and heads
-//! say so. For the very last batch of a log, only the end mark of a clean stop does (`end.rs`).
+//! A batch was durable if a later commit record names an offset behind it, or if the next segment
+//! began. For the very last batch of a log, only the end mark of a clean stop does (`end.rs`).
 //! After a crash, damage there looks like a torn batch, unless it is a single wrong bit.
 //!
 //! A scan holds the file from the last batch on, as far as it is read. Only a batch that is not
@@ -30,7 +30,7 @@ pub(crate) struct Scan {
     length: Option<u32>,
     /// The least length of the last segment.
     least: u32,
-    /// Where the last whole batch begins; 0 for the first one, which has the head.
+    /// The offset that the last commit record names; 0 for the first batch, which has the head.
     last_batch: usize,
     /// Up to here the records of the next batch are good.
     checked: usize,
@@ -160,6 +160,11 @@ impl Scan {
         self.salt
     }
 
+    /// The first offset whose bytes it still holds.
+    pub(crate) fn first_held(&self) -> u32 {
+        length(self.skipped)
+    }
+
     /// The valid part from `offset` on.
     pub(crate) fn from(&self, offset: usize) -> &[u8] {
         self.get(offset..self.at).unwrap_or_default()
@@ -177,11 +182,11 @@ impl Scan {
         while let Some(record) = self.verified(at, self.read_end()) {
             at += record.len();
             if let Some(Record::Commit(commit)) = record::parse(record)
-                && commit.start as usize == start
+                && commit.start as usize <= start
             {
                 self.at = at;
-                if start > HEAD_BYTES as usize {
-                    self.last_batch = start;
+                if commit.start > HEAD_BYTES {
+                    self.last_batch = self.last_batch.max(commit.start as usize);
                 }
                 return Some(std::iter::once(start..at).collect());
             }
@@ -201,12 +206,12 @@ impl Scan {
                 return Some(self.salvage(later));
             }
             let was_durable = self.is_followed || end <= self.known || self.has_batch_from(end);
-            if later == start && (was_durable || flipped.is_some()) {
+            if later <= start && (was_durable || flipped.is_some()) {
                 return Some(self.salvage(end));
             }
         }
         if let Some(record) = flipped
-            && matches!(record::parse(&record), Some(Record::Commit(it)) if it.start as usize == start)
+            && matches!(record::parse(&record), Some(Record::Commit(it)) if it.start as usize <= start)
         {
             return Some(self.salvage(at + record.len()));
         }
@@ -237,7 +242,7 @@ impl Scan {
         (!wrong.is_some_and(is_cut)).then_some(written)
     }
 
-    /// Whether a valid batch begins at `start` or later.
+    /// Whether a valid commit record says that the segment was durable up to `start`.
     fn has_batch_from(&self, start: usize) -> bool {
         let mut from = start;
         while let Some((commit, end)) = self.next_commit(from) {

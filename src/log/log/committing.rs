@@ -5,6 +5,7 @@ use super::Log;
 use crate::files::checkpointing::CheckpointSource;
 use crate::files::end::{UNFLUSHED_END, mark_of};
 use crate::files::space::DiskSpace;
+use crate::files::writer::BatchKind;
 use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::Record;
@@ -267,7 +268,7 @@ impl Log {
         }
     }
 
-    /// Begins a batch, if one is wanted and none is in flight.
+    /// Begins a batch, if one is wanted and can begin now.
     pub(crate) fn submit(&mut self) {
         if self
             .replication
@@ -281,18 +282,17 @@ impl Log {
             return;
         };
         let is_cutting = files.checkpoints.is_cutting;
-        if !files
-            .writer
-            .take_flush(self.changes, is_cutting, &files.orders)
-        {
+        let writer = &mut files.writer;
+        let Some(kind) = writer.next_batch(self.changes, is_cutting, &self.messages, &files.orders)
+        else {
             return;
-        }
+        };
         if let Some(value) = &self.replication.as_mut().map(|own| own.submit_mark()) {
             let name = MARK_STATE;
             self.write_state(&Record::PutState { name, value });
         }
         let files = self.files.as_mut().expect("the log is in files");
-        let removed = files.writer.begin(self.changes, first);
+        let removed = files.writer.begin(kind, self.changes, first);
         if cfg!(debug_assertions) {
             self.messages.check_invariants();
             files.index.check_invariants(&self.messages.segments);
@@ -301,11 +301,11 @@ impl Log {
             last.content.end() as usize > self.closing_bytes()
                 || last.is_worn(self.segment_bytes_max)
         };
-        if self.messages.segments.back().is_some_and(is_done) {
+        if kind == BatchKind::Synced && self.messages.segments.back().is_some_and(is_done) {
             // Batches with nothing but removals and skipped sequences would let it grow for ever.
             self.open_segment(0);
         }
         let files = self.files.as_mut().expect("the log is in files");
-        files.write_batch(&mut self.messages, first, &removed);
+        files.write_batch(kind, &mut self.messages, first, &removed);
     }
 }

@@ -20,6 +20,10 @@ const LIMIT_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 /// On a full disk, records of acks and removals live on its reserve, and must go soon.
 const FULL_DISK_SEGMENT_BYTES: u64 = 64 << 10;
 
+/// How far a segment may grow beyond its usual length during a burst. Publishers are paused when
+/// this much is not durable, so a longer burst waits for the disk anyway.
+const BURST_BYTES: usize = 16 << 20;
+
 impl Log {
     /// Closes segments at `bytes`, if that is below the usual length. With small limits of a
     /// stream, space becomes free sooner.
@@ -45,6 +49,19 @@ impl Log {
         self.segment_bytes_max.min(self.segment_bytes_fitting)
     }
 
+    /// The first batch of a new segment waits until all earlier ones are durable. So a segment may
+    /// grow further while its batches are answered before their sync.
+    #[cold]
+    fn closing_bytes_in_burst(&self) -> usize {
+        let usual = self.closing_bytes();
+        let files = self.files();
+        if files.is_batch_early() && files.has_batch_out() && !self.is_replicated() {
+            usual + BURST_BYTES.min(2 * usual)
+        } else {
+            usual
+        }
+    }
+
     /// Counts a piece that was closed, so that its memory can be freed.
     #[inline]
     pub(super) fn note_closed(&mut self, number: FileNumber, closed: Option<Range<u32>>) {
@@ -57,12 +74,20 @@ impl Log {
     #[inline]
     pub(super) fn open_segment(&mut self, record_bytes: usize) -> &mut Segment {
         let segment = &self.messages.segments[self.messages.segments.len() - 1];
-        let is_full = || !segment.has_room(self.messages.next, record_bytes, self.closing_bytes());
-        if !segment.must_stay_open() && (is_full() || segment.is_worn(self.segment_bytes_max)) {
-            self.close_segment();
+        if !segment.must_stay_open() {
+            self.close_if_full(record_bytes);
         }
         let last = self.messages.segments.len() - 1;
         &mut self.messages.segments[last]
+    }
+
+    fn close_if_full(&mut self, record_bytes: usize) {
+        let segment = &self.messages.segments[self.messages.segments.len() - 1];
+        let has_room = |bytes_max| segment.has_room(self.messages.next, record_bytes, bytes_max);
+        let is_full = !has_room(self.closing_bytes()) && !has_room(self.closing_bytes_in_burst());
+        if is_full || segment.is_worn(self.segment_bytes_max) {
+            self.close_segment();
+        }
     }
 
     /// Lets further records go to a new file. Returns `false` while the open one is not written.

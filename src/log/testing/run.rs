@@ -4,7 +4,7 @@ use super::super::*;
 use super::disk::Disk;
 use super::model::{Message, Model};
 use super::operations::change;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_base::rng::Rng;
@@ -22,6 +22,12 @@ pub struct Run {
     pub how: Removal,
     pub cache_bytes_max: u64,
     pub takes_checkpoints: bool,
+    /// Writes are answered before their sync, as with `durability: written`.
+    pub answers_early: bool,
+    /// The writes in flight whose batches may be answered.
+    early_writes: BTreeSet<Ticket>,
+    /// Number of batches that were written without a sync of their own.
+    pub unsynced_batches: u32,
     /// Openings evict each segment that they have read.
     pub evicts: bool,
     /// How often the log was opened from a checkpoint.
@@ -42,6 +48,9 @@ impl Run {
             how: [Removal::Plain, Removal::Erase][(seed % 2) as usize],
             cache_bytes_max: 0,
             takes_checkpoints: false,
+            answers_early: false,
+            early_writes: BTreeSet::new(),
+            unsynced_batches: 0,
             evicts: false,
             resumed: 0,
             stored: BTreeMap::new(),
@@ -54,6 +63,7 @@ impl Run {
         self.log
             .set_segment_bytes_max(1000 + self.rng.below(20_000) as usize);
         self.cache_bytes_max = u64::from(self.rng.below(10_000));
+        self.log.set_early(self.answers_early);
         self.remember();
     }
 
@@ -64,8 +74,16 @@ impl Run {
     }
 
     fn forget_old(&mut self) {
-        let durable = self.log.durable();
-        while self.history.get(1).is_some_and(|(end, _)| *end <= durable) {
+        if self.answers_early {
+            self.forget_before(self.log.written());
+        } else {
+            self.forget_before(self.log.durable());
+        }
+    }
+
+    /// Requires that the next recovery finds at least the changes up to `position`.
+    pub fn forget_before(&mut self, position: Position) {
+        while self.history.get(1).is_some_and(|(end, _)| *end <= position) {
             self.history.pop_front();
         }
     }
@@ -151,6 +169,7 @@ impl Run {
             self.log.checkpointer().write(&mut write_memo);
             self.log.take_orders(&mut orders);
         }
+        self.choose_early_writes(&orders);
         self.disk.submit(orders);
         for _ in 0..3 {
             let excess = self
@@ -165,10 +184,26 @@ impl Run {
         self.log.cache().set_room(u64::MAX);
     }
 
+    /// Like the write-ahead log, it declines some writes, and each first write of a segment.
+    fn choose_early_writes(&mut self, orders: &[FileOp]) {
+        let batch = || orders.iter().filter(|order| order.is_append);
+        let Some(write) = batch().find(|order| matches!(order.work, Work::Write { .. })) else {
+            return;
+        };
+        self.unsynced_batches += u32::from(!write.is_linked);
+        let is_first = batch().any(|order| matches!(order.work, Work::Make));
+        if self.log.files().is_batch_early() && !is_first && self.rng.below(8) > 0 {
+            self.early_writes.insert(write.ticket);
+        }
+    }
+
     pub fn one_result(&mut self) -> bool {
-        let Some((ticket, result)) = self.disk.work() else {
+        let Some((ticket, mut result)) = self.disk.work() else {
             return false;
         };
+        if self.early_writes.remove(&ticket) {
+            result = result.map(|_| WRITTEN_EARLY);
+        }
         self.log.completed(ticket, result);
         self.log.check_invariants();
         true
@@ -237,6 +272,7 @@ impl Run {
 
     /// After a crash: opens the log, and reads all of it.
     fn recover(&mut self) -> Model {
+        self.early_writes.clear();
         let opened = self.open();
         self.log = opened.log;
         self.report = opened.report;

@@ -79,6 +79,58 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
     resumed
 }
 
+/// A kill keeps all that was answered, and a power cut all that was synced. Neither looks like
+/// damage.
+#[test]
+fn batches_behind_a_sync_in_flight_outlive_the_process() {
+    let mut unsynced_batches = 0;
+    for seed in seeds(500) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        run.answers_early = true;
+        run.takes_checkpoints = seed % 4 >= 2;
+        run.configure();
+        run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
+        for _ in 0..600 {
+            match run.rng.below(40) {
+                0..10 => run.change(8),
+                10..22 => {
+                    run.log.flush();
+                    run.give_orders();
+                }
+                22..37 => drop(run.one_result()),
+                37 => run.log.retry(),
+                38 if run.rng.below(4) == 0 => run.log.upkeep().mark_end(),
+                39 if run.rng.below(2) == 0 => {
+                    if run.rng.below(2) == 0 {
+                        run.disk.crash();
+                    } else {
+                        // After a failed sync, the marks of the early log report the loss.
+                        if run.disk.failures == 0 {
+                            run.forget_before(run.log.durable());
+                        }
+                        run.disk.kill();
+                    }
+                    run.recover_and_compare();
+                }
+                _ => {}
+            }
+        }
+        // No further request is needed for the sync of what was answered.
+        run.disk.failures = 0;
+        run.log.retry();
+        run.settle();
+        run.log.retry();
+        run.settle();
+        assert_eq!(run.log.durable(), run.log.written());
+        run.remember();
+        run.disk.crash();
+        run.recover_and_compare();
+        unsynced_batches += run.unsynced_batches;
+    }
+    assert!(unsynced_batches > 1000, "only {unsynced_batches}");
+}
+
 #[test]
 fn damage_is_told_and_costs_what_it_hits() {
     for seed in seeds(300) {

@@ -22,8 +22,15 @@ pub(super) fn of_shards(
     let of_shard = |shard| {
         let usual = Settings::new(ShardId(shard), replay.run, process::secrets()?.next_u64());
         let flushes_at_once = options.sync_interval == SyncInterval::Always;
+        let bytes_max = Settings::share_of(room, memory, count.into());
+        let early_log_kib = if store.is_replicated() {
+            Settings::early_log_kib_for_replicas(bytes_max)
+        } else {
+            usual.early_log_kib
+        };
         let settings = Settings {
-            bytes_max: Settings::share_of(room, memory, count.into()),
+            bytes_max,
+            early_log_kib,
             wals: count,
             busy_commit_batches: usual.busy_commit_batches.filter(|_| flushes_at_once),
             cipher: store.wal_cipher(),

@@ -340,7 +340,7 @@ impl<O: Copy + Ord> Wal<O> {
             erasures_begun: self.ring.erasures_begun,
             erasures_done: self.ring.erasures_begun - u64::from(self.is_erasing()),
             fault: self.fault,
-            erasure_fault: (self.erasure_fault).or_else(|| self.write_behind.flush_error()),
+            erasure_fault: (self.erasure_fault).or_else(|| self.write_behind.unflushed.error()),
             can_defer: self.ring.can_rotate() && self.fault.is_none() && !self.is_blocked,
             is_stopping: self.is_stopping,
         }

@@ -144,6 +144,14 @@ impl Moves {
         self.leaving.insert(key, leaving);
         let slot = &mut streams[key];
         slot.is_leaving = true;
+        // Early answers would keep a burst on this shard for as long as it lasts.
+        if let Some(log) = slot.as_open_mut().map(|open| open.stream.log_mut())
+            && log.is_early()
+            && !log.is_replicated()
+            && log.files().has_batch_out()
+        {
+            log.require_flush();
+        }
         slot.as_open_mut().expect("it is open").forget_flush();
         self.ask_wal(streams, context, key);
         true
@@ -154,11 +162,13 @@ impl Moves {
     pub(super) fn ask_wal(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
         let slot = &streams[key];
         let leaving = self.leaving.get_mut(&key).expect("it is leaving");
-        if slot.orders_out > 0 || leaving.stage != Stage::Writing {
+        let log = slot.as_open().map(|open| open.stream.log());
+        let needs_sync = log.is_some_and(|log| log.files().has_unflushed_answers());
+        if slot.orders_out > 0 || needs_sync || leaving.stage != Stage::Writing {
             return;
         }
         leaving.stage = Stage::Settling;
-        match slot.as_open().map(|open| open.stream.log().storage()) {
+        match log.map(|log| log.storage()) {
             Some(Storage::Memory) => self.ask_front(streams, context, key),
             _ => (context.scheduler.wal_requests).push(WalRequest::Leave(slot.id)),
         }

@@ -386,7 +386,12 @@ impl Opening {
         }
         let start = self.last_commit.take().map_or(0, |commit| commit.start);
         let is_inside = start > HEAD_BYTES && start < scan.end();
-        let start = if is_inside { start } else { 0 };
+        // An unsynced batch can name an offset before the checkpoint, up to which all is durable.
+        let start = if is_inside {
+            start.max(scan.first_held())
+        } else {
+            0
+        };
         let batch = scan.from(start as usize);
         self.last_batch = (start, Bytes::copy_from_slice(batch));
     }

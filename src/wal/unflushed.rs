@@ -1,0 +1,91 @@
+//! The streams whose answered commit batches are only in the cached pages of their segments.
+//! *Once per large commit batch.*
+//!
+//! Such a stream keeps its mark in the early log, and stays on its shard, until a sync has covered
+//! all of these batches.
+
+use crate::early_log::UNFLUSHED_AGE_MAX;
+use std::collections::BTreeMap;
+use trunkline_base::clock::Now;
+use trunkline_log::FileError;
+
+#[derive(Debug, Default)]
+pub(crate) struct Unflushed(BTreeMap<u64, UnflushedStream>);
+
+#[derive(Debug, Default)]
+struct UnflushedStream {
+    /// When the oldest batch that the sync in flight covers was answered.
+    syncing_since: Option<Now>,
+    /// When the oldest batch was answered that waits for the next sync, and the bytes of those.
+    unsynced_since: Option<Now>,
+    unsynced_bytes: usize,
+    /// Why its last sync failed.
+    error: Option<FileError>,
+}
+
+impl Unflushed {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn contains(&self, stream: u64) -> bool {
+        self.0.contains_key(&stream)
+    }
+
+    pub(crate) fn streams(&self) -> impl Iterator<Item = u64> {
+        self.0.keys().copied()
+    }
+
+    /// Why an answered batch of any stream is not durable.
+    pub(crate) fn error(&self) -> Option<FileError> {
+        self.0.values().find_map(|stream| stream.error)
+    }
+
+    /// Whether the stream's disk is too far behind for further early answers.
+    pub(crate) fn is_overdue(&self, stream: u64, now: Now) -> bool {
+        let stream = self.0.get(&stream);
+        let oldest = stream.and_then(|it| it.syncing_since.or(it.unsynced_since));
+        oldest.is_some_and(|oldest| now.since(oldest) >= UNFLUSHED_AGE_MAX)
+    }
+
+    /// A batch is answered while its own sync is in flight.
+    pub(crate) fn add_syncing(&mut self, stream: u64, now: Now) {
+        let stream = self.0.entry(stream).or_default();
+        stream.syncing_since.get_or_insert(now);
+    }
+
+    /// A batch without a sync of its own is answered.
+    pub(crate) fn add_unsynced(&mut self, stream: u64, bytes: usize, now: Now) {
+        let stream = self.0.entry(stream).or_default();
+        stream.unsynced_since.get_or_insert(now);
+        stream.unsynced_bytes += bytes;
+    }
+
+    /// A batch with a sync begins. Returns the bytes of the unsynced batches that it covers.
+    pub(crate) fn begin_sync(&mut self, stream: u64) -> usize {
+        let Some(stream) = self.0.get_mut(&stream) else {
+            return 0;
+        };
+        let unsynced_since = stream.unsynced_since.take();
+        stream.syncing_since = stream.syncing_since.or(unsynced_since);
+        std::mem::take(&mut stream.unsynced_bytes)
+    }
+
+    /// The sync has ended. After a failure, the stream's next batch repeats all that it covered.
+    pub(crate) fn end_sync(&mut self, number: u64, error: Option<FileError>) {
+        let Some(stream) = self.0.get_mut(&number) else {
+            return;
+        };
+        stream.error = error;
+        if error.is_none() {
+            stream.syncing_since = None;
+            if stream.unsynced_since.is_none() {
+                self.remove(number);
+            }
+        }
+    }
+
+    pub(crate) fn remove(&mut self, stream: u64) {
+        self.0.remove(&stream);
+    }
+}
