@@ -32,8 +32,8 @@ const STREAMS_MAX: usize = 32;
 /// From this many answers on, a round is a *group*: it waits longer for its clients, and the return
 /// of most of them is a success. Fewer messages come back by chance too often.
 const GROUP_MIN: usize = 4;
-/// A group waits this much longer. Each write also costs several wake-ups on the cores that the
-/// clients' messages need, which matters where the flush itself is short.
+/// A group waits this much longer, or two flushes if that is less. Each write also costs several
+/// wake-ups on the cores that the clients' messages need, which matters where the flush is short.
 const GROUP_EXTRA_WAIT: Duration = Duration::from_micros(160);
 /// The longest pause lasts for two to the power of so many flushes.
 const PENALTY_MAX: u32 = 9;
@@ -178,7 +178,7 @@ impl CommitDelay {
             // After a whole flush, two groups that take turns would be as fast.
             let mut wait = self.flush_time * 3 / 4;
             if self.answered >= GROUP_MIN {
-                wait += GROUP_EXTRA_WAIT;
+                wait += GROUP_EXTRA_WAIT.min(2 * self.flush_time);
             }
             self.deadline = now.after(wait);
         }
