@@ -27,12 +27,13 @@ const LAST_NUMBERED: u8 = 10;
 const HEAD_BYTES: usize = 28;
 const FILE_BYTES_MAX: u32 = 4096;
 /// In the order in which they are written. The last one completes the change from a number.
-const FEATURES: [&str; 6] = [
+const FEATURES: [&str; 7] = [
     "replicated",
     "layers",
     "mqtt-sessions",
     "mqtt-stores",
     "written",
+    "unsynced-batches",
     "wal",
 ];
 
@@ -50,6 +51,9 @@ pub(super) struct Format {
     pub(super) has_further_stores: bool,
     /// Its WALs may have early logs and suspect members, which earlier versions would overlook.
     pub(super) has_early_logs: bool,
+    /// A segment may end with batches that had no sync of their own. Without an end mark, earlier
+    /// versions would cut them off as a torn write.
+    pub(super) has_unsynced_batches: bool,
     /// It may have a write-ahead log. A store without this feature has one of the formats 1 to 10.
     pub(super) has_wal: bool,
 }
@@ -132,6 +136,7 @@ impl Format {
                 has_sessions,
                 has_further_stores,
                 has_early_logs,
+                has_unsynced_batches,
                 has_wal,
             ] = FEATURES.map(|feature| has_line(text, feature));
             return Ok(Format {
@@ -140,6 +145,7 @@ impl Format {
                 has_sessions,
                 has_further_stores,
                 has_early_logs,
+                has_unsynced_batches,
                 has_wal,
             });
         }
@@ -153,6 +159,7 @@ impl Format {
                     has_further_stores: false,
                     has_wal: false,
                     has_early_logs: false,
+                    has_unsynced_batches: false,
                 })
             }
             None if is_unfinished(text) => Ok(Format::default()),
@@ -191,6 +198,7 @@ impl Format {
             self.has_sessions,
             self.has_further_stores,
             self.has_early_logs,
+            self.has_unsynced_batches,
             self.has_wal,
         ];
         FEATURES.into_iter().zip(has)

@@ -198,6 +198,9 @@ impl Chain<'_> {
                 if order.directory.account == RAFT_ACCOUNT {
                     store.admit_to_catalog(pieces)?;
                 }
+                if order.is_append && !order.is_linked {
+                    store.begin_unsynced_batches()?;
+                }
                 self.writable(order)?.write(offset, pieces)?;
             }
             Work::Sync => {

@@ -3,8 +3,8 @@
 //! While the shard is busy with small commit batches, one that continues the last successful one of
 //! its stream is *deferred*: it is done when the WAL has it, and reaches its segment later.
 //!
-//! With `durability: written`, a larger one goes to its segment, and is answered as soon as it is in
-//! the page cache. The stream's mark in the early log covers it while it is [`Unflushed`].
+//! With `durability: written`, a larger one goes to its segment, and is answered as soon as it is
+//! in the page cache. The stream's mark in the early log covers it while it is [`Unflushed`].
 //!
 //! Gain: `streams-500` has a quarter of its rate without it.
 

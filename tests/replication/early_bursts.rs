@@ -3,13 +3,19 @@
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY};
 use super::durability::{lose_page_cache, plan, start, writes_early};
+use super::files;
 use super::repeats::Repeats;
 use super::samples::{pack, unpack_sample};
+use crate::support::Launch;
 use crate::support::cluster::{Cluster, eventually, require};
+use crate::trunkline;
 use serde_json::{Value, json};
+use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
+use trunkline::log::{FileNumber, ends_at_mark};
 use trunkline::wal::FileName;
 
 fn burst(letter: &str) -> String {
@@ -115,28 +121,60 @@ fn replicas_answer_megabytes_while_their_wals_stall() {
     });
 }
 
+/// A server that was killed with unsynced batches, and their last sequence.
+fn killed_in_burst() -> (Cluster, u64) {
+    let is_stalled = AtomicBool::new(false);
+    let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
+    calls::stall(must_wait, || {
+        let (mut cluster, _, last) = answered_bursts(1, 4, &is_stalled);
+        cluster.stop_all("KILL");
+        (cluster, last)
+    })
+}
+
 /// `tests/store/11-unsynced.tar.gz` has a segment that ends with batches without a sync of their
 /// own. `WRITE_STORE=DIR` writes it.
 #[test]
 fn a_store_that_ends_with_unsynced_batches_is_read() {
     if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        let is_stalled = AtomicBool::new(false);
-        let must_wait = |call: &Call| is_flush(call) && is_stalled.load(SeqCst);
-        let cluster = calls::stall(must_wait, || {
-            let (mut cluster, _, last) = answered_bursts(1, 4, &is_stalled);
-            println!("the last sequence is {last}");
-            cluster.stop_all("KILL");
-            cluster
-        });
+        let (cluster, last) = killed_in_burst();
+        println!("the last sequence is {last}");
         return pack(&cluster, &Path::new(&folder).join("11-unsynced.tar.gz"));
     }
-    const LAST: u64 = 18;
+    const LAST: u64 = 7;
     let mut cluster = plan(1, "durability: written");
     unpack_sample("11-unsynced", &cluster);
     assert_eq!(
         go_on(&mut cluster, LAST),
         (LAST + 1 + 65_536, Some(LAST + 1))
     );
+}
+
+/// `$TRUNKLINE_EARLIER` may name the program of 0.5 or 0.6, which then opens the store.
+#[test]
+fn a_downgrade_after_a_kill_marks_unsynced_batches_as_durable() {
+    let (mut cluster, last) = killed_in_burst();
+    let root = cluster[0].store().join("jetstream");
+    let features = || fs::read_to_string(root.join("trunkline")).expect("a store");
+    assert!(features().contains("+unsynced-batches"), "{}", features());
+
+    let mut command = Command::new(trunkline().command().get_program());
+    command.args(["store", "downgrade", "--to", "0.6"]);
+    let output = command.arg(cluster[0].store()).output().expect("it runs");
+    assert!(output.status.success(), "{output:?}");
+    assert!(features().contains("-unsynced-batches") && features().contains("+written"));
+
+    let all = files::files(&root);
+    let segment = all.iter().find(|it| it.ends_with("00000001.seg"));
+    let segment = segment.expect("a segment");
+    let mark = fs::read(segment.with_file_name(FileNumber::END_MARK.name())).expect("an end mark");
+    let length = segment.metadata().expect("a file").len();
+    assert!(ends_at_mark(&mark, &[(FileNumber::FIRST, length)]));
+
+    if let Some(program) = std::env::var_os("TRUNKLINE_EARLIER") {
+        cluster[0].launch = Launch::of(program.into());
+    }
+    assert_eq!(go_on(&mut cluster, last), (last + 1, None));
 }
 
 #[test]

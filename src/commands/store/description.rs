@@ -62,7 +62,7 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "downgrade",
-            summary: "Convert a store so that release 0.3 or 0.4 can use it",
+            summary: "Convert a store so that an earlier release can use it",
             details: "Run it as the user of the server. If the command is interrupted, run it again.",
             forms: &["DIR [-c FILE] [--to RELEASE]"],
             examples: &[(
@@ -73,7 +73,7 @@ pub(crate) const DESCRIPTION: Description = Description {
                 let to = option(
                     "to",
                     "RELEASE",
-                    "The release to go back to: 0.3 or 0.4 [default: 0.3]",
+                    "The release to go back to: 0.3 to 0.6 [default: 0.3]",
                 );
                 [in_place(), vec![to]].concat()
             },

@@ -73,7 +73,8 @@ fn run_words(
         let target = match release {
             "0.3" => downgrade::Target::WithoutWal,
             "0.4" => downgrade::Target::WithoutEarlyLogs,
-            _ => return Err("--to needs 0.3 or 0.4. Release 0.5 reads the store as it is".into()),
+            "0.5" | "0.6" => downgrade::Target::WithoutUnsyncedBatches,
+            _ => return Err("--to needs 0.3, 0.4, 0.5 or 0.6".into()),
         };
         downgrade::run(Path::new(directory), keys, target, say)
     };

@@ -52,6 +52,7 @@ pub struct StoreDirectory {
     has_sessions: AtomicBool,
     has_further_stores: AtomicBool,
     has_early_logs: AtomicBool,
+    has_unsynced_batches: AtomicBool,
     #[allow(
         clippy::disallowed_types,
         reason = "only threads that may wait raise the format"
@@ -211,6 +212,12 @@ impl StoreDirectory {
         self.format().write(&self.format_file.0)
     }
 
+    /// Ends the feature `unsynced-batches`. Each stream must end at its end mark.
+    pub(super) fn end_unsynced_batches(&mut self) -> io::Result<()> {
+        *self.has_unsynced_batches.get_mut() = false;
+        self.format().write(&self.format_file.0)
+    }
+
     /// Ends the feature `written`. The store must have no write-ahead log.
     pub(super) fn end_early_logs(&mut self) -> io::Result<()> {
         *self.has_early_logs.get_mut() = false;
@@ -234,6 +241,7 @@ impl StoreDirectory {
             has_sessions: self.has_sessions.load(Ordering::SeqCst),
             has_further_stores: self.has_further_stores(),
             has_early_logs: self.has_early_logs.load(Ordering::SeqCst),
+            has_unsynced_batches: self.has_unsynced_batches(),
         }
     }
 
@@ -282,6 +290,17 @@ impl StoreDirectory {
         self.raise(&self.has_early_logs, |format| format.has_early_logs = true)
     }
 
+    pub(super) fn has_unsynced_batches(&self) -> bool {
+        self.has_unsynced_batches.load(Ordering::SeqCst)
+    }
+
+    /// Raises the format before the first commit batch that has no sync of its own.
+    pub(super) fn begin_unsynced_batches(&self) -> io::Result<()> {
+        self.raise(&self.has_unsynced_batches, |format| {
+            format.has_unsynced_batches = true;
+        })
+    }
+
     fn raise(&self, is_raised: &AtomicBool, change: fn(&mut Format)) -> io::Result<()> {
         if !is_raised.load(Ordering::SeqCst) {
             let _alone = self.raising.lock();
@@ -313,6 +332,7 @@ impl StoreDirectory {
             has_sessions: AtomicBool::new(format.has_sessions),
             has_further_stores: AtomicBool::new(format.has_further_stores),
             has_early_logs: AtomicBool::new(format.has_early_logs),
+            has_unsynced_batches: AtomicBool::new(format.has_unsynced_batches),
             raising: ().into(),
             pruning: ().into(),
             key: None,

@@ -171,7 +171,11 @@ fn detach_stream(
 }
 
 /// Reads all segments of a log.
-fn open(store: &StoreDirectory, found: Found, logger: &Logger) -> Result<Opened, String> {
+pub(super) fn open(
+    store: &StoreDirectory,
+    found: Found,
+    logger: &Logger,
+) -> Result<Opened, String> {
     let directory = Arc::new(found.directory);
     let path = store.of(&directory);
     let log = |level: Level, text: &str| {
@@ -219,7 +223,7 @@ pub(super) fn sync(path: &Path) -> Result<(), String> {
     synced.map_err(failure(path))
 }
 
-fn stuck(path: &Path) -> String {
+pub(super) fn stuck(path: &Path) -> String {
     format!(
         "Could not read or write {}. Remove the cause, or move this directory out of the store, and \
          run the command again",

@@ -1,21 +1,23 @@
-//! `trunkline store downgrade DIR`: gives a store a format of the versions without a WAL. *In a
-//! process of its own.*
+//! `trunkline store downgrade DIR`: converts a store for an earlier release. *In a process of its
+//! own.*
 //!
 //! Commit batches go to their segments, and each member gets a Raft log of its own. Then the WALs
-//! go in one step, and the format changes. For release 0.4, only the feature `written` ends.
+//! go in one step, streams get the end marks of a clean stop, and the features that the release
+//! does not know end.
 //!
 //! Invariant: a Raft log is replaced only while a WAL has its member. So after a kill at any step,
 //! a server of this version starts, and the command can be run again.
 
 use super::check::{Files, check_log};
-use super::copying::{failure, random};
-use super::detach::{do_orders, sync};
+use super::copying::{failure, list_whole, random};
+use super::detach::{do_orders, open, stuck, sync};
 use super::staging;
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
 use crate::replay::Replay;
 use crate::wal::directory::WalDirectory;
 use std::collections::BTreeMap;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use trunkline_configuration::config::mqtt::further_store_of;
@@ -23,7 +25,7 @@ use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::legacy_logs;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
 use trunkline_jetstream::stream::read_portable;
-use trunkline_log::Log;
+use trunkline_log::{FileNumber, Log, ends_at_mark};
 use trunkline_os::logger::Logger;
 use trunkline_wal::Member;
 
@@ -34,6 +36,8 @@ pub enum Target {
     WithoutWal,
     /// 0.4
     WithoutEarlyLogs,
+    /// 0.5 and 0.6
+    WithoutUnsyncedBatches,
 }
 
 /// Downgrades the store in `parent`. `say` gets the lines of the report. Returns whether the store
@@ -64,9 +68,16 @@ pub fn run(
         refuse_key_order(&store)?;
     }
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
-    let result = empty_wals(&store, &logger);
+    let result = empty_wals(&store, &logger)
+        .and_then(|is_whole| mark_ends(&store, &logger).map(|()| is_whole));
     logger.flush_and_stop();
     let is_whole = result?;
+    store.end_unsynced_batches().map_err(failure(&root))?;
+    if target == Target::WithoutUnsyncedBatches {
+        let root = root.display();
+        say(&format!("Releases 0.5 and 0.6 can use {root} now"));
+        return Ok(is_whole);
+    }
     if target == Target::WithoutEarlyLogs {
         store.end_early_logs().map_err(failure(&root))?;
         say(&format!("Release 0.4 can use {} now", root.display()));
@@ -135,15 +146,41 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let mut is_whole = replay.faults().next().is_none();
     if store.is_replicated() {
         is_whole &= write_raft_logs(store, &replay.wal.members, logger)?;
-        let (owner, logs) = (root.metadata(), store.of_account(RAFT_ACCOUNT));
-        let owner = owner.map_err(failure(root))?;
-        if rustix::process::geteuid().is_root() && owner.uid() != 0 && logs.exists() {
-            staging::hand_over(&logs, owner.uid(), owner.gid()).map_err(failure(&logs))?;
-        }
+        give_to_owner(store, &store.of_account(RAFT_ACCOUNT))?;
     }
     sync(root)?;
     let removed = WalDirectory::list(root).and_then(|mut directory| directory.remove());
     removed.map(|()| is_whole).map_err(failure(root))
+}
+
+/// Writes the end marks that a crash has left out. Earlier releases read unsynced batches only if a
+/// later batch or that mark says that they are durable.
+fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
+    if !store.has_unsynced_batches() {
+        return Ok(());
+    }
+    for found in list_whole(store)?.streams {
+        let path = store.of(&found.directory);
+        let mark = fs::read(path.join(FileNumber::END_MARK.name())).unwrap_or_default();
+        if store.is_internal(&found.directory) || ends_at_mark(&mark, &found.files) {
+            continue;
+        }
+        let mut log = open(store, found, logger)?.log;
+        log.upkeep().mark_end();
+        let worked = do_orders(store, &mut log, logger);
+        give_to_owner(store, &path)?;
+        worked.ok_or_else(|| stuck(&path))?;
+    }
+    sync(store.path())
+}
+
+/// If root runs the command, the files that it has made below `path` go to the store's owner.
+fn give_to_owner(store: &StoreDirectory, path: &Path) -> Result<(), String> {
+    let owner = store.path().metadata().map_err(failure(store.path()))?;
+    if rustix::process::geteuid().is_root() && owner.uid() != 0 && path.exists() {
+        staging::hand_over(path, owner.uid(), owner.gid()).map_err(failure(path))?;
+    }
+    Ok(())
 }
 
 /// Leaves a Raft log for each member, and no other. Returns whether all members made sense.
