@@ -185,10 +185,12 @@ impl<O: Copy + Ord> WriteBehind<O> {
             return false;
         }
         let mut chain = std::mem::take(&mut self.chain);
-        // A short write whose sync covers a burst is not small.
-        let is_small = write_in(&chain).is_some_and(|(.., pieces)| {
-            deferral.takes(bytes_of(pieces) + self.unflushed.begin_sync(stream))
-        });
+        let mut is_small = false;
+        if let Some((.., pieces)) = write_in(&chain) {
+            // A short write whose sync covers a burst is not small.
+            let covered_bytes = self.unflushed.begin_sync(stream);
+            is_small = deferral.takes(bytes_of(pieces) + covered_bytes);
+        }
         let burst =
             append_to_segment(&mut chain).filter(|_| !is_small && deferral == Deferral::Written);
         let is_burst = burst.is_some();
