@@ -129,7 +129,7 @@ pub(crate) enum Watched {
     },
     /// The write of one that may be answered before its flush.
     EarlyWrite {
-        /// Its length, if no sync is linked to it.
+        /// The length of the write, if no sync is linked to it.
         unsynced_bytes: Option<usize>,
     },
     Removal,

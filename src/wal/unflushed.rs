@@ -16,10 +16,11 @@ pub(crate) struct Unflushed(BTreeMap<u64, UnflushedStream>);
 struct UnflushedStream {
     /// When the oldest batch that the sync in flight covers was answered.
     syncing_since: Option<Now>,
-    /// When the oldest batch was answered that waits for the next sync, and the bytes of those.
+    /// When the oldest batch that waits for the next sync was answered.
     unsynced_since: Option<Now>,
+    /// Total size of the batches that wait for the next sync.
     unsynced_bytes: usize,
-    /// Why its last sync failed.
+    /// The error of the stream's last sync.
     error: Option<FileError>,
 }
 

@@ -22,7 +22,7 @@ use trunkline_wal::Write;
 /// microseconds. Until a slower one is done, acknowledgements wait for the flush.
 const WAIT_MAX: Duration = Duration::from_millis(1);
 
-/// A large batch gets this much longer for each KiB, which it takes to copy.
+/// Extra wait per KiB of a batch, which allows for copying it into the page cache.
 const WAIT_PER_KIB: Duration = Duration::from_micros(2);
 
 /// The way to a thread.

@@ -29,8 +29,8 @@ const DELAY_MAX: Duration = Duration::from_millis(20);
 const MESSAGES_MAX: usize = 256;
 /// So many streams keep the server busy during a flush, too.
 const STREAMS_MAX: usize = 32;
-/// From this many answers on, a round is a *group*: it waits longer for its clients, and the return
-/// of most of them is a success. Fewer messages come back by chance too often.
+/// Minimum number of acks that makes a round a *group*. A group waits longer, and the wait succeeds
+/// if most of its clients publish again. With fewer acks, that happens by chance too often.
 const GROUP_MIN: usize = 4;
 /// A group waits this much longer, or two flushes if that is less. Each write also costs several
 /// wake-ups on the cores that the clients' messages need, which matters where the flush is short.
@@ -43,15 +43,16 @@ pub(super) struct CommitDelay {
     /// The streams that wait for the next round, and the count of their messages.
     held: Vec<StreamId>,
     messages: usize,
-    /// Those of them that came during a flush.
+    /// Number of held messages that arrived while an fsync was in flight.
     late: usize,
     /// One of these has had to wait.
     has_delayed: bool,
     /// The streams of the round that is being flushed, each with its end.
     flushing: Vec<(StreamId, Position)>,
     begun_at: Now,
-    /// The answers of the last round, and those of them after which no message has come yet.
+    /// Number of acks that the last round sent.
     answered: usize,
+    /// Number of those acks that no new message has followed yet.
     missing: usize,
     /// When the next round begins at the latest.
     deadline: Now,

@@ -79,7 +79,7 @@ pub(crate) struct CommitWriter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchKind {
     Synced,
-    /// It is written while the sync of an earlier batch is in flight.
+    /// A batch that is written while the sync of an earlier batch is in flight.
     Unsynced,
 }
 

@@ -63,8 +63,8 @@ const SATURATED_WINDOWS: u32 = 15;
 const EASY_WINDOWS: u32 = 50;
 /// With a higher load, a shard has no room.
 const FULL: u64 = 600;
-/// The same for a shard whose clients mostly use its own streams. A client that leaves relieves it
-/// of the socket only, and each request then crosses two lanes and wakes another core twice.
+/// Load limit of a shard whose clients mostly use its own streams. Moving a client away saves only
+/// its socket work, and each request then crosses two lanes and wakes another core twice.
 const FULL_WITH_STREAMS: u64 = 900;
 /// With a higher load, a shard cannot keep up.
 const SATURATED: u64 = 970;
@@ -177,9 +177,9 @@ impl Balance {
         self.idle_since = Some(self.loads.time(now));
     }
 
-    /// The shard has waited for another thread in the middle of a turn, which is no load.
+    /// Counts a wait for another thread in the middle of a turn as idle time.
     #[inline]
-    pub(super) fn has_waited(&mut self, from: Now, until: Now) {
+    pub(super) fn record_wait(&mut self, from: Now, until: Now) {
         self.idle += self.loads.time(until).since(self.loads.time(from));
     }
 
@@ -240,7 +240,7 @@ impl Balance {
         load
     }
 
-    /// The load from which the shard has no room, judged by the window that ends.
+    /// Returns the load limit for the window that ends, and starts the counts of the next one.
     fn full_load(&mut self, counts: MessageCounts) -> u64 {
         let before = std::mem::replace(&mut self.counts, counts);
         let published = counts.published.saturating_sub(before.published);

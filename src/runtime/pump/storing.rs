@@ -63,7 +63,7 @@ impl Pump {
         let started = self.io.clock.now();
         let done = existing(&mut self.store).wal.write_early(write);
         if let Some(balance) = &mut self.io.balance {
-            balance.has_waited(started, self.io.clock.now());
+            balance.record_wait(started, self.io.clock.now());
         }
         if let Some(done) = done {
             self.take_stored(done);
