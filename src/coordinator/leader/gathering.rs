@@ -11,7 +11,7 @@ use crate::sums::{RECENT_MAX, clamped};
 use crate::usage::Usage;
 use serde::Serialize;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_api::config::{AccountLimits, Storage};
@@ -62,17 +62,20 @@ impl Gathering {
         })
     }
 
-    /// Of an account with many streams, only those are asked that have changed last. The others
-    /// count with the figures of the last beats.
-    pub(super) fn narrow(&mut self, account: &str, catalog: &Catalog, usage: &Usage) {
-        if self.page.is_none() && self.streams.len() > RECENT_MAX {
-            let recent = usage.sums_of(account).into_iter().flat_map(|it| &it.recent);
-            let known = recent.filter_map(|number| catalog.streams.get(number));
-            self.streams = known
-                .filter(|it| it.phase != Phase::Creating)
-                .cloned()
-                .collect();
+    /// Limits the survey of an account with many streams to those that changed last, as far as the
+    /// meta leader or the client's server knows. The others count with their last heartbeat.
+    pub(super) fn narrow(&mut self, request: &ClientRequest, catalog: &Catalog, usage: &Usage) {
+        if self.page.is_some() || self.streams.len() <= RECENT_MAX {
+            return;
         }
+        let sums = usage.sums_of(&request.account);
+        let recent = sums.into_iter().flat_map(|it| it.recent.iter().copied());
+        let changed = request.changed_streams.iter();
+        let changed = changed.filter_map(|name| catalog.named(&request.account, name));
+        let numbers: BTreeSet<u64> = recent.chain(changed.map(|it| it.number)).collect();
+        let known = numbers.iter().filter_map(|it| catalog.streams.get(it));
+        let created = known.filter(|it| it.phase != Phase::Creating);
+        self.streams = created.cloned().collect();
     }
 }
 

@@ -177,7 +177,7 @@ impl Leader {
             }
             match outcome {
                 Outcome::Gather(mut gathering) => {
-                    gathering.narrow(&asked.account, &own.catalog, view.usage);
+                    gathering.narrow(&asked, &own.catalog, view.usage);
                     self.gatherings.begin(asked, *gathering, context, network)
                 }
                 outcome => self.awaited.add(asked, outcome, requests, context),

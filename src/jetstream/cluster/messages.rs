@@ -54,6 +54,10 @@ pub struct ClientRequest {
     pub hops: u8,
     /// The number under which its front awaits a receipt. 0 for none, as from earlier versions.
     pub ticket: u64,
+    /// In a request for account information: the streams that clients of this server changed last.
+    /// The meta leader asks them for current figures, so a client sees its own changes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changed_streams: Vec<String>,
 }
 
 /// A message for a coordinator.

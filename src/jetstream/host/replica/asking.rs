@@ -62,6 +62,7 @@ const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 const REVISION_WAIT_MAX: Duration = Duration::from_secs(4);
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
+const CHANGED_STREAMS_MAX: usize = 8;
 
 impl Pending {
     /// Takes out the requests of a stream that leaves.
@@ -345,6 +346,7 @@ impl Relay<'_> {
         self.responder
             .meter
             .count(message.payload.len() * price::JSON_BYTE);
+        self.track_changed_streams(&call, &mut asked);
         let cluster = &mut *self.cluster;
         let leader = subjects::leader(cluster.known_peers.cluster, &asked.account, call.stream);
         let is_direct = is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes());
@@ -358,6 +360,25 @@ impl Relay<'_> {
             cluster.for_leaders.push_back((leader, asked, None));
         } else {
             cluster.news.push_back(HostEvent::Request(asked));
+        }
+    }
+
+    /// Remembers a request that changes an account's figures without passing the meta leader, or
+    /// attaches the remembered streams to a request for those figures.
+    fn track_changed_streams(&mut self, call: &Call<'_>, request: &mut ClientRequest) {
+        let changed = &mut self.cluster.changed_streams;
+        match call.kind {
+            Kind::AccountInfo => request.changed_streams = changed.iter().cloned().collect(),
+            Kind::ConsumerCreate
+            | Kind::DurableCreate
+            | Kind::ConsumerDelete
+            | Kind::StreamPurge
+            | Kind::MessageDelete => {
+                changed.retain(|name| name != call.stream);
+                changed.push_back(call.stream.to_owned());
+                changed.drain(..changed.len().saturating_sub(CHANGED_STREAMS_MAX));
+            }
+            _ => {}
         }
     }
 

@@ -38,6 +38,8 @@ pub(in crate::host) struct ClusterContext {
     pub(super) accounts: Accounts,
     /// Of the consistent gets that wait at its replicas.
     pub(super) waiting_gets_bytes: usize,
+    /// The streams that the last requests from this server's clients changed, oldest first.
+    pub(super) changed_streams: VecDeque<String>,
 }
 
 impl ClusterContext {
@@ -66,6 +68,7 @@ impl ClusterContext {
             receipts: Receipts::default(),
             accounts: Accounts::default(),
             waiting_gets_bytes: 0,
+            changed_streams: VecDeque::new(),
         }
     }
 }
