@@ -24,7 +24,8 @@
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
-//! | `raft_logs` | the catalog of a server in a cluster, and the Raft logs of earlier formats |
+//! | `stream_files` | the file system as that recovery uses it |
+//! | `raft_logs` | the Raft logs of earlier formats |
 //! | `server_name` | the server to which such a store belongs |
 //! | [`silences_file`] | the troubles that users have silenced |
 //! | [`archive_files`] | what the store keeps for the archive |
@@ -56,6 +57,7 @@ pub mod replay;
 mod reserve;
 mod server_name;
 pub mod silences_file;
+mod stream_files;
 pub mod streaming_files;
 mod unsynced;
 pub mod wal;

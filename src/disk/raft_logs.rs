@@ -4,23 +4,19 @@
 //! Each is a log of states without a stream's configuration, and is always read in full. [`LogId`]
 //! says which log a directory has.
 
-use super::directory::{Found, StoreDirectory, find_files};
+use super::directory::{StoreDirectory, find_files};
 use super::names;
 use super::offline::check::{Files, check_log};
-use super::recovery::{self, Recovered};
 use super::replay::{Failure, Replay};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::Arc;
 use trunkline_base::ids::RAFT_ACCOUNT;
-use trunkline_base::log::{Level, Record};
 use trunkline_consensus::legacy_logs;
 use trunkline_jetstream::ids::LogId;
-use trunkline_jetstream::restored::{Outage, Restored, Unopened};
-use trunkline_log::{Opening, StreamDirectory};
-use trunkline_os::logger::Logger;
+use trunkline_jetstream::recovery;
+use trunkline_log::StreamDirectory;
 use trunkline_os::progress;
 use trunkline_wal::Member;
 
@@ -95,39 +91,5 @@ pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> S
             number: directory.number,
         },
         false => directory.clone(),
-    }
-}
-
-/// Reads the catalog.
-pub(super) fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Recovered {
-    let directory = Arc::new(found.directory);
-    let path = store.of(&directory);
-    let log = |level: Level, text: &str| {
-        let text = format!("Store: {}: {text}", path.display());
-        logger.log(Record::new(level, text));
-    };
-    let bytes = recovery::segments_bytes(&found.files);
-    let mut attempts =
-        recovery::attempts(&directory, found.files, seed).map(Opening::without_checkpoint);
-    let Some(opened) = attempts.find_map(|opening| recovery::read(store, opening, log)) else {
-        return offline(Arc::clone(&directory), bytes);
-    };
-    recovery::tell(&opened, log);
-    Recovered {
-        directory: Arc::clone(&directory),
-        restored: Restored::Read(opened),
-    }
-}
-
-/// A catalog that cannot be read.
-pub(super) fn offline(directory: Arc<StreamDirectory>, bytes: u64) -> Recovered {
-    let unopened = Unopened {
-        entry: None,
-        bytes,
-        outage: Outage::Unreadable,
-    };
-    Recovered {
-        directory,
-        restored: Restored::Offline(Box::new(unopened)),
     }
 }

@@ -15,7 +15,7 @@
 //! | `room` | the room that the other servers of a cluster have for the streams of this one |
 //! | `answers` | what waits until the log is durable |
 //! | `api` | the requests of the crate `api`, and the server that answers them |
-//! | `restored` | the streams that a start finds in the store |
+//! | `recovery`, `restored` | how a start reads the streams of the store, and what it finds |
 //! | `interest` | subscriptions that begin or end |
 //! | `unheard` | who waits for a subscriber of which subject |
 //! | `ids` | the numbers of streams and of their logs |
@@ -36,6 +36,7 @@ pub mod host;
 pub mod ids;
 pub mod interest;
 pub mod owners;
+pub mod recovery;
 pub mod restored;
 pub mod room;
 pub mod stream;

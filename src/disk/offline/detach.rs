@@ -10,21 +10,22 @@ use super::copying::{failure, list_whole};
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
 use crate::linked;
 use crate::removal::set_aside;
+use crate::stream_files::DiskFiles;
 use crate::wal::directory::WalDirectory;
 use crate::work::{self, Syncs};
-use crate::{recovery, replay, server_name};
+use crate::{replay, server_name};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::Arc;
 use trunkline_base::cold::SortCold;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::Saved;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::cluster::detach::{self, Detached};
+use trunkline_jetstream::recovery::read_log;
 use trunkline_jetstream::stream::has_been_in_cluster;
 use trunkline_log::{FileNumber, Log, Opened, Opening};
 use trunkline_os::logger::Logger;
@@ -176,21 +177,13 @@ pub(super) fn open(
     found: Found,
     logger: &Logger,
 ) -> Result<Opened, String> {
-    let directory = Arc::new(found.directory);
-    let path = store.of(&directory);
-    let log = |level: Level, text: &str| {
-        logger.log(Record::new(
-            level,
-            format!("Store: {}: {text}", path.display()),
-        ));
-    };
+    let path = store.of(&found.directory);
     let mut seed = [0; 8];
     getrandom(&mut seed, GetRandomFlags::empty()).map_err(|error| failure(&path)(error.into()))?;
-    let attempts = recovery::attempts(&directory, found.files, u64::from_le_bytes(seed));
-    let mut attempts = attempts.map(Opening::without_checkpoint);
-    let opened = attempts.find_map(|opening| recovery::read(store, opening, log));
+    let mut files = DiskFiles::new(store, found.directory, logger);
+    let seed = u64::from_le_bytes(seed);
+    let opened = read_log(&mut files, found.files, seed, Opening::without_checkpoint);
     let opened = opened.ok_or_else(|| stuck(&path))?;
-    recovery::tell(&opened, log);
     Ok(*opened)
 }
 

@@ -1,7 +1,9 @@
 //! Reads the files of a replica after its server has stopped, to compare it with the others.
 
+use super::recovery::{STEPS_MAX, SimFiles};
 use super::{Disks, Folder};
 use std::collections::BTreeMap;
+use trunkline::jetstream::recovery::read_log;
 use trunkline::log::{Change, Copied, Fit, Losses, MARK_STATE, Opened};
 
 #[derive(Debug)]
@@ -20,8 +22,11 @@ impl Disks {
     pub(crate) fn content(&mut self, stream: &str) -> Option<Result<Content, String>> {
         let number = self.number_of(stream)?;
         let mut folder = self.folders.remove(&number)?;
-        let opened = self.open(&mut folder, Fit::Behind);
-        let content = Content::read(opened, &mut folder);
+        let files = folder.disk.list();
+        let seed = self.rng.next_u64();
+        let mut stream = SimFiles::new(self, &mut folder, STEPS_MAX);
+        let opened = read_log(&mut stream, files, seed, |it| it.with_fit(Fit::Behind));
+        let content = Content::read(*opened.expect("the log opens"), &mut folder);
         self.folders.insert(number, folder);
         Some(content)
     }

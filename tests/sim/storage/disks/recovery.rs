@@ -1,26 +1,32 @@
-//! What a start does with the disks, as `disk::recovery` does it with files.
+//! Runs the server's own recovery on the simulated disks, and cuts the power during it.
 
 use super::{Disks, Folder, Mutant, trace};
 use crate::chance::{chance, range};
 use std::sync::Arc;
-use trunkline::jetstream::catalog::Entry;
+use trunkline::base::log::Level;
 use trunkline::jetstream::host::superseded;
-use trunkline::jetstream::ids::StreamId;
-use trunkline::jetstream::restored::{Outage, Restored, Unopened};
-use trunkline::jetstream::stream::UnloadedStream;
-use trunkline::log::{
-    Checkpoint, FileNumber, Fit, Opened, Opening, Report, Step, StreamDirectory, Work,
+use trunkline::jetstream::recovery::{
+    Listing, StreamFiles, recover_catalog, recover_stream, retain_members,
 };
+use trunkline::jetstream::restored::Restored;
+use trunkline::log::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
 use trunkline::wal::Replay;
 
 /// A stream that was found on its disk.
 pub(crate) type Found = (Arc<StreamDirectory>, Restored);
 
-/// How often a stream that its host could load is left to it, in percent.
-const UNREAD: u32 = 70;
+/// A folder during one start.
+pub(super) struct SimFiles<'a> {
+    disks: &'a mut Disks,
+    folder: &'a mut Folder,
+    /// The power goes after so many steps.
+    steps_left: u32,
+    /// Simulated streams are small, so half of them claim to be large.
+    is_large: bool,
+}
 
 /// An opening that takes longer hangs.
-const STEPS_MAX: u32 = 1_000_000;
+pub(super) const STEPS_MAX: u32 = 1_000_000;
 
 impl Disks {
     /// Opens all streams. In so many percent of the attempts, the power goes meanwhile.
@@ -29,22 +35,25 @@ impl Disks {
         let mut found = Vec::new();
         self.reports.clear();
         for (number, mut folder) in std::mem::take(&mut self.folders) {
-            if folder.disk.list().is_empty() {
-                continue;
-            }
             folder.has_grown = false;
             if self.mutant == Mutant::TrustOldCheckpoint {
                 folder.cut_at_checkpoint();
             }
-            if let Some(restored) = self.recover_one(&mut folder, crashes) {
+            while chance(&mut self.rng, crashes) {
+                let steps = range(&mut self.rng, 1, 40);
+                SimFiles::new(self, &mut folder, steps).recover();
+                folder.lose_power();
+            }
+            let mut files = SimFiles::new(self, &mut folder, STEPS_MAX);
+            let restored = files.recover();
+            assert!(files.steps_left > 0, "{:?} never opens", files.directory());
+            if let Some(restored) = restored {
                 found.push((Arc::clone(&folder.directory), restored));
                 folder.disk.sync_all();
                 self.folders.insert(number, folder);
             }
         }
-
-        let is_found = |number: &u64| self.folders.contains_key(number);
-        (replay.members).retain(|stream, _| *stream == StreamId::CATALOG.0 || is_found(stream));
+        retain_members(&mut replay, self.folders.keys().copied());
         (found, replay)
     }
 
@@ -75,7 +84,7 @@ impl Disks {
             .filter(is_of_users)
             .filter(|it| it.has_grown);
         let folder = grown
-            .find(|it| it.has_stream() && it.fit() != Fit::Exact && !it.shows_torn_erasure())?;
+            .find(|it| it.has_stream() && !it.matches_checkpoint() && !it.shows_torn_erasure())?;
         let named = folder.checkpoint().map(|checkpoint| checkpoint.files);
         let (name, files) = (&folder.directory.stream, folder.disk.list());
         Some(format!("{name} has {files:?}, its checkpoint {named:?}"))
@@ -99,63 +108,66 @@ impl Disks {
         }
         replay
     }
+}
 
-    /// `None` if its creation was never finished.
-    fn recover_one(&mut self, folder: &mut Folder, crashes: u32) -> Option<Restored> {
-        while chance(&mut self.rng, crashes) {
-            let steps = range(&mut self.rng, 1, 40);
-            self.open_in_steps(folder, folder.fit(), steps);
-            folder.lose_power();
-        }
-        if let Some(mut checkpoint) = folder.checkpoint()
-            && chance(&mut self.rng, UNREAD)
-            && let Some(unloaded) = UnloadedStream::at_start(
-                &checkpoint,
-                folder.fit(),
-                chance(&mut self.rng, 50),
-                trunkline::SERVICES,
-            )
-        {
-            checkpoint.files = folder.disk.list();
-            return Some(Restored::Unread(checkpoint, Box::new(unloaded)));
-        }
-
-        let opened = self.open(folder, folder.fit());
-        let name = folder.directory.stream.clone();
-        self.reports.push((name, opened.report.clone()));
-        if folder.is_of_raft() || Entry::read(&opened.states).is_some() {
-            return Some(Restored::Read(Box::new(opened)));
-        }
-        let is_unfinished = opened.states.is_empty()
-            && opened.report == Report::default()
-            && folder.disk.list().is_empty();
-        let unopened = Unopened {
-            entry: None,
-            bytes: 0,
-            outage: Outage::LostConfig,
-        };
-        (!is_unfinished).then(|| Restored::Offline(Box::new(unopened)))
-    }
-
-    pub(super) fn open(&mut self, folder: &mut Folder, fit: Fit) -> Opened {
-        let opened = self.open_in_steps(folder, fit, STEPS_MAX);
-        opened.unwrap_or_else(|| panic!("the log of {:?} never opens", folder.directory))
-    }
-
-    /// `None` if it takes more steps.
-    fn open_in_steps(&mut self, folder: &mut Folder, fit: Fit, steps: u32) -> Option<Opened> {
+impl<'a> SimFiles<'a> {
+    pub(super) fn new(disks: &'a mut Disks, folder: &'a mut Folder, steps: u32) -> SimFiles<'a> {
         folder.disk.failures = 0;
         folder.disk.lies = 0;
-        let directory = Arc::clone(&folder.directory);
-        let opening = Opening::new(directory, folder.disk.list(), 1, self.rng.next_u64());
-        let mut opening = match folder.is_of_raft() {
-            true => opening.without_checkpoint(),
-            false if chance(&mut self.rng, 50) => opening.with_fit(fit).evicting_eagerly(),
-            false => opening.with_fit(fit),
-        };
+        SimFiles {
+            is_large: chance(&mut disks.rng, 50),
+            disks,
+            folder,
+            steps_left: steps,
+        }
+    }
 
+    /// A folder without files stands for a directory that does not exist.
+    fn recover(&mut self) -> Option<Restored> {
+        let listing = self.list().filter(|it| !it.files.is_empty())?;
+        let seed = self.disks.rng.next_u64();
+        if self.folder.is_of_raft() {
+            return Some(recover_catalog(self, listing, seed));
+        }
+        recover_stream(self, listing, trunkline::SERVICES, seed)
+    }
+}
+
+impl StreamFiles for SimFiles<'_> {
+    fn directory(&self) -> &Arc<StreamDirectory> {
+        &self.folder.directory
+    }
+
+    fn list(&self) -> Option<Listing> {
+        Some(Listing {
+            files: self.folder.disk.list(),
+            has_others: false,
+        })
+    }
+
+    fn read_checkpoint(&self) -> Option<Checkpoint> {
+        self.folder.checkpoint()
+    }
+
+    fn write_checkpoint(&mut self, bytes: Vec<u8>) {
+        self.folder.disk.put(FileNumber::CHECKPOINT, Some(bytes));
+    }
+
+    fn is_touched(&self, _: &[(FileNumber, u64)]) -> bool {
+        self.folder.is_touched
+    }
+
+    fn is_large(&self, _: &[(FileNumber, u64)]) -> bool {
+        self.is_large
+    }
+
+    fn open(&mut self, mut opening: Opening) -> Option<Box<Opened>> {
+        if !self.folder.is_of_raft() && chance(&mut self.disks.rng, 50) {
+            opening = opening.evicting_eagerly();
+        }
         let mut read = 0;
-        for _ in 0..steps {
+        loop {
+            self.steps_left = self.steps_left.checked_sub(1)?;
             let mut orders = Vec::new();
             opening.take_orders(&mut orders);
             for order in &orders {
@@ -164,21 +176,32 @@ impl Disks {
                 }
                 trace(order);
             }
-            folder.disk.submit(orders);
-            if let Some((ticket, result)) = folder.disk.work() {
+            self.folder.disk.submit(orders);
+            if let Some((ticket, result)) = self.folder.disk.work() {
                 opening.completed(ticket, result);
             }
             match opening.step() {
                 Step::More | Step::Waiting => {}
                 Step::Done(opened) => {
                     let is_short = read < opened.log.bytes() / 2;
-                    self.seen.count_if(is_short, "starts from checkpoints");
-                    return Some(*opened);
+                    (self.disks.seen).count_if(is_short, "starts from checkpoints");
+                    let name = self.folder.directory.stream.clone();
+                    self.disks.reports.push((name, opened.report.clone()));
+                    return Some(opened);
                 }
                 Step::Failed(error) => panic!("a sound disk cannot be read: {error:?}"),
             }
         }
-        None
+    }
+
+    fn set_aside(&mut self) -> Option<String> {
+        Some(format!("{}.damaged", self.folder.directory.stream))
+    }
+
+    fn log(&self, _: Level, text: &str) {
+        if super::trace_level() > 0 {
+            println!("Store: {}: {text}", self.folder.directory.stream);
+        }
     }
 }
 
@@ -196,13 +219,9 @@ impl Folder {
         is_void && self.maybe_torn.iter().any(is_there)
     }
 
-    fn fit(&self) -> Fit {
+    fn matches_checkpoint(&self) -> bool {
         let fits = |checkpoint: Checkpoint| checkpoint.fits(&self.disk.list());
-        match (self.checkpoint().is_some_and(fits), self.is_touched) {
-            (false, _) => Fit::Behind,
-            (true, true) => Fit::Touched,
-            (true, false) => Fit::Exact,
-        }
+        !self.is_touched && self.checkpoint().is_some_and(fits)
     }
 
     /// Takes away what the segments have got since the checkpoint.

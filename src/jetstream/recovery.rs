@@ -1,0 +1,230 @@
+//! Decides what a start does with each directory of the store. *At the start.*
+//!
+//! All I/O goes through [`StreamFiles`]. The crate `disk` implements it with the file system and
+//! the simulator with its disks, so both run this code.
+//!
+//! A stream whose checkpoint has its subjects is not read here: its host loads it, at once or when
+//! a client asks. If a segment was modified after a checkpoint that still matches it, another
+//! program did so, and all segments are read. A stream that cannot be opened comes out as offline.
+
+use crate::catalog::Entry;
+use crate::ids::StreamId;
+use crate::restored::{Outage, Restored, Unopened};
+use crate::stream::UnloadedStream;
+use crate::stream::service::Services;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_base::log::Level;
+use trunkline_log::{
+    Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, StreamDirectory,
+};
+use trunkline_wal::Replay;
+
+/// The directory of one stream, or of the catalog.
+pub trait StreamFiles {
+    fn directory(&self) -> &Arc<StreamDirectory>;
+
+    /// `None` if the directory cannot be read.
+    fn list(&self) -> Option<Listing>;
+
+    /// `None` if the checkpoint is missing or damaged.
+    fn read_checkpoint(&self) -> Option<Checkpoint>;
+
+    /// Replaces the checkpoint. A failure only costs the next start time.
+    fn write_checkpoint(&mut self, bytes: Vec<u8>);
+
+    /// Whether one of these segments may have been modified after the checkpoint was written.
+    fn is_touched(&self, files: &[(FileNumber, u64)]) -> bool;
+
+    /// Performs the I/O of an opening. `None` if some of it fails.
+    fn open(&mut self, opening: Opening) -> Option<Box<Opened>>;
+
+    /// Renames the directory, so that no start uses it. Returns its new path.
+    fn set_aside(&mut self) -> Option<String>;
+
+    /// Logs a line about the directory.
+    fn log(&self, level: Level, text: &str);
+
+    /// Whether a log with these files writes its own checkpoints.
+    fn is_large(&self, files: &[(FileNumber, u64)]) -> bool {
+        segments_bytes(files) > SMALL_LOG_BYTES
+    }
+}
+
+/// The content of a stream's directory.
+#[derive(Debug)]
+pub struct Listing {
+    /// The files of the log, with their lengths.
+    pub files: Vec<(FileNumber, u64)>,
+    /// There are other files too, such as damaged segments that were renamed.
+    pub has_others: bool,
+}
+
+/// Attempts to open a log. Without its files, the subjects of a stream may be unknown.
+pub const ATTEMPTS: usize = 3;
+
+pub fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
+    let segments = files.iter().filter(|(file, _)| file.is_segment());
+    segments.map(|(_, length)| length).sum()
+}
+
+/// Recovers one stream. `None` if its directory is set aside. `seed` is a secret.
+pub fn recover_stream(
+    stream: &mut impl StreamFiles,
+    listing: Listing,
+    services: Services,
+    seed: u64,
+) -> Option<Restored> {
+    let files = &listing.files;
+    let checkpoint = stream.read_checkpoint();
+    let fit = match &checkpoint {
+        Some(own) if own.fits(files) && stream.is_touched(files) => Fit::Touched,
+        Some(own) if own.fits(files) => Fit::Exact,
+        _ => Fit::Behind,
+    };
+    if let Some(mut checkpoint) = checkpoint
+        && let Some(unloaded) =
+            UnloadedStream::at_start(&checkpoint, fit, stream.is_large(files), services)
+    {
+        checkpoint.files = listing.files;
+        return Some(Restored::Unread(checkpoint, Box::new(unloaded)));
+    }
+
+    let Some(opened) = read_log(stream, files.clone(), seed, |it| it.with_fit(fit)) else {
+        return Some(offline(stream, segments_bytes(files), Outage::Unreadable));
+    };
+    let is_damaged = listing.has_others || opened.report != Report::default();
+    if Entry::read(&opened.states).is_none() {
+        return without_config(stream, opened, files, is_damaged);
+    }
+    if !is_damaged && fit != Fit::Exact && !opened.log.files().has_erasures() {
+        write_checkpoint(stream, &opened);
+    }
+    Some(Restored::Read(opened))
+}
+
+/// Recovers the catalog, which is always read in full.
+pub fn recover_catalog(catalog: &mut impl StreamFiles, listing: Listing, seed: u64) -> Restored {
+    let bytes = segments_bytes(&listing.files);
+    match read_log(catalog, listing.files, seed, Opening::without_checkpoint) {
+        Some(opened) => Restored::Read(opened),
+        None => offline(catalog, bytes, Outage::Unreadable),
+    }
+}
+
+/// Drops the Raft members whose streams have no directory.
+pub fn retain_members(replay: &mut Replay, streams: impl Iterator<Item = u64>) {
+    let streams: BTreeSet<u64> = streams.chain([StreamId::CATALOG.0]).collect();
+    replay.members.retain(|stream, _| streams.contains(stream));
+    replay.lost.retain(|stream| streams.contains(stream));
+}
+
+/// Opens a log, and logs its damage. `configure` adjusts each attempt.
+pub fn read_log(
+    stream: &mut impl StreamFiles,
+    files: Vec<(FileNumber, u64)>,
+    seed: u64,
+    configure: impl Fn(Opening) -> Opening,
+) -> Option<Box<Opened>> {
+    let directory = Arc::clone(stream.directory());
+    let first = Opening::new(Arc::clone(&directory), files, 1, seed);
+    // A failed attempt may have changed the files.
+    let retries = (1..ATTEMPTS).map(|_| Opening::listing(Arc::clone(&directory), seed));
+    let mut attempts = std::iter::once(first).chain(retries);
+    let opened = attempts.find_map(|opening| stream.open(configure(opening)))?;
+    log_damage(&opened, |level, text| stream.log(level, text));
+    Some(opened)
+}
+
+/// A stream that cannot be used. `bytes` is the length of its files.
+pub fn offline(stream: &impl StreamFiles, bytes: u64, outage: Outage) -> Restored {
+    Restored::Offline(Box::new(Unopened {
+        entry: last_known(stream),
+        bytes,
+        outage,
+    }))
+}
+
+/// The configuration that a stream had at its last checkpoint.
+fn last_known(stream: &impl StreamFiles) -> Option<Entry> {
+    Entry::read(&stream.read_checkpoint()?.states())
+}
+
+/// Decides about a log that has no configuration. The host removes a stream whose creation never
+/// finished, so any sign of data keeps it offline instead.
+fn without_config(
+    stream: &mut impl StreamFiles,
+    opened: Box<Opened>,
+    files: &[(FileNumber, u64)],
+    is_damaged: bool,
+) -> Option<Restored> {
+    let is_empty = |now: Listing| !now.has_others && now.files.is_empty();
+    let is_unfinished = opened.states.is_empty()
+        && opened.log.state().last == 0
+        && !is_damaged
+        && stream.list().is_some_and(is_empty)
+        && last_known(stream).is_none();
+    if is_unfinished && files.is_empty() {
+        stream.log(
+            Level::Info,
+            "its creation was not finished, and it is removed",
+        );
+        return Some(Restored::Read(opened));
+    }
+    // Damage leaves empty files, and so did a crash during a creation in earlier releases.
+    if is_unfinished && let Some(path) = stream.set_aside() {
+        let text = format!(
+            "its files are empty: its creation was not finished, or they are damaged. It is set \
+             aside as {path}"
+        );
+        stream.log(Level::Error, &text);
+        return None;
+    }
+    Some(offline(stream, segments_bytes(files), Outage::LostConfig))
+}
+
+/// Writes the checkpoint of a small stream, so that the next start need not read it.
+fn write_checkpoint(stream: &mut impl StreamFiles, opened: &Opened) {
+    let Some(Listing { mut files, .. }) = stream.list().filter(|it| !stream.is_large(&it.files))
+    else {
+        return;
+    };
+    files.retain(|(file, _)| file.is_segment());
+    let checkpoint = Checkpoint::new(files, opened.log.state(), &opened.states);
+    stream.write_checkpoint(checkpoint.to_bytes(stream.directory().number));
+}
+
+fn log_damage(opened: &Opened, log: impl Fn(Level, &str)) {
+    let report = &opened.report;
+    let fate = match opened.states.contains_key(trunkline_log::MARK_STATE) {
+        true => "on this replica",
+        false => "and lost",
+    };
+    for range in &report.lost {
+        let (first, last) = (range.start(), range.end());
+        log(
+            Level::Error,
+            &format!("messages {first} to {last} are damaged {fate}"),
+        );
+    }
+    for (file, bytes) in &report.damaged {
+        let text = format!("{} has {bytes} damaged bytes", file.name());
+        log(Level::Error, &text);
+    }
+    for file in &report.missing {
+        log(Level::Error, &format!("{} is missing", file.name()));
+    }
+    for file in &report.unexpected {
+        let name = file.name();
+        let text =
+            format!("the stream has gone on without {name}, which is set aside as *.damaged");
+        log(Level::Warn, &text);
+    }
+    for file in &report.quarantined {
+        let text = format!(
+            "{} is no part of the stream, and was renamed to *.damaged",
+            file.name()
+        );
+        log(Level::Warn, &text);
+    }
+}
