@@ -31,6 +31,7 @@
 //! | `surveyor` | queries the shards |
 //! | `answers` | the content of the pages, for the services of the system account |
 //! | `totals`, `dials`, `slow_consumers` | figures that several pages show |
+//! | `health` | the rules of `/healthz` |
 //! | `troubles` | what is wrong with the server, and the history that this needs |
 //! | `go_json` | times, numbers and durations as Go writes them |
 //! | `own_fields` | the fields that `strict_compatibility` leaves out |
@@ -45,6 +46,7 @@ pub mod context;
 pub mod dials;
 mod exposition;
 pub mod go_json;
+pub mod health;
 mod http2;
 mod own_fields;
 pub mod pages;

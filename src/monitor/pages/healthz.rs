@@ -4,15 +4,15 @@
 //! the replicas are current.
 
 use crate::context::MonitorContext;
+use crate::health::{AccountHealth, Failure, Fault, Scope, check_catalog, check_streams};
 use crate::query::Query;
 use crate::reply::{JSON, Refusal, Reply};
 use crate::troubles::disk_fault;
 use hyper::StatusCode;
 use serde::Serialize;
+use std::ops::ControlFlow;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::cluster::report::CatalogReport;
-use trunkline_jetstream::host::Unhealthy;
 use trunkline_os::logger::Logger;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -96,51 +96,6 @@ pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool
     Ok(jetstream(context, [""; 3], false).await?.is_none())
 }
 
-/// Why a check has failed.
-struct Failure {
-    code: StatusCode,
-    /// The status of the answer, unless it has details.
-    status: &'static str,
-    fault: Fault,
-}
-
-impl Failure {
-    fn new(code: StatusCode, kind: &'static str, error: String) -> Failure {
-        Failure {
-            code,
-            status: "error",
-            fault: Fault {
-                kind,
-                error,
-                ..Fault::default()
-            },
-        }
-    }
-
-    /// `names` are those of an account, a stream and a consumer, as far as it concerns them.
-    fn of_jetstream(
-        code: StatusCode,
-        kind: &'static str,
-        error: String,
-        names: &[&str],
-    ) -> Failure {
-        let name = |place: usize| names.get(place).copied().unwrap_or_default().to_owned();
-        let fault = Fault {
-            kind,
-            account: name(0),
-            stream: name(1),
-            consumer: name(2),
-            error,
-        };
-        let status = "unavailable";
-        Failure {
-            code,
-            status,
-            fault,
-        }
-    }
-}
-
 /// Why clients cannot connect, if so: the server is about to stop, or a shard does not answer.
 async fn readiness(context: &MonitorContext) -> Option<Failure> {
     let failed = |what: &str| Some(not_ready(what));
@@ -179,59 +134,18 @@ async fn jetstream(
     names: [&str; 3],
     is_meta_only: bool,
 ) -> Result<Option<Failure>, Refusal> {
-    if let Some(report) = context.catalog().await? {
-        // This comes first, because it is the cause of whatever else is wrong then.
-        if let Some(time) = report.disk_stuck_for.filter(|_| !is_meta_only) {
-            let text = format!(
-                "JetStream's disk has finished no write for {}s",
-                time.as_secs()
-            );
-            let code = StatusCode::SERVICE_UNAVAILABLE;
-            return Ok(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
-        }
-        // Kubernetes replaces the pod that the founders wait for only when they are healthy.
-        if report.is_standing_by && names[0].is_empty() {
-            return Ok(None);
-        }
-        let failure = catalog(&report);
-        if failure.is_some() || is_meta_only {
-            return Ok(failure);
-        }
-        let mut accounts = report.unplaced.iter().map(|(account, _)| account.as_str());
-        if let Some(account) = accounts.find(|one| names[0].is_empty() || *one == names[0]) {
-            let text = format!(
-                "JetStream can not lookup account {}: account missing",
-                go_quote(account)
-            );
-            let code = StatusCode::SERVICE_UNAVAILABLE;
-            return Ok(Some(Failure::of_jetstream(
-                code,
-                "ACCOUNT",
-                text,
-                &[account],
-            )));
-        }
+    let [account, stream, consumer] = names;
+    let scope = Scope {
+        account,
+        stream,
+        is_meta_only,
+    };
+    if let Some(report) = context.catalog().await?
+        && let ControlFlow::Break(verdict) = check_catalog(&report, scope)
+    {
+        return Ok(verdict);
     }
-    streams(context, names).await
-}
-
-/// Why the catalog on this server is not current, if so.
-fn catalog(report: &CatalogReport) -> Option<Failure> {
-    let text = match &report.group {
-        _ if report.cluster.leader.is_empty() => {
-            "JetStream has not established contact with a meta leader"
-        }
-        _ if report.is_current => return None,
-        Some(group) if group.is_catching_up => "JetStream is still recovering meta layer",
-        _ => "JetStream is not current with the meta leader",
-    };
-    let text = match (&report.trouble, &report.awaited) {
-        (Some(why), _) => format!("{text}: {why}"),
-        (None, Some(absent)) => format!("{text}: the cluster waits for {absent}"),
-        (None, None) => text.to_owned(),
-    };
-    let code = StatusCode::SERVICE_UNAVAILABLE;
-    Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]))
+    streams(context, scope, consumer).await
 }
 
 fn disk(context: &MonitorContext) -> Option<Failure> {
@@ -247,58 +161,34 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }
 
-/// A stream is offline, damaged or not current. Without a name, all streams of the account are.
-fn unhealthy(account: &str, stream: &str, why: &Unhealthy) -> Failure {
-    let [of_account, of_stream] = [account, stream].map(go_quote);
-    let (kind, subject) = match stream {
-        "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
-        _ => ("STREAM", format!("JetStream stream {of_stream}")),
-    };
-    let text = match why {
-        Unhealthy::NotCurrent(_) => format!("JetStream stream '{account} > {stream}' {why}"),
-        Unhealthy::Unavailable(_) => format!("{subject} on account {of_account} {why}"),
-    };
-    let code = StatusCode::SERVICE_UNAVAILABLE;
-    Failure::of_jetstream(code, kind, text, &[account, stream])
-}
-
 /// Whether there are all streams, or the account, stream or consumer that the client names. Without
 /// JetStream there is nothing to check.
-async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Failure>, Refusal> {
+async fn streams(
+    context: &MonitorContext,
+    scope: Scope<'_>,
+    consumer: &str,
+) -> Result<Option<Failure>, Refusal> {
     if context.server_state.options.jetstream.is_none() {
         return Ok(None);
     }
     if let Some(failure) = disk(context) {
         return Ok(Some(failure));
     }
-    let [account, stream, consumer] = names;
+    let Scope {
+        account, stream, ..
+    } = scope;
     let scan = context.surveyor.scan().await?;
     let mut accounts = scan.streams().await?;
-    let restoring = accounts.iter().find(|(_, found)| found.is_restoring);
-    if let Some((id, _)) = restoring {
-        let name = context.account_name(*id);
-        let text = format!(
-            "JetStream still reads the streams of account {}",
-            go_quote(name)
-        );
-        let code = StatusCode::SERVICE_UNAVAILABLE;
-        return Ok(Some(Failure::of_jetstream(code, "ACCOUNT", text, &[name])));
+    let health = accounts.iter().map(|(id, found)| AccountHealth {
+        name: context.account_name(*id),
+        is_restoring: found.is_restoring,
+        unhealthy: &found.unhealthy,
+    });
+    let failure = check_streams(&health.collect::<Vec<_>>(), scope);
+    if failure.is_some() || account.is_empty() {
+        return Ok(failure);
     }
-    for (id, found) in accounts
-        .iter()
-        .filter(|(_, found)| !found.unhealthy.is_empty())
-    {
-        let name = context.account_name(*id);
-        let is_asked_for = |own: &str| stream.is_empty() || own.is_empty() || own == stream;
-        if (account.is_empty() || account == name)
-            && let Some((own, why)) = found.unhealthy.iter().find(|(own, _)| is_asked_for(own))
-        {
-            return Ok(Some(unhealthy(name, own, why)));
-        }
-    }
-    if account.is_empty() {
-        return Ok(None);
-    }
+    let names = [account, stream, consumer];
     let not_found = |kind, text, names| {
         let code = StatusCode::NOT_FOUND;
         Ok(Some(Failure::of_jetstream(code, kind, text, names)))
@@ -370,17 +260,4 @@ struct Health {
     error: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     errors: Vec<Fault>,
-}
-
-#[derive(Debug, Default, Serialize)]
-struct Fault {
-    #[serde(rename = "type")]
-    kind: &'static str,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    account: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    stream: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    consumer: String,
-    error: String,
 }

@@ -186,7 +186,7 @@ pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Tro
 }
 
 /// `own` is the name of this server.
-fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
+pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
     for left in &catalog.left_out {
         let text = format!("is left out on server {own}: {}", left.why);
@@ -230,7 +230,7 @@ fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     all
 }
 
-fn leaderless(catalog: &CatalogReport) -> Option<Trouble> {
+pub fn leaderless(catalog: &CatalogReport) -> Option<Trouble> {
     let text = match &catalog.awaited {
         _ if !catalog.cluster.leader.is_empty() => return None,
         Some(absent) => format!("is not founded yet: it waits for {absent}"),

@@ -31,7 +31,7 @@ pub mod restarts;
 pub mod rules;
 mod shares;
 pub mod silences;
-pub(super) mod stream_rules;
+pub mod stream_rules;
 
 use super::context::MonitorContext;
 use std::cell::RefCell;

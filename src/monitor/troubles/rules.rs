@@ -43,14 +43,14 @@ pub enum Level {
 #[derive(Clone, Debug, Serialize)]
 pub struct Trouble {
     pub level: Level,
-    pub(crate) kind: &'static str,
+    pub kind: &'static str,
     /// What it is about, if that is no stream or consumer.
     pub(crate) about: String,
     pub(crate) account: String,
     pub stream: String,
     pub(crate) consumer: String,
     /// The rest of a sentence about that.
-    pub(crate) text: String,
+    pub text: String,
     /// The name of the missing server that it follows from, or `restart`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,

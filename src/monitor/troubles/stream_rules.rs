@@ -50,7 +50,7 @@ pub(super) fn unhealthy(why: &Unhealthy, own: &str, replica: Option<&StreamInfo>
 }
 
 /// The troubles of a stream, the worst first. One of them is why it is `unhealthy`, if it is.
-pub(crate) fn of_stream(
+pub fn of_stream(
     info: &StreamInfo,
     unhealthy: Option<Trouble>,
     consumers: &[ConsumerInfo],

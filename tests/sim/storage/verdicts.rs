@@ -11,8 +11,14 @@ use super::server::Server;
 use super::world::Stage;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use trunkline::jetstream::api::StreamInfo;
+use trunkline::jetstream::cluster::report::CatalogReport;
 use trunkline::jetstream::json::Time;
-use trunkline::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
+use trunkline::monitor::health::{AccountHealth, Scope, check_catalog, check_streams};
+use trunkline::monitor::troubles::rules::Trouble;
+use trunkline::monitor::troubles::{link_rules, stream_rules};
+use trunkline::shard::survey::{AccountStreams, StreamCursor, SurveyPage, SurveyQuery};
 
 #[derive(Debug, Default)]
 pub(super) struct Verdicts {
@@ -62,12 +68,13 @@ impl Stage {
         if wanted.is_none() || !is_due || !server.is_up() || !server.is_quiet() {
             return Ok(());
         }
-        let (fault, lasts) = health(server);
-        if fault.is_some() && self.plan.mutant != Mutant::AlwaysHealthy {
+        let survey = Survey::of(server);
+        if survey.health_fault().is_some() && self.plan.mutant != Mutant::AlwaysHealthy {
             return Ok(());
         }
 
         self.seen.count("healthy starts");
+        let lasts = survey.lasts();
         let has_all = self.plan.replicas == self.plan.servers;
         for (name, wanted) in wanted.take().into_iter().flatten() {
             let last = lasts.get(&name);
@@ -135,42 +142,89 @@ fn distort(mutant: Mutant, shown: &mut Shown) {
     }
 }
 
-/// Why `/healthz` fails on a server, from the surveys that this page makes. With that, how far the
-/// streams on that server are.
-fn health(server: &Server) -> (Option<String>, Lasts) {
-    let (mut fault, mut lasts) = (None, Lasts::new());
-    if server.options.is_replicated() {
-        fault = match server.host.shards[0].answer(&SurveyQuery::Catalog) {
-            SurveyPage::Catalog(Some(report)) => {
-                let is_well = report.is_current
-                    && !report.cluster.leader.is_empty()
-                    && report.disk_stuck_for.is_none()
-                    && report.unplaced.is_empty();
-                (!is_well).then(|| format!("{report:?}"))
-            }
-            _ => Some("it has no catalog".to_owned()),
-        };
-    }
+/// The alerts that may not outlast the faults.
+const PASSING_ALERTS: [&str; 5] = [
+    "catalog",
+    "no_leader",
+    "replica_missing",
+    "stream_offline",
+    "stream_waits",
+];
 
-    for shard in &server.host.shards {
-        let mut cursor = Some(StreamCursor::default());
-        while let Some(from) = cursor {
-            let SurveyPage::Streams { accounts, next } =
-                shard.answer(&SurveyQuery::Streams { from })
-            else {
-                unreachable!("a page fits its query");
-            };
-            for account in accounts {
-                if account.is_restoring || !account.unhealthy.is_empty() {
-                    fault.get_or_insert_with(|| format!("{:?}", account.unhealthy));
-                }
-                let all = account.streams.into_iter();
-                lasts.extend(all.map(|it| (it.config.name, it.state.last_seq)));
+/// What the monitor of a running server gets from its shards.
+pub(super) struct Survey {
+    pub(super) catalog: Option<CatalogReport>,
+    accounts: Vec<AccountStreams>,
+}
+
+impl Survey {
+    pub(super) fn of(server: &Server) -> Survey {
+        let SurveyPage::Catalog(catalog) = server.host.shards[0].answer(&SurveyQuery::Catalog)
+        else {
+            unreachable!("a page fits its query");
+        };
+        let mut all = Vec::new();
+        for shard in &server.host.shards {
+            let mut cursor = Some(StreamCursor::default());
+            while let Some(from) = cursor {
+                let SurveyPage::Streams { accounts, next } =
+                    shard.answer(&SurveyQuery::Streams { from })
+                else {
+                    unreachable!("a page fits its query");
+                };
+                all.extend(accounts);
+                cursor = next;
             }
-            cursor = next;
+        }
+        Survey {
+            catalog: catalog.map(|it| CatalogReport::clone(&it)),
+            accounts: all,
         }
     }
-    (fault, lasts)
+
+    /// Why `/healthz` fails, if it does.
+    pub(super) fn health_fault(&self) -> Option<String> {
+        let scope = Scope::default();
+        let accounts = self.accounts.iter().map(|it| AccountHealth {
+            name: "",
+            is_restoring: it.is_restoring,
+            unhealthy: &it.unhealthy,
+        });
+        let failure = match self.catalog.as_ref().map(|it| check_catalog(it, scope)) {
+            Some(ControlFlow::Break(verdict)) => verdict,
+            _ => check_streams(&accounts.collect::<Vec<_>>(), scope),
+        };
+        failure.map(|it| it.fault.error)
+    }
+
+    /// The alerts about the cluster and the streams.
+    pub(super) fn alerts(&self) -> Vec<Trouble> {
+        let mut all = Vec::new();
+        if let Some(catalog) = &self.catalog {
+            all.extend(link_rules::of_catalog(catalog, ""));
+            all.extend(link_rules::leaderless(catalog));
+        }
+        all.extend((self.streams()).flat_map(|it| stream_rules::of_stream(it, None, &[])));
+        all
+    }
+
+    pub(super) fn streams(&self) -> impl Iterator<Item = &StreamInfo> {
+        self.accounts.iter().flat_map(|it| &it.streams)
+    }
+
+    fn lasts(&self) -> Lasts {
+        let last = |it: &StreamInfo| (it.config.name.clone(), it.state.last_seq);
+        self.streams().map(last).collect()
+    }
+
+    /// What a server reports although all faults are over.
+    fn false_alarm(&self) -> Option<String> {
+        self.health_fault().or_else(|| {
+            let mut alerts = self.alerts().into_iter();
+            let alert = alerts.find(|it| PASSING_ALERTS.contains(&it.kind))?;
+            Some(format!("{}: {}", alert.kind, alert.text))
+        })
+    }
 }
 
 impl App {
@@ -182,7 +236,11 @@ impl App {
                 .servers
                 .iter()
                 .find_map(|server| match server.is_up() {
-                    true => Some(format!("{}: {}", server.name, health(server).0?)),
+                    true => Some(format!(
+                        "{}: {}",
+                        server.name,
+                        Survey::of(server).false_alarm()?
+                    )),
                     false => Some(format!("{} is down", server.name)),
                 })
         })
