@@ -26,6 +26,8 @@ pub(super) struct Plan {
     /// All streams have `durability: written`. To keep all rules, only a minority may lose power.
     pub(super) is_written: bool,
     pub(super) continues_without_majority: bool,
+    /// So many of the last servers have small disks, and the cluster rebalances.
+    pub(super) small_servers: usize,
     pub(super) rounds: u32,
     /// The mean time between two actions of a workload. Storms and faults last for some paces.
     pub(super) pace: Duration,
@@ -67,7 +69,7 @@ impl Plan {
     /// Whether the cluster moves replicas and leaders by itself, beside the faults that do so.
     pub(super) fn rebalances(&self) -> bool {
         let is_scaled = self.faults.contains(&Fault::Scaling) && self.mutant == Mutant::None;
-        is_scaled && self.servers > 3 && self.rounds.is_multiple_of(2)
+        is_scaled && self.servers > 3 && self.rounds.is_multiple_of(2) || self.small_servers > 0
     }
 
     /// Some of its choices may contradict each other, until [`Plan::settled`].
@@ -98,6 +100,7 @@ impl Plan {
             victim: Some(rng.below(3) as usize),
             is_written: chance(rng, 35),
             continues_without_majority: false,
+            small_servers: 0,
             rounds: range(rng, 1, 3),
             pace: Duration::from_micros(*pick(rng, &[150, 150, 1_000, 20_000])),
             fault_paces: *pick(rng, &[5, 15, 40]),
@@ -229,7 +232,8 @@ impl Plan {
 
     /// The options of a server. Each `revision` differs from the one before.
     pub(super) fn options(&self, place: usize, revision: usize) -> Options {
-        let is_small = self.weather == Weather::UnequalRoom && place > 0;
+        let is_small = self.weather == Weather::UnequalRoom && place > 0
+            || place + self.small_servers >= self.servers;
         let room = match is_small && self.mutant != Mutant::FalseRoom {
             true => SMALL_STORE_BYTES,
             false => 1 << 30,

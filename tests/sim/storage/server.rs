@@ -55,6 +55,8 @@ pub(crate) struct Server {
     stalled_until: Now,
     /// The bytes that each of its links carries in a second, and until when.
     pub(crate) narrow: (u32, Now),
+    /// How long its packets take to any other server, and theirs to it.
+    pub(crate) latency: Duration,
     /// Up to when its links have got their room.
     carried_at: Now,
 }
@@ -114,6 +116,7 @@ impl Server {
             failing_until: Now::ZERO,
             stalled_until: Now::ZERO,
             narrow: (0, Now::ZERO),
+            latency: Duration::ZERO,
             carried_at: Now::ZERO,
         }
     }

@@ -41,9 +41,9 @@ struct End {
     server: usize,
     /// The start of the server that has the connection, and its socket.
     plug: Option<(u32, usize)>,
-    /// What it has sent: a part of a line or message, and whole ones.
+    /// What it has sent: a part of a line or message, and whole ones with their arrival times.
     partial: Vec<u8>,
-    whole: VecDeque<Vec<u8>>,
+    whole: VecDeque<(Now, Vec<u8>)>,
     /// Nothing that it sends arrives before.
     stalled_until: Now,
     /// When its kernel has last had a packet of the other one.
@@ -114,6 +114,14 @@ impl Links {
         }
     }
 
+    /// Breaks all links of two servers.
+    pub(in crate::storage) fn sever(&mut self, one: usize, other: usize, until: Now) {
+        for cable in &mut self.cables[cables_between(one, other)] {
+            cable.is_cut = true;
+            cable.cut_until = until;
+        }
+    }
+
     pub(super) fn heal(&mut self) {
         self.replica_links.heal();
         for cable in &mut self.cables {
@@ -181,7 +189,9 @@ impl Links {
         servers: &mut [Server],
         now: Now,
     ) -> Checked {
-        let end = &mut self.cables[index].ends[side];
+        let ends = &mut self.cables[index].ends;
+        let arrival = now.after(ends.iter().map(|it| servers[it.server].latency).sum());
+        let end = &mut ends[side];
         let server = &mut servers[end.server];
         let Some((boot, socket)) = end
             .plug
@@ -210,7 +220,7 @@ impl Links {
                 _ => None,
             };
             (server.host.sockets[socket].to_server).extend(forged.unwrap_or_default());
-            end.whole.push_back(sent);
+            end.whole.push_back((arrival, sent));
         }
         Ok(())
     }
@@ -262,9 +272,10 @@ impl Cable {
             socket.has_ended = chance(&mut rngs.kernel, 30);
             return true;
         }
-        let is_busy = !from.whole.is_empty();
+        let has_arrived = |(arrival, _): &(Now, Vec<u8>)| *arrival <= now;
+        let is_busy = from.whole.front().is_some_and(has_arrived);
         while chance(&mut rngs.kernel, 85)
-            && let Some(sent) = from.whole.pop_front()
+            && let Some((_, sent)) = from.whole.pop_front_if(|it| has_arrived(it))
         {
             socket.to_server.extend(sent);
         }
@@ -305,6 +316,8 @@ impl Cable {
                 export: None,
             };
             server.host.adopt(socket, facts);
+            // A server closes a route that is silent for too long.
+            server.host.sockets[socket].may_be_closed = true;
         }
     }
 }

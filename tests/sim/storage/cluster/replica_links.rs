@@ -44,6 +44,8 @@ struct End {
     boot: u32,
     socket: usize,
     tap: Tap,
+    /// Bytes on a slow path, with their arrival times. They go on to `sent` then.
+    delayed: VecDeque<(Now, Vec<u8>)>,
     sent: VecDeque<u8>,
     /// When its kernel has last had a packet of the other one.
     packet_at: Now,
@@ -89,6 +91,7 @@ impl ReplicaLinks {
             for side in 0..2 {
                 link.is_cut |= routes[side] == Route::Down;
                 link.take_sent(side, servers, wiretap, now)?;
+                link.ends[side].release_delayed(now);
                 let passes = |side: usize| routes[side] == Route::Open && !link.is_forgotten;
                 let is_dark = servers[link.ends[1 - side].server].is_dark;
                 let (sends, hears) = (passes(side), passes(1 - side) && !is_dark);
@@ -151,6 +154,7 @@ impl ReplicaLinks {
                 boot: servers[server].boot,
                 socket: servers[server].host.adopt_replica_link(facts),
                 tap: Tap::default(),
+                delayed: VecDeque::new(),
                 sent: VecDeque::new(),
                 packet_at: Now::ZERO,
             }
@@ -187,7 +191,8 @@ impl Connection {
             let message = wiretap::as_message(receiver, to, &frame);
             tap.hear(&message, (end.server, end.boot), now)?;
         }
-        end.sent.extend(sent);
+        let latency = servers[end.server].latency + servers[other].latency;
+        end.delayed.push_back((now.after(latency), sent));
         Ok(())
     }
 
@@ -204,7 +209,7 @@ impl Connection {
         if socket.has_ended {
             return false;
         }
-        if self.is_cut || has_left && from.sent.is_empty() {
+        if self.is_cut || has_left && from.sent.is_empty() && from.delayed.is_empty() {
             socket.has_ended = chance(&mut rngs.kernel, 30);
             return true;
         }
@@ -221,6 +226,12 @@ impl Connection {
 }
 
 impl End {
+    fn release_delayed(&mut self, now: Now) {
+        while let Some((_, bytes)) = self.delayed.pop_front_if(|(arrival, _)| *arrival <= now) {
+            self.sent.extend(bytes);
+        }
+    }
+
     /// Answers for its kernel, whose packets may pass in each direction.
     fn measure(&mut self, (sends, hears): (bool, bool), servers: &mut [Server], now: Now) {
         if hears {

@@ -7,6 +7,7 @@ use crate::chance::{chance, pick};
 use std::sync::Arc;
 use trunkline::log::testing::Disk;
 use trunkline::log::{FileNumber, StreamDirectory};
+use trunkline::wal::BLOCK;
 
 /// All files of a store at one time. The default has none.
 #[derive(Debug, Default)]
@@ -16,6 +17,9 @@ pub(crate) struct Backup {
 }
 
 type Files = Vec<(FileNumber, Vec<u8>)>;
+
+/// The sector with the head of a segment. Its loss is that of the whole file.
+const HEAD_SECTOR: usize = 512;
 
 impl Disks {
     pub(crate) fn backup(&self) -> Backup {
@@ -77,6 +81,20 @@ impl Disks {
         self.wal.flip_in(bytes)
     }
 
+    /// Zeroes the block of a segment that has these bytes, except for the head of the file.
+    pub(crate) fn lose_block_with(&mut self, bytes: &[u8]) -> Option<String> {
+        self.wal.replay(&mut self.folders);
+        self.folders.values_mut().find_map(|folder| {
+            let mut files = folder.disk.list().into_iter();
+            let (file, at) = files.find_map(|(file, _)| {
+                let content = folder.disk.content(file).filter(|_| file.is_segment())?;
+                Some((file, memchr::memmem::find(content, bytes)?))
+            })?;
+            folder.is_touched = chance(&mut self.rng, 80);
+            lose_block(&mut folder.disk, file, at)
+        })
+    }
+
     /// Lets some bits of a stream change, or a block of one file land in another one. A server
     /// without replicas must notice such damage.
     pub(crate) fn flip(&mut self, stream: &str, bits: u32) {
@@ -123,7 +141,7 @@ impl Disks {
         let folder = self.folders.get_mut(&number)?;
         let files = folder.disk.list();
         let (file, bytes) = files.first().map(|_| *pick(&mut self.rng, &files))?;
-        let what = match self.rng.below(6) {
+        let what = match self.rng.below(7) {
             0 => {
                 let end = u32::try_from(bytes).expect("small").clamp(1, 4_000);
                 let at = self.rng.below(end);
@@ -138,8 +156,21 @@ impl Disks {
                 folder.disk = Disk::new(number);
                 "it is removed".to_owned()
             }
+            3 => {
+                let at = self.rng.below(u32::try_from(bytes).expect("small").max(1));
+                lose_block(&mut folder.disk, file, at as usize)?
+            }
             _ => format!("a bit changes at {:?}", folder.disk.flip_used()?),
         };
         Some(format!("{:?}: {what}", folder.directory))
     }
+}
+
+fn lose_block(disk: &mut Disk, file: FileNumber, at: usize) -> Option<String> {
+    let mut content = disk.content(file)?.to_vec();
+    let start = at / BLOCK * BLOCK;
+    let end = content.len().min(start + BLOCK);
+    content.get_mut(start.max(HEAD_SECTOR)..end)?.fill(0);
+    disk.put(file, Some(content));
+    Some(format!("{} loses its block at {start}", file.name()))
 }

@@ -39,6 +39,8 @@ pub(crate) struct WalDisk {
     pub(crate) hides_damage: bool,
     /// The place of the last write that has landed whole, and what was there before.
     last_write: Option<(FileName, usize, Vec<u8>)>,
+    /// Where the last such write ends, for each WAL of the present run.
+    last_writes: BTreeMap<u64, (FileName, usize)>,
     rng: Rng,
 }
 
@@ -94,6 +96,7 @@ impl WalDisk {
             drops_early_writes: false,
             hides_damage: false,
             last_write: None,
+            last_writes: BTreeMap::new(),
             rng: Rng::from_seed(!seed),
         }
     }
@@ -175,6 +178,8 @@ impl WalDisk {
             let at = usize::try_from(write.offset).expect("small");
             let before = &self.stored.files[&write.file][at..][..write.bytes().len()];
             self.last_write = Some((write.file, at, before.to_vec()));
+            let end = at + write.bytes().len();
+            self.last_writes.insert(write.file.wal, (write.file, end));
         }
         let (files, rng) = (&mut self.stored.files, &mut self.rng);
         let mut put = |file: FileName, at: u64, bytes: &[u8]| {
@@ -291,6 +296,7 @@ impl WalDisk {
 
     /// Gives each shard its WAL. The files are mostly so small that a run uses them many times.
     pub(crate) fn open(&mut self, host: &mut Host, replay: &Replay) {
+        self.last_writes.clear();
         let file_bytes_min = *pick(&mut self.rng, &[16 << 10, 16 << 10, 64 << 10, 256 << 10]);
         let bytes_max = file_bytes_min * *pick(&mut self.rng, &[2, 4, 16]);
         let busy_commit_batches = *pick(&mut self.rng, &[None, Some(1), Some(1), Some(5)]);
@@ -322,6 +328,16 @@ impl WalDisk {
         }
         self.stored.is_spoiled = true;
         Some(format!("the WAL file {name} has a wrong bit at {at}"))
+    }
+
+    /// Takes the end block from the last write of each shard's WAL, as a power cut under load does.
+    pub(crate) fn tear_last_writes(&mut self) {
+        for (name, end) in std::mem::take(&mut self.last_writes).into_values() {
+            if let Some(file) = self.stored.files.get_mut(&name) {
+                file[end - BLOCK..end].fill(0);
+                self.stored.is_spoiled = true;
+            }
+        }
     }
 
     /// Changes a bit of the first copy of these bytes.
