@@ -6,6 +6,7 @@
 //! | [`subject`] | subjects, patterns, and their transformations |
 //! | [`ids`], [`peer_address`] | identifiers as types, and the origin of a connection |
 //! | [`clock`], [`sequence`] | time as a value, and numbers for events |
+//! | [`backoff`] | pauses between the attempts of a retry loop |
 //! | [`cold`] | sorting and collecting that share their machine code |
 //! | [`limits`], [`budget`] | limits that are no options, and a client's share of a turn |
 //! | [`rng`], [`secrets`] | random numbers, and names that clients must not guess |
@@ -21,6 +22,7 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+pub mod backoff;
 pub mod budget;
 pub mod bytes;
 pub mod clock;

@@ -267,14 +267,15 @@ impl Scan {
         })
     }
 
-    /// The ranges of good records up to `end`, where the next batch begins.
+    /// The ranges of good records that begin before `end`, where the next batch begins. A repair
+    /// packs messages without the lost commit records, so one may reach into that batch.
     fn salvage(&mut self, end: usize) -> Vec<Range<usize>> {
         let mut found: Vec<Range<usize>> = Vec::new();
-        let mut at = std::mem::replace(&mut self.at, end);
+        let mut at = self.at;
         // Each byte may look like the beginning of a long record, so the search has a limit.
         let mut work = 16 * (end - at) + 4096;
         while at < end {
-            if let Some(record) = self.verified(at, end) {
+            if let Some(record) = self.verified(at, self.read_end()) {
                 let next = at + record.len();
                 match found.last_mut() {
                     Some(range) if range.end == at => range.end = next,
@@ -287,6 +288,7 @@ impl Scan {
             self.damaged += next - at;
             at = next;
         }
+        self.at = at;
         found
     }
 
@@ -296,7 +298,7 @@ impl Scan {
         let rest = self.get(damaged..end).unwrap_or_default();
         if let Some(record) = record::first(rest) {
             let next = damaged + record.len();
-            if next == end || self.verified(next, end).is_some() {
+            if next == end || self.verified(next, self.read_end()).is_some() {
                 return next;
             }
         }

@@ -13,9 +13,10 @@ use crate::ids::LogId;
 use crate::stream::Role;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::backoff::Backoff;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{Donors, Repair};
-use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep};
+use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep, Testimony};
 use trunkline_log::{Rest, Work};
 
 /// What a replica keeps while it repairs itself, or helps another one.
@@ -28,6 +29,8 @@ pub(super) struct Repairs {
     unlisted_since: Option<Now>,
     /// Since when it leads its group, and cannot serve before the repair is done.
     elected_at: Option<Now>,
+    /// Limits how often a repair that makes no progress reopens the stream.
+    reopenings: Backoff,
 }
 
 /// A leader lists a loss as soon as it has found it too.
@@ -211,6 +214,9 @@ impl StreamReplica {
         if !has_work && repairs.exchange.is_idle() {
             self.repairs = None;
         } else if is_needed && must_be_reopened {
+            if !repairs.reopenings.try_attempt(now) {
+                return wake.min(repairs.reopenings.next_time());
+            }
             self.reopen(view);
             *rest = Rest::More;
         }

@@ -1,0 +1,60 @@
+//! Spaces out the attempts of a retry loop that may never succeed.
+
+use crate::clock::Now;
+use std::time::Duration;
+
+/// The first few attempts need no pause. Then the pause doubles with each, up to half a minute.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backoff {
+    attempts: u32,
+    next_at: Now,
+}
+
+const FREE_ATTEMPTS: u32 = 3;
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A loop that has needed no attempt for so long has succeeded.
+const RESET_AFTER: Duration = Duration::from_secs(60);
+
+impl Backoff {
+    /// Counts an attempt and returns `true`, unless it is too early for one.
+    pub fn try_attempt(&mut self, now: Now) -> bool {
+        if now < self.next_at {
+            return false;
+        }
+        if self.has_expired(now) {
+            self.attempts = 0;
+        }
+        self.attempts = self.attempts.saturating_add(1);
+        let pause = match self.attempts.checked_sub(FREE_ATTEMPTS) {
+            Some(doublings) => (PAUSE_MIN * (1 << doublings.min(8))).min(PAUSE_MAX),
+            None => Duration::ZERO,
+        };
+        self.next_at = now.after(pause);
+        true
+    }
+
+    /// When the next attempt is allowed.
+    pub fn next_time(&self) -> Now {
+        self.next_at
+    }
+
+    /// Whether the earlier attempts no longer count.
+    pub fn has_expired(&self, now: Now) -> bool {
+        now.since(self.next_at) >= RESET_AFTER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_to_a_limit_and_end_after_a_quiet_minute() {
+        let mut backoff = Backoff::default();
+        let at = |tenths: u64| Now::ZERO.after(Duration::from_millis(100 * tenths));
+        let allowed = Vec::from_iter((0..1000).filter(|it| backoff.try_attempt(at(*it))));
+        assert_eq!(allowed, [0, 1, 2, 5, 10, 20, 40, 80, 160, 320, 620, 920]);
+        assert!((2000..2003).all(|it| backoff.try_attempt(at(it))));
+    }
+}
