@@ -148,8 +148,7 @@ impl StreamReplica {
             (_, Some(member), Some(log)) if member.has_fault(Some(log)) => {
                 Some("its disk takes nothing")
             }
-            // One that is about to go holds up no upgrade.
-            (_, Some(_), _) if !self.assignment.wanted.contains(&known_peers.me) => None,
+            (_, Some(_), _) if self.is_dispensable(known_peers.me) => None,
             (_, Some(member), Some(log)) => {
                 // A small lag is no trouble under load, but what it has missed while away is.
                 let (group, applied) = (&member.group, log.applied().index);
@@ -160,6 +159,13 @@ impl StreamReplica {
             }
             (_, None, _) => None,
         }
+    }
+
+    /// Whether the replica is about to go, and need not hold up a rolling restart. One that still
+    /// counts as a voter must have the data, or the next restart costs the majority.
+    fn is_dispensable(&self, me: Peer) -> bool {
+        let stream = &self.assignment;
+        !stream.wanted.contains(&me) && (self.has_caught_up || !stream.voters.contains(&me))
     }
 }
 
