@@ -24,7 +24,23 @@ pub enum MembershipChange {
     UnderWay,
 }
 
-/// A learner that lacks so many committed entries at most becomes a voter.
+/// The commit index that learners are to reach, and when it was set.
+///
+/// Under load, a distant learner always lacks the entries of one round trip. So it becomes a voter
+/// when it reaches the goal of a round before that round ends (Raft thesis, section 4.2.1).
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CatchUpRound(Option<(u64, Now)>);
+
+impl CatchUpRound {
+    /// Returns the goal, after starting a new round if the last one has ended.
+    fn goal(&mut self, committed: u64, now: Now) -> u64 {
+        self.0.take_if(|(_, began)| now.since(*began) >= ROUND_MAX);
+        self.0.get_or_insert((committed, now)).0
+    }
+}
+
+const ROUND_MAX: Duration = Duration::from_secs(1);
+/// A learner that lacks so few committed entries need not wait for a round.
 const LAG_MAX: u64 = 16;
 /// A member that was heard so recently may take the lead.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -127,6 +143,8 @@ impl Group {
 
     fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
         let (own, members) = (self.identity().member, self.members().clone());
+        let committed = self.committed();
+        let goal = self.catch_up.goal(committed, now);
         let without =
             |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
         let may_go = |member: &Member| {
@@ -166,7 +184,7 @@ impl Group {
         let has_all = self.has_voters_on(wanted);
         let has_caught_up = |member: &Member| {
             let matched = self.progress(member.id, now).matched;
-            matched > 0 && matched + LAG_MAX >= self.committed()
+            matched > 0 && (matched >= goal || matched + LAG_MAX >= committed)
         };
         // A server that is down may come back with its copy, so its voter stays while the group
         // would have too few without it.

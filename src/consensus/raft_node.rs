@@ -12,6 +12,7 @@ use super::debug_log::DebugLog;
 use super::election_priority::Election;
 use super::entry_cache::{EntryCache, PART, members_in};
 use super::forks::Integrity;
+use super::membership_change::CatchUpRound;
 use super::memory_budget::BudgetShare;
 use super::pending_writes::{PendingWrite, PendingWrites};
 use super::proposal_parts::entries_of;
@@ -52,7 +53,9 @@ pub struct Group {
     pub(super) written: WrittenIndex,
     pub(super) ballot: Ballot,
     pub(super) recovery: Recovery,
+    pub(super) evidence: Evidence,
     pub(super) contacts: Contacts,
+    pub(super) catch_up: CatchUpRound,
     /// The members of the snapshot that the library has just got.
     restored: Members,
 
@@ -151,7 +154,9 @@ impl Group {
             written: WrittenIndex::default(),
             ballot: Ballot::default(),
             recovery: Recovery::default(),
+            evidence: Evidence::default(),
             contacts: Contacts::default(),
+            catch_up: CatchUpRound::default(),
             restored: Members::default(),
 
             reads: (0, 0),
@@ -695,6 +700,7 @@ impl Group {
             patience: _,
             commit_notice: _,
             handover_term: _,
+            catch_up: _,
             share: _,
             // These repeat what others have said, which may be out of date.
             written: _,
