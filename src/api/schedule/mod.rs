@@ -57,8 +57,10 @@ impl Schedule {
     /// The first time from `now` on, for a schedule that was stored at `stored`. A period keeps its
     /// beat, or frequent restarts would put it off for ever.
     pub fn first(&self, stored: u64, now: u64) -> Option<u64> {
-        let Schedule::Every(period) = self else {
-            return self.next(stored, now);
+        let period = match self {
+            Schedule::At(time) => return Some(*time),
+            Schedule::Cron(cron) => return cron.next(stored.max(now.saturating_sub(1))),
+            Schedule::Every(period) => period,
         };
         let (start, period) = (rounded(stored), u64::try_from(period.as_nanos()).ok()?);
         let beats = now.saturating_sub(start).div_ceil(period).max(1);
@@ -195,6 +197,10 @@ mod tests {
         let every = Schedule::Every(Duration::from_secs(10));
         assert_eq!(every.first(then, now), Some(at("2026-12-23T12:00:10Z")));
         assert_eq!(every.first(then, then), every.next(then, then));
+        let hourly = Schedule::read("@hourly", None).expect("a pattern");
+        let noon = at("2026-12-23T12:00:00Z");
+        assert_eq!(hourly.first(then, noon), Some(noon));
+        assert_eq!(hourly.first(then, noon - 1), Some(noon));
     }
 
     #[test]

@@ -167,6 +167,8 @@ impl Stream {
             .restore_consumers(&states, &doubts.unwrap_or_default());
         self.activity.hand_out(&mut self.core);
         self.feeds().restore_feeds(states.get(POSITIONS));
+        self.core.resume_removals();
+        (self.admission.fast).restore(&self.core.log, &self.core.server, time.now.nanos());
         self.resume_leading();
     }
 

@@ -3,7 +3,7 @@
 use super::jobs::Job;
 use super::recovery::{Recovery, write_memo};
 use super::retention::TrimSubjects;
-use super::saved::{Created, Damage, STREAM, read};
+use super::saved::{Created, Damage, STREAM, read, work};
 use super::sourcing::POSITIONS;
 use super::{Role, Stream};
 use crate::api::Server;
@@ -56,6 +56,7 @@ impl Stream {
                 .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
             stream.definitions().restore_consumers(states, &doubts);
             stream.feeds().restore_feeds(states.get(POSITIONS));
+            stream.core.resume_removals();
         }
         let recovery = Recovery::new(&mut stream.core, &mut stream.admission);
         stream.jobs.push(&mut stream.core, Job::Recover(recovery));
@@ -165,6 +166,7 @@ impl Stream {
         };
         let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));
         let is_of_log = [MARK_STATE, LOSSES_STATE].contains(&&*name)
+            || name.starts_with(work::PREFIX)
             || *name == *ERASED_STATE && self.core.server.limits.has_archive;
         if self.core.role != Role::Leading || is_of_log || is_of_service {
             self.core.log.rewrite_state(&name);
@@ -180,11 +182,17 @@ impl Stream {
         true
     }
 
-    /// Writes the positions and the lost work that have changed. To be called before a commit batch
-    /// begins or an entry ends.
+    /// Writes the positions, the lost work and the work in progress that have changed. To be called
+    /// before a commit batch begins or an entry ends.
     #[inline]
     pub fn note_positions(&mut self) {
         self.core.note_lost_work();
+        self.core.save_stuck_removals();
+        self.admission.fast.save_changes(&mut self.core.log);
+        let core = &mut self.core;
+        if !core.timers.schedules.is_empty() && core.role != Role::Following && core.is_ready() {
+            core.timers.schedules.save_backlog(&mut core.log);
+        }
         if let Some(own) = &mut self.sourcing {
             own.note_positions(&mut self.core);
         }

@@ -6,6 +6,8 @@
 //! are missing, a batch goes on with `ok`, and ends with `fail`.
 //!
 //! A service import replaces the reply subject. Then `Nats-Request-Info` has the original one.
+//!
+//! A stream with replicas saves each open batch with its messages, so the next leader continues it.
 
 use super::{Declined, Target};
 use crate::api::{Server, needs_higher_level};
@@ -16,9 +18,11 @@ use crate::json;
 use crate::stream::Publication;
 use crate::stream::headers::PublishHeaders;
 use crate::stream::replies::Replies;
+use crate::stream::saved::work;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use trunkline_base::failures::Outcome;
 use trunkline_base::subject::is_imported_reply;
 use trunkline_log::{Log, Sequence};
@@ -30,6 +34,8 @@ pub(in crate::stream) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
     /// No batch is forgotten before.
     next_end: u64,
+    /// The ids of the batches that have changed or ended since they were saved.
+    unsaved: Vec<Box<[u8]>>,
 }
 
 /// How far one batch has come.
@@ -48,7 +54,11 @@ pub(in crate::stream) struct FastBatch {
     gaps_are_fine: bool,
     /// When it is forgotten, if no message comes before.
     ends: u64,
+    is_saved: bool,
 }
+
+/// A batch in the log: `last`, `stored`, `told`, `every`, `every_max` and `gaps_are_fine`.
+type SavedBatch = (u64, Sequence, u64, u64, u64, bool);
 
 /// What the reply subject of a message says.
 #[derive(Debug, PartialEq, Eq)]
@@ -142,7 +152,7 @@ impl FastBatches {
         message: &Publication<'_>,
         tag: &Tag<'_>,
     ) -> Result<FastBatch, ApiError> {
-        let batch = match self.open.remove(tag.batch) {
+        let mut batch = match self.open.remove(tag.batch) {
             Some(batch) => batch,
             None if tag.number != 1 || tag.operation == Operation::Ping => {
                 return Err(errors::BATCH_PUBLISH_UNKNOWN_ID);
@@ -151,6 +161,9 @@ impl FastBatches {
                 .begin(server, tag)
                 .ok_or(errors::BATCH_PUBLISH_TOO_MANY)?,
         };
+        if std::mem::take(&mut batch.is_saved) {
+            self.unsaved.push(tag.batch.into());
+        }
         match needs_higher_level(message.headers) {
             true => Err(errors::REQUIRED_API_LEVEL),
             false => Ok(batch),
@@ -176,7 +189,70 @@ impl FastBatches {
             every_max: tag.every,
             gaps_are_fine: tag.gaps_are_fine,
             ends: 0,
+            is_saved: true,
         })
+    }
+
+    /// Writes the batches that have changed to a replicated log.
+    #[inline]
+    pub(in crate::stream) fn save_changes(&mut self, log: &mut Log) {
+        while let Some(id) = self.unsaved.pop() {
+            self.save(&id, log);
+        }
+    }
+
+    fn save(&mut self, id: &[u8], log: &mut Log) {
+        let name = [work::BATCH_PREFIX, id].concat();
+        let Some(it) = self.open.get_mut(id) else {
+            return work::remove(log, &name);
+        };
+        it.is_saved = true;
+        if log.is_replicated() {
+            let saved: SavedBatch = (
+                it.last,
+                it.stored,
+                it.told,
+                it.every,
+                it.every_max,
+                it.gaps_are_fine,
+            );
+            work::put(log, &name, &saved);
+        }
+    }
+
+    /// Reopens the batches of the last leader.
+    pub(in crate::stream) fn restore(&mut self, log: &Log, server: &Server, now: u64) {
+        let from = (Bound::Included(work::BATCH_PREFIX), Bound::Unbounded);
+        let (_, total) = server.limits.open_batches(OPEN_MAX);
+        for (name, _) in log.states().range::<[u8], _>(from) {
+            let Some(id) = name.strip_prefix(work::BATCH_PREFIX) else {
+                break;
+            };
+            let saved = work::get::<SavedBatch>(log, name);
+            let saved = saved.filter(|(last, _, told, every, ..)| told <= last && *every > 0);
+            let Some((saved, permit)) = saved.zip(server.capacity.fast_batches.open(total)) else {
+                self.unsaved.push(id.into());
+                continue;
+            };
+            let (last, stored, told, every, every_max, gaps_are_fine) = saved;
+            let batch = FastBatch {
+                _permit: permit,
+                last,
+                stored,
+                told,
+                every,
+                every_max,
+                gaps_are_fine,
+                ends: 0,
+                is_saved: true,
+            };
+            self.put(id, batch, server, now);
+        }
+    }
+
+    pub(super) fn close_all(&mut self) {
+        self.unsaved
+            .extend(std::mem::take(&mut self.open).into_keys());
     }
 
     /// Keeps a batch open for its next message.
@@ -195,7 +271,8 @@ impl FastBatches {
     /// Forgets batches without new messages.
     pub(super) fn forget_old(&mut self, now: u64) {
         if self.next_time().is_some_and(|next| next <= now) {
-            self.open.retain(|_, batch| batch.ends > now);
+            let old = self.open.extract_if(.., |_, batch| batch.ends <= now);
+            self.unsaved.extend(old.map(|(id, _)| id));
             let ends = self.open.values().map(|batch| batch.ends);
             self.next_end = ends.min().unwrap_or(0);
         }

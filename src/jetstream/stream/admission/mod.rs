@@ -185,7 +185,7 @@ impl Admission {
             self.atomic = AtomicBatches::default();
         }
         if old.allow_batched && !new.allow_batched {
-            self.fast = FastBatches::default();
+            self.fast.close_all();
         }
     }
 

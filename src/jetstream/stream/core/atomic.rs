@@ -1,16 +1,21 @@
 //! Removals that are a part of another change: a publish, an ack, or the deletion of a consumer.
 //! *Hot path.*
 //!
-//! No restart would take one up again, so all of it must be in one commit batch.
+//! A removal is in the same commit batch as its change. The exception is one that waits for an
+//! index that cannot be read: it is saved instead, and the next leader or start resumes it.
 
 use super::{Core, Purge};
+use crate::cluster::messages::Base64Bytes;
 use crate::config::Retention;
 use crate::stream::Rest;
 use crate::stream::consumers::Release;
+use crate::stream::saved::work;
 use crate::stream::scan::Slice;
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
+use trunkline_base::subject::Pattern;
 use trunkline_log::buffers::shrink;
 use trunkline_log::{Filter, Sequence};
 
@@ -28,6 +33,22 @@ pub(in crate::stream) struct AtomicJobs {
     queue: VecDeque<AtomicJob>,
     /// Whether one of these has had to wait for a read since there was none.
     awaits_read: bool,
+    /// Whether the log has [`work::REMOVALS`], and whether that lacks a job.
+    is_saved: bool,
+    has_unsaved: bool,
+}
+
+/// A job in [`work::REMOVALS`]. A leader applies the limit per subject anyway when it takes over,
+/// so displacements are not saved.
+#[derive(Serialize, Deserialize)]
+struct SavedJob {
+    is_rollup: bool,
+    patterns: Vec<Base64Bytes>,
+    is_literal: bool,
+    first: Sequence,
+    last: Sequence,
+    is_of_worker: bool,
+    cause: Cause,
 }
 
 /// Most atomic jobs remove a single message.
@@ -50,12 +71,52 @@ impl AtomicJob {
         };
         rest.unwrap_or(Rest::Reading)
     }
+
+    fn to_saved(&self) -> Option<SavedJob> {
+        let rollup;
+        let job = match self {
+            AtomicJob::Displace(_) => return None,
+            AtomicJob::Release(job) => job,
+            AtomicJob::Rollup(job) => {
+                rollup = job.remainder();
+                &rollup
+            }
+        };
+        Some(SavedJob {
+            is_rollup: matches!(self, AtomicJob::Rollup(_)),
+            patterns: (job.filter.patterns().map(|it| Base64Bytes(it.to_vec()))).collect(),
+            is_literal: job.filter.literal().is_some(),
+            first: job.next,
+            last: job.last,
+            is_of_worker: job.is_of_worker,
+            cause: job.cause,
+        })
+    }
+
+    fn from_saved(saved: &SavedJob) -> Option<AtomicJob> {
+        let filter = if saved.is_literal {
+            Filter::only(&saved.patterns.first()?.0)
+        } else {
+            let patterns = saved.patterns.iter().map(|it| Pattern::new(&it.0));
+            Filter::new(patterns.collect::<Option<Vec<_>>>()?)
+        };
+        if saved.is_rollup {
+            let rollup = Purge::within(saved.first, saved.last, filter, saved.cause);
+            return Some(AtomicJob::Rollup(Box::new(rollup)));
+        }
+        Some(AtomicJob::Release(Release {
+            is_of_worker: saved.is_of_worker,
+            cause: saved.cause,
+            ..Release::new(filter, saved.first, saved.last)
+        }))
+    }
 }
 
 impl AtomicJobs {
     /// Adds a job for later slices.
     pub(in crate::stream) fn push(&mut self, job: AtomicJob) {
         self.queue.push_back(job);
+        self.has_unsaved = true;
     }
 
     /// Adds a job that waits for a read.
@@ -133,11 +194,41 @@ impl Core {
     }
 
     /// Whether a change has begun that a crash must not find half done. The log must begin no
-    /// commit batch meanwhile. A change whose reads fail holds up nothing: a crash then leaves
-    /// messages that should have gone, and loses none.
+    /// commit batch meanwhile. A change whose reads fail holds up nothing, because
+    /// [`Core::save_stuck_removals`] puts the rest of it into the same batch.
     pub(in crate::stream) fn is_amid_change(&self) -> bool {
         let is_stuck = || self.atomic.awaits_read && self.log.files().index_has_failed();
         !self.atomic.is_empty() && !is_stuck()
+    }
+
+    /// Saves the jobs that a commit batch is about to overtake, until they are done.
+    #[inline]
+    pub(in crate::stream) fn save_stuck_removals(&mut self) {
+        if self.atomic.is_saved || !self.atomic.is_empty() {
+            self.update_saved_removals();
+        }
+    }
+
+    #[cold]
+    fn update_saved_removals(&mut self) {
+        if self.atomic.is_empty() {
+            self.atomic.is_saved = false;
+            work::remove(&mut self.log, work::REMOVALS);
+        } else if self.atomic.has_unsaved && !self.is_amid_change() {
+            let jobs = Vec::from_iter(self.atomic.queue.iter().filter_map(AtomicJob::to_saved));
+            work::put(&mut self.log, work::REMOVALS, &jobs);
+            self.atomic.is_saved = true;
+            self.atomic.has_unsaved = false;
+        }
+    }
+
+    /// Queues the jobs that the last leader or start has saved.
+    pub(in crate::stream) fn resume_removals(&mut self) {
+        if let Some(saved) = work::get::<Vec<SavedJob>>(&self.log, work::REMOVALS) {
+            let jobs = saved.iter().filter_map(AtomicJob::from_saved);
+            self.atomic.queue.extend(jobs);
+            self.atomic.is_saved = true;
+        }
     }
 
     /// Whether such a change can go on without a result from the files.

@@ -78,9 +78,22 @@ impl Purge {
 
     /// Removes all messages from the first to the last one, as the original of a copy has.
     pub(in crate::stream) fn between(first: Sequence, last: Sequence) -> Purge {
+        Purge::within(first, last, Filter::all(), Cause::Deleted)
+    }
+
+    /// Removes the matching messages from the first to the last one.
+    pub(super) fn within(first: Sequence, last: Sequence, filter: Filter, cause: Cause) -> Purge {
         Purge {
             next: first,
-            ..Purge::before(last.saturating_add(1), Filter::all(), Cause::Deleted)
+            ..Purge::before(last.saturating_add(1), filter, cause)
+        }
+    }
+
+    /// The messages that a rollup has yet to remove.
+    pub(super) fn remainder(&self) -> Release {
+        Release {
+            cause: self.cause,
+            ..Release::new(self.filter.clone(), self.next, self.end.saturating_sub(1))
         }
     }
 

@@ -5,7 +5,7 @@ mod repair;
 mod rewinding;
 mod unloaded;
 
-use super::saved::{Created, progress, read};
+use super::saved::{Created, progress, read, work};
 use super::service::Services;
 use super::sourcing::{POSITIONS, are_positions};
 use crate::config::StreamConfig;
@@ -25,6 +25,7 @@ pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool 
     match name.strip_suffix(b".") {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
+        None if name.starts_with(work::PREFIX) => true,
         None if name == POSITIONS => are_positions(saved),
         None if name.starts_with(LOST_WORK) => LostWork::read(&saved.value).is_some(),
         None => match services.of_state(name) {

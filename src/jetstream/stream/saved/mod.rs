@@ -7,6 +7,7 @@
 //! | `.losses` | the list of its losses |
 //! | `.ledger`, `.ledger.c` | the work that the stream, or its consumer `c`, has lost |
 //! | `.erased` | erasures that the archive has yet to follow |
+//! | `.work.` and more | a leader's [`work`] in progress |
 //! | `.` and another word | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
@@ -14,6 +15,7 @@
 //! No name of a consumer has a dot. The log of a replica has its own states, `.mark` and `.loss`.
 
 mod damage;
+pub(super) mod work;
 
 use crate::config::StreamConfig;
 use crate::consumer::ConsumerState;

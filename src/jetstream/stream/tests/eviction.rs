@@ -477,6 +477,48 @@ fn an_ack_that_waits_for_the_index_holds_for_the_next_consumer_of_a_work_queue()
     assert!(!world.stream.core.log.contains(51));
 }
 
+#[test]
+fn a_restart_finishes_the_removal_of_an_ack_whose_index_could_not_be_read() {
+    let mut world = World::new(r#","retention":"workqueue""#, true, 1);
+    world.stream.save(crate::stream::saved::STREAM);
+    for _ in 0..50 {
+        world.take(&one_of_each(), SECOND);
+    }
+    let body = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
+    world.take(
+        &Step::Request("CONSUMER.CREATE.S.C".into(), body.into()),
+        SECOND,
+    );
+    let pull = Step::Request("CONSUMER.MSG.NEXT.S.C".into(), "100".into());
+    let deliveries = world.take(&pull, SECOND);
+    world.are_reads_failing = true;
+    world.take(&Step::Ack(deliveries[50][1].clone()), SECOND);
+    world.stream.note_positions();
+    world.settle(SECOND);
+    assert!(world.stream.core.log.contains(51), "the removal is stuck");
+
+    let Core {
+        server, mut log, ..
+    } = world.stream.core;
+    log.retry();
+    let states = log.states().clone();
+    world.stream = Stream::restored(server, log, &states, 3, at(SECOND)).expect("a stream");
+    world.are_reads_failing = false;
+    world.settle(SECOND);
+    assert_eq!(world.stream.core.state().messages, 199);
+    assert!(!world.stream.core.log.contains(51));
+    world.stream.note_positions();
+    assert!(
+        world
+            .stream
+            .core
+            .log
+            .states()
+            .keys()
+            .all(|it| !it.starts_with(b".work."))
+    );
+}
+
 /// The search takes several slices, and the old values must be read from the files.
 #[test]
 fn multi_last_gives_one_point_of_a_stream_that_is_written_to() {

@@ -1,8 +1,11 @@
 //! Scheduled messages: a message that has a schedule is published to its target when it is due.
 //!
 //! A subject has one schedule at most. A later message of that subject ends it, unless this message
-//! names a scheduler: so a schedule may publish to a subject that has a schedule itself. Nothing
-//! but the messages is stored, and a restart finds the schedules in them.
+//! names a scheduler: so a schedule may publish to a subject that has a schedule itself. A
+//! restart finds the schedules in the messages.
+//!
+//! Schedules run in the order of their times and sequences. Every one that was due before the
+//! stream's last message has run, unless the state [`work::SCHEDULES`] names an earlier place.
 
 use super::lifetimes::Lifetime;
 use super::timetable::Timetable;
@@ -12,6 +15,7 @@ use crate::json::{Time, read_time};
 use crate::schedule::Schedule;
 use crate::stream::Publication;
 use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::saved::work;
 use crate::stream::scan::{Headed, Unread};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
@@ -38,6 +42,8 @@ pub(in crate::stream) struct Schedules {
     times: Timetable,
     by_subject: BTreeMap<SubjectId, Sequence>,
     known: BTreeMap<Sequence, Known>,
+    /// The time and the sequence up to which all have run.
+    run_up_to: (u64, Sequence),
     /// Whether a message that is due is on its way into memory.
     pub(in crate::stream) is_reading: bool,
 }
@@ -157,6 +163,7 @@ impl Schedules {
             times,
             by_subject,
             known,
+            run_up_to: _,
             is_reading: _,
         } = self;
         times.check_invariants();
@@ -384,7 +391,7 @@ impl Schedules {
         [stored, due]: [u64; 2],
         later: u64,
     ) {
-        let missed_from = log.state().last_time.saturating_add(1);
+        let missed_from = self.missed_from(log, sequence);
         self.add(
             log,
             (sequence, subject),
@@ -397,11 +404,27 @@ impl Schedules {
         }
     }
 
+    /// After a restart: the time from which the schedule of this message has not run.
+    fn missed_from(&mut self, log: &Log, sequence: Sequence) -> u64 {
+        let all = (log.state().last_time, Sequence::MAX);
+        self.run_up_to = work::get(log, work::SCHEDULES).map_or(all, |saved| all.min(saved));
+        let (time, last) = self.run_up_to;
+        time.saturating_add((sequence <= last).into())
+    }
+
+    /// Saves how far the schedules have run, while the stream's last message does not show that.
+    pub(in crate::stream) fn save_backlog(&self, log: &mut Log) {
+        if self.times.due(log.state().last_time).is_some() {
+            work::put(log, work::SCHEDULES, &self.run_up_to);
+        } else {
+            work::remove(log, work::SCHEDULES);
+        }
+    }
+
     /// Takes in what a stored message says of schedules, after a restart. Messages come in order,
     /// and each [is indexed](trunkline_log::Messages::is_indexed).
     ///
-    /// A schedule that publishes stores a message. So it has missed each time after the stream's
-    /// last message, and it makes up for these with one message.
+    /// A schedule makes up for all the times that it has missed with one message.
     pub(in crate::stream) fn remember(
         &mut self,
         log: &Log,
@@ -418,8 +441,8 @@ impl Schedules {
         let (Some(subject), Some(state)) = (subject, state) else {
             return;
         };
-        let missed_from = log.state().last_time.saturating_add(1);
         if publish_headers.has(Name::Schedule) {
+            let missed_from = self.missed_from(log, sequence);
             let later = match log.first_of(subject) == Some(sequence) {
                 true => state.count - 1,
                 // The server has ended during its rollup, so the count has earlier messages too.
@@ -434,8 +457,10 @@ impl Schedules {
             u64::try_from(next.as_nanosecond()).ok()
         });
         let scheduler = publish_headers.get(Name::Scheduler).unwrap_or_default();
-        if let Some(next) = next.filter(|next| *next >= missed_from)
+        if let Some(next) = next
             && let Some((scheduler, _)) = log.subject(scheduler)
+            && let Some(schedule) = self.by_subject.get(&scheduler).copied()
+            && next >= self.missed_from(log, schedule)
         {
             self.move_to(scheduler, next);
         }
@@ -449,6 +474,9 @@ impl Schedules {
     /// Makes a schedule due again whose message could not be published yet.
     pub(in crate::stream) fn put_back(&mut self, (due, sequence): (u64, Sequence)) {
         self.times.set(sequence, due);
+        if self.run_up_to == (due, sequence) {
+            self.run_up_to.1 -= 1;
+        }
     }
 
     /// Moves a schedule that is due on to its next time. Returns what it publishes now. Without
@@ -485,6 +513,7 @@ impl Schedules {
             true => order.schedule.next(due, now),
             false => None,
         };
+        self.run_up_to = self.run_up_to.max((due, sequence));
         // The next time comes first: the message may end its own schedule.
         self.times.set(sequence, next.unwrap_or(now + RETRY_NANOS));
         log.meter.count(price::SCHEDULE);

@@ -1,0 +1,41 @@
+//! The states in which a leader keeps work in progress, so that the next one can finish it.
+//!
+//! | name | exists while |
+//! |---|---|
+//! | `.work.batch.` and an id | that fast batch is open, in a stream with replicas |
+//! | `.work.schedules` | schedules are overdue |
+//! | `.work.removals` | removals of a committed change wait for an index that cannot be read |
+//! | `.work.witnesses` | absent voters can still prove that a possible loss was none |
+//! | `.work.mirror` | a mirror has lost its last messages, and has not reached its origin since |
+//!
+//! Each holds JSON. Releases up to 0.6 ignore these states and drop them, which costs that work and
+//! no message.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use trunkline_log::Log;
+
+pub(in crate::stream) const PREFIX: &[u8] = b".work.";
+pub(in crate::stream) const BATCH_PREFIX: &[u8] = b".work.batch.";
+pub(in crate::stream) const SCHEDULES: &[u8] = b".work.schedules";
+pub(in crate::stream) const REMOVALS: &[u8] = b".work.removals";
+pub(in crate::stream) const WITNESSES: &[u8] = b".work.witnesses";
+pub(in crate::stream) const MIRROR: &[u8] = b".work.mirror";
+
+pub(in crate::stream) fn get<T: DeserializeOwned>(log: &Log, name: &[u8]) -> Option<T> {
+    serde_json::from_slice(&log.states().get(name)?.value).ok()
+}
+
+/// Writes a state, unless it has this value already.
+pub(in crate::stream) fn put(log: &mut Log, name: &[u8], value: &impl Serialize) {
+    let value = serde_json::to_vec(value).expect("all keys are texts");
+    if log.states().get(name).is_none_or(|it| it.value != value) {
+        log.put_state(name, &value);
+    }
+}
+
+pub(in crate::stream) fn remove(log: &mut Log, name: &[u8]) {
+    if log.states().contains_key(name) {
+        log.remove_state(name);
+    }
+}
