@@ -1,10 +1,11 @@
-//! Running sums over the streams of each account. *Control path.*
+//! Running sums over the streams of each account, and of each server. *Control path.*
 //!
 //! Invariant: the sums are those of the parts that are noted for the streams, so a change of one
 //! stream costs the same beside any number of others.
 
 use super::outbox::HostId;
 use std::collections::{BTreeMap, VecDeque};
+use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages::BytesByTier;
 use trunkline_jetstream::cluster::storage_index;
 use trunkline_jetstream::config::Storage;
@@ -14,6 +15,8 @@ pub(super) struct Sums {
     /// By the number of the stream. `None` if it is deleted.
     parts: BTreeMap<u64, Option<Part>>,
     accounts: BTreeMap<String, AccountSums>,
+    /// The bytes that streams claim on each server: in memory, and in files.
+    claimed: BTreeMap<Peer, [i128; 2]>,
 }
 
 /// What one stream adds to the sums.
@@ -27,6 +30,8 @@ pub(super) struct Part {
     pub(super) in_lower_tiers: [u32; 4],
     /// The host here that leads it.
     pub(super) host: Option<HostId>,
+    /// The servers on which it is wanted.
+    pub(super) servers: Vec<Peer>,
 }
 
 /// Of one replica of each stream. No sum of 64-bit figures overflows.
@@ -53,6 +58,12 @@ pub(super) const RECENT_MAX: usize = 8;
 impl Sums {
     pub(super) fn of(&self, account: &str) -> Option<&AccountSums> {
         self.accounts.get(account)
+    }
+
+    pub(super) fn claimed_on(&self, server: Peer) -> [u64; 2] {
+        self.claimed
+            .get(&server)
+            .map_or([0; 2], |it| it.map(clamped))
     }
 
     /// All streams that it has heard of.
@@ -99,6 +110,10 @@ impl Sums {
     fn add(&mut self, part: &Part, sign: i128) {
         let own = self.accounts.entry(part.account.clone()).or_default();
         let (tier, kind) = part.place;
+        for server in &part.servers {
+            let claim = part.sum.bytes.max(part.sum.reserved);
+            self.claimed.entry(*server).or_default()[kind] += sign * claim;
+        }
         let sum = &mut own.all[tier][kind];
         sum.bytes += sign * part.sum.bytes;
         sum.reserved += sign * part.sum.reserved;
@@ -155,6 +170,7 @@ mod tests {
             },
             in_lower_tiers: [0; 4],
             host: None,
+            servers: vec![Peer(1)],
         })
     }
 
@@ -170,6 +186,7 @@ mod tests {
         assert_eq!(sums.set(7, part("A", 7)), None);
         let own = sums.of("A").expect("it has streams");
         assert_eq!((own.all[3][1].bytes, own.all[3][1].streams), (190, 20));
+        assert_eq!(sums.claimed_on(Peer(1)), [0, 190]);
         assert!(own.recent.iter().copied().eq((0..RECENT_MAX as u64).rev()));
 
         for number in 0..20 {

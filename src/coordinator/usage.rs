@@ -216,6 +216,11 @@ impl Usage {
         self.sums.of(account)
     }
 
+    /// The bytes that streams take or reserve on a server, as of the last [`Usage::recount`].
+    pub(super) fn claimed_on(&self, server: Peer) -> [u64; 2] {
+        self.sums.claimed_on(server)
+    }
+
     /// Brings the sums up to date.
     pub(super) fn recount(&mut self, catalog: &Catalog) {
         while let Some(number) = self.uncounted.pop_first() {
@@ -246,6 +251,7 @@ impl Usage {
             },
             in_lower_tiers: figures.in_lower_tiers,
             host: self.leading_host(stream.number),
+            servers: stream.wanted.clone(),
         })
     }
 

@@ -1,8 +1,9 @@
-//! Chooses moves that even out the loads of some servers. *Control path.* Pure.
+//! Chooses moves that even out the [levels](super::scale) of some servers. *Control path.* Pure.
 //!
-//! Invariant: a move narrows the gap between its two servers, and an item moves at most once. So
-//! the moves come to an end.
+//! Invariant: a move leaves both its servers below the higher one's level, and an item moves at
+//! most once. So the moves come to an end.
 
+use super::scale::Scale;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
@@ -14,43 +15,48 @@ pub(super) struct Item {
     pub(super) weight: u64,
 }
 
-/// The loads that are within `percent` of the mean.
-pub(super) fn fair_loads(loads: &[u64], percent: u64) -> RangeInclusive<u64> {
-    let mean = loads.iter().sum::<u64>() / loads.len().max(1) as u64;
-    let margin = mean * percent / 100;
-    mean - margin..=mean + margin
+/// The levels that are within `percent` of the mean.
+pub(super) fn fair_levels(loads: &[u64], scales: &[Scale], percent: u64) -> RangeInclusive<u64> {
+    let mean = Scale::mean_level(scales, loads);
+    let margin = mean.saturating_mul(percent) / 100;
+    mean - margin..=mean.saturating_add(margin)
 }
 
-/// Moves items until each load is within `percent` of the mean, nothing helps, or `moves_max` are
+/// Moves items until each level is within `percent` of the mean, nothing helps, or `moves_max` are
 /// made. `try_move` gets an item and its new server, and says whether it has moved. Returns the
 /// number of moves.
 ///
 /// Items are tried in their order and not by size, so a new server gets a fair sample of them.
 pub(super) fn even_out(
     loads: &mut [u64],
+    scales: &[Scale],
     items: impl Iterator<Item = Item>,
     (percent, moves_max): (u64, usize),
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) -> usize {
     let mut queues = vec![VecDeque::new(); loads.len()];
     items.for_each(|item| queues[item.server].push_back(item));
-    let fair = fair_loads(loads, percent);
+    let fair = fair_levels(loads, scales, percent);
 
     let (mut hopeless, mut moves) = (BTreeSet::new(), 0);
     while moves < moves_max {
+        let level = |server: usize| scales[server].level(loads[server]);
         let pairs = (0..loads.len()).flat_map(|from| (0..loads.len()).map(move |to| (from, to)));
         let widest = pairs
-            .filter(|(from, to)| loads[*from] > *fair.end() || loads[*to] < *fair.start())
-            .filter(|(from, to)| loads[*from] > loads[*to] && !hopeless.contains(&(*from, *to)))
-            .max_by_key(|(from, to)| loads[*from] - loads[*to]);
+            .filter(|(from, to)| level(*from) > *fair.end() || level(*to) < *fair.start())
+            .filter(|(from, to)| level(*from) > level(*to) && !hopeless.contains(&(*from, *to)))
+            .max_by_key(|(from, to)| level(*from) - level(*to));
         let Some((from, to)) = widest else {
             break;
         };
 
         // Small items do not leave a server for one large item that cannot.
-        let (gap, queue) = (loads[from] - loads[to], &mut queues[from]);
-        let helpful = gap / (10 * queue.len().max(1) as u64)..=gap * 7 / 10;
-        let moves_now = |item: &Item| helpful.contains(&item.weight) && try_move(*item, to);
+        let (gap, queue) = (level(from) - level(to), &mut queues[from]);
+        let least = gap / (10 * queue.len().max(1) as u64);
+        let most = gap.saturating_mul(7) / 10;
+        let helps =
+            |weight| scales[from].level(weight) >= least && scales[to].level(weight) <= most;
+        let moves_now = |item: &Item| helps(item.weight) && try_move(*item, to);
         match queue.iter().position(moves_now) {
             Some(place) => {
                 queue.rotate_left(place);
@@ -70,22 +76,24 @@ pub(super) fn even_out(
 pub(super) fn spread(
     loads: &mut [u64],
     counts: &mut [u64],
+    scales: &[Scale],
     items: &[Item],
     limits: (u64, usize),
     mut try_move: impl FnMut(Item, usize) -> bool,
 ) {
-    let fair = *fair_loads(loads, limits.0).start();
+    let fair = *fair_levels(loads, scales, limits.0).start();
     let as_one = |(id, item): (usize, &Item)| Item {
         id,
         weight: 1,
         ..*item
     };
     let ones = items.iter().enumerate().map(as_one);
-    even_out(counts, ones, limits, |one, to| {
+    even_out(counts, scales, ones, limits, |one, to| {
         let item = items[one.id];
         let after = loads[to] + item.weight;
-        let is_moved =
-            after < fair && after + item.weight <= loads[item.server] && try_move(item, to);
+        let level = scales[to].level(after);
+        let left = scales[item.server].level(loads[item.server] - item.weight);
+        let is_moved = level < fair && level <= left && try_move(item, to);
         if is_moved {
             loads[item.server] -= item.weight;
             loads[to] = after;
@@ -107,14 +115,20 @@ mod tests {
         let items = items
             .flat_map(|(id, weight)| (0..copies).map(move |server| Item { id, server, weight }));
         let mut moves = 0;
-        even_out(&mut loads, items, (5, usize::MAX), |item, to| {
-            let is_free = !places[item.id].contains(&to);
-            if is_free {
-                places[item.id][item.server] = to;
-                moves += 1;
-            }
-            is_free
-        });
+        even_out(
+            &mut loads,
+            &vec![Scale::EQUAL; servers],
+            items,
+            (5, usize::MAX),
+            |item, to| {
+                let is_free = !places[item.id].contains(&to);
+                if is_free {
+                    places[item.id][item.server] = to;
+                    moves += 1;
+                }
+                is_free
+            },
+        );
         (loads, moves)
     }
 
@@ -140,16 +154,51 @@ mod tests {
         };
         let items = Vec::from_iter(weights.iter().copied().enumerate().map(item));
         let (mut loads, mut counts) = ([1_000_290, 0, 0], [30, 0, 0]);
-        spread(&mut loads, &mut counts, &items, (5, usize::MAX), |_, _| {
-            true
-        });
+        let servers = loads.len();
+        spread(
+            &mut loads,
+            &mut counts,
+            &vec![Scale::EQUAL; servers],
+            &items,
+            (5, usize::MAX),
+            |_, _| true,
+        );
         assert_eq!((loads, counts), ([1_000_090, 100, 100], [10; 3]));
 
         let (mut loads, mut counts) = ([1_000_290; 2], [30, 1]);
-        spread(&mut loads, &mut counts, &items, (5, usize::MAX), |_, _| {
-            true
-        });
+        let servers = loads.len();
+        spread(
+            &mut loads,
+            &mut counts,
+            &vec![Scale::EQUAL; servers],
+            &items,
+            (5, usize::MAX),
+            |_, _| true,
+        );
         assert_eq!(counts, [30, 1]);
+    }
+
+    #[test]
+    fn loads_follow_the_capacities() {
+        let scales = Scale::of_all(&[4000, 3900, 1000, 10]);
+        for server in 0..4 {
+            let mut loads = [0; 4];
+            loads[server] = 9000;
+            let items = (0..90).map(|id| Item {
+                id,
+                server,
+                weight: 100,
+            });
+            even_out(&mut loads, &scales, items, (2, usize::MAX), |_, _| true);
+            let shares = loads.iter().zip([4000, 4000, 1000, 0]);
+            assert!(
+                shares
+                    .clone()
+                    .all(|(load, share)| load.abs_diff(share) <= 100),
+                "{loads:?}"
+            );
+            assert_eq!(loads[3], 0);
+        }
     }
 
     #[test]

@@ -22,6 +22,7 @@
 //! | `rebalance_plan`, `evening` | which replicas and leads it moves |
 //! | `placer` | the servers of a stream, for each kind of change |
 //! | `placement` | the rules by which servers are chosen |
+//! | `scale` | compares the loads of servers with different capacities |
 //!
 //! Invariants
 //! - No answer leaves before its round is committed, or confirmed by a majority.
@@ -41,6 +42,7 @@ mod rebalancing;
 mod redefinitions;
 mod restart;
 mod round;
+mod scale;
 mod servers;
 mod statuses;
 mod upkeep;

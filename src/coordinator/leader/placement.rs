@@ -1,7 +1,12 @@
 //! Chooses the servers of a stream. *Control path.* Pure.
 //!
+//! One rule serves creation, scaling and evacuation: among the servers that suit, it prefers those
+//! that would be least full with the stream, and then those with the fewest streams for their
+//! capacity. Rebalancing evens out the same [levels](super::scale).
+//!
 //! Invariant: the servers that it chooses are in one cluster.
 
+use super::scale::Scale;
 use crate::catalog::Load;
 use std::collections::BTreeSet;
 use trunkline_api::config::{Storage, StreamConfig};
@@ -19,6 +24,8 @@ pub(super) struct Candidate<'a> {
     pub(super) load: Load,
     /// What its streams may reserve: in memory, and in files.
     pub(super) capacity: [u64; 2],
+    /// What they take of that. Each counts with its size, or its reservation if that is larger.
+    pub(super) claimed: [u64; 2],
     /// Its disk stands still, so a stream that it founds would wait.
     pub(super) is_stalled: bool,
 }
@@ -34,6 +41,8 @@ pub(super) struct Rules<'a> {
     pub(super) replicated_max: u64,
     /// A minority of the servers may be down, or have full disks. They get their copies later.
     pub(super) takes_offline: bool,
+    /// The size of the stream's messages.
+    pub(super) bytes: u64,
 }
 
 /// Why servers were passed over, in all clusters that were tried.
@@ -46,6 +55,9 @@ struct Reasons<'a> {
 
 /// A server with this tag gets no stream.
 const EXCLUDED: &str = "!jetstream";
+/// Servers whose fill differs by less than this count as equally full. Otherwise all new streams
+/// would go to the same ones, because an empty stream changes nothing.
+const FILL_STEP_PERCENT: u64 = 10;
 
 /// The tags of a placement that a server does not meet. With `!` before it, a tag excludes.
 pub(super) fn unmet_tags<'t>(
@@ -111,6 +123,14 @@ impl Candidate<'_> {
         self.capacity[kind].saturating_sub(self.load.reserved[kind])
     }
 
+    /// How full it would be with the stream.
+    fn fill_percent(&self, config: &StreamConfig, rules: &Rules<'_>) -> u64 {
+        let kind = storage_index(config.storage);
+        let bytes = self.claimed[kind].saturating_add(rules.bytes.max(reservation(config)));
+        let percent = u128::from(bytes) * 100 / u128::from(self.capacity[kind].max(1));
+        u64::try_from(percent).unwrap_or(u64::MAX)
+    }
+
     /// Whether the stream needs files, and the server reports that its disk takes none.
     fn has_full_disk(&self, config: &StreamConfig) -> bool {
         config.storage == Storage::File
@@ -170,6 +190,35 @@ pub(super) fn choose(
     Err(CLUSTER_NO_PEERS.with(text))
 }
 
+/// Puts the best server for a new replica first. `count` is the stream's number of replicas.
+fn sort_by_preference(
+    servers: &mut Vec<&Candidate<'_>>,
+    config: &StreamConfig,
+    count: usize,
+    rules: &Rules<'_>,
+) {
+    let kind = storage_index(config.storage);
+    let scales = Scale::of_all(&Vec::from_iter(servers.iter().map(|it| it.capacity[kind])));
+    let fills = servers.iter().map(|it| it.fill_percent(config, rules));
+    let lowest = fills.min().unwrap_or(0);
+    let mut scaled: Vec<_> = servers.drain(..).zip(scales).collect();
+    scaled.sort_cold_by_key(|(it, scale)| {
+        let fill = it.fill_percent(config, rules);
+        let replicated = if count > 1 { it.load.replicated + 1 } else { 0 };
+        (
+            !it.presence.is_up,
+            it.presence.is_leaving,
+            it.has_full_disk(config),
+            it.is_stalled,
+            (fill >= 100, (fill - lowest) / FILL_STEP_PERCENT),
+            scale.level(replicated),
+            scale.level(it.load.streams + 1),
+            std::cmp::Reverse(it.capacity[kind].saturating_sub(it.claimed[kind])),
+        )
+    });
+    servers.extend(scaled.into_iter().map(|(server, _)| server));
+}
+
 /// [`choose`] within one cluster.
 fn choose_among<'a>(
     config: &'a StreamConfig,
@@ -184,18 +233,7 @@ fn choose_among<'a>(
         candidates.iter().partition(|it| kept.contains(&it.peer));
     let tag_of = |it: &&Candidate<'_>| it.unique_tag(prefix?).map(str::to_owned);
     let mut taken: BTreeSet<String> = old.iter().filter_map(tag_of).collect();
-    new.sort_cold_by_key(|it: &&Candidate<'_>| {
-        let replicated = if count > 1 { it.load.replicated } else { 0 };
-        (
-            !it.presence.is_up,
-            it.presence.is_leaving,
-            it.has_full_disk(config),
-            it.is_stalled,
-            replicated,
-            it.load.streams,
-            std::cmp::Reverse(it.free(config)),
-        )
-    });
+    sort_by_preference(&mut new, config, count, rules);
     let can_store = |it: &Candidate<'_>| it.presence.is_up && !it.has_full_disk(config);
     let mut up = old.iter().filter(|it| can_store(it)).count();
     let mut chosen = Vec::new();

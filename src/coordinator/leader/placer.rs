@@ -59,6 +59,7 @@ impl Placer<'_> {
                 presence: self.context.known_peers.servers.get(peer)?,
                 load: catalog.loads.get(peer).copied().unwrap_or_default(),
                 capacity: heard.map_or_else(|| self.context.free_capacity(), |beat| beat.capacity),
+                claimed: self.usage.claimed_on(*peer),
                 is_stalled: heard.map_or_else(
                     || self.context.disk.is_stalled(self.context.time.now),
                     |beat| beat.is_stalled,
@@ -68,37 +69,49 @@ impl Placer<'_> {
         all.collect()
     }
 
-    /// The servers for a stream in one of `clusters`: those that are `kept`, and further ones.
+    /// The size of a stream's messages, as its leader has last reported it.
+    pub(super) fn bytes_of(&self, stream: &Assignment) -> u64 {
+        self.usage.of(stream.number).map_or(0, |(it, _)| it.bytes)
+    }
+
+    /// The servers for a stream of `bytes` in one of `clusters`: those that are `kept`, and further
+    /// ones.
     pub(super) fn place(
         &self,
         config: &StreamConfig,
+        bytes: u64,
         kept: &[Peer],
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
         let count = usize::try_from(config.num_replicas).unwrap_or(1);
         let rules = Rules {
             takes_offline: true,
+            bytes,
             ..self.rules(clusters)
         };
         placement::choose(config, count, kept, &self.candidates(&[]), &rules)
             .map_err(|error| self.with_absent(error))
     }
 
-    /// Chooses `count` servers for a stream. The new ones are up, and not `excluded`.
-    pub(super) fn place_some(
+    /// Adds one server to those that are `kept`. It is up, and not `excluded`.
+    pub(super) fn place_one(
         &self,
         config: &StreamConfig,
-        count: usize,
+        bytes: u64,
         kept: &[Peer],
         excluded: &[Peer],
         clusters: &[&str],
     ) -> Result<Vec<Peer>, ApiError> {
+        let rules = Rules {
+            bytes,
+            ..self.rules(clusters)
+        };
         placement::choose(
             config,
-            count,
+            kept.len() + 1,
             kept,
             &self.candidates(excluded),
-            &self.rules(clusters),
+            &rules,
         )
         .map_err(|error| self.with_absent(error))
     }
@@ -125,6 +138,7 @@ impl Placer<'_> {
             unique_tag: &self.context.setup.unique_tag,
             replicated_max: self.context.setup.max_ha_assets,
             takes_offline: false,
+            bytes: 0,
         }
     }
 
@@ -189,7 +203,7 @@ impl Placer<'_> {
                 true => self.context.known_peers.clusters_from(&[origin]),
                 false => vec![self.context.known_peers.cluster_of(&old.wanted)],
             };
-            let wanted = self.place(config, &kept, &clusters)?;
+            let wanted = self.place(config, self.bytes_of(old), &kept, &clusters)?;
             new.move_to(wanted, |peer| self.context.boot_of(peer));
         }
         Ok(new)
@@ -248,7 +262,7 @@ impl Placer<'_> {
             .copied()
             .filter(|it| *it != peer)
             .collect();
-        let wanted = self.place_some(config, kept.len() + 1, &kept, &[peer], clusters)?;
+        let wanted = self.place_one(config, self.bytes_of(stream), &kept, &[peer], clusters)?;
         let mut new = stream.clone();
         new.move_to(wanted, |peer| self.context.boot_of(peer));
         Ok(new)

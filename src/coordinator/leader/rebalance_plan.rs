@@ -1,10 +1,11 @@
-//! The moves that would even out the stored bytes and the leaders in each cluster. *Control path.*
+//! The moves that would even out the fill levels and the leaders in each cluster. *Control path.*
 //!
 //! It only reads. A plan is soon outdated, so each step is checked again when its turn comes.
 
-use super::evening::{Item, even_out, fair_loads, spread};
+use super::evening::{Item, even_out, fair_levels, spread};
 use super::placement::Candidate;
 use super::placer::{Placer, Room};
+use super::scale::Scale;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_consensus::Peer;
@@ -181,18 +182,32 @@ impl<'a> Planning<'a> {
             }
         }
         let limits = (self.percent, STEPS_MAX - plan.steps.len());
+        let scales = Scale::of_all(&Vec::from_iter(
+            self.servers.iter().map(|it| it.capacity[kind]),
+        ));
         let mut try_move = |item, to| {
             let step = self.move_replica(item, to);
             plan.steps.extend(step);
             step.is_some()
         };
-        if even_out(&mut loads, items.iter().copied(), limits, &mut try_move) == 0 {
-            spread(&mut loads, &mut counts, &items, limits, try_move);
+        if even_out(
+            &mut loads,
+            &scales,
+            items.iter().copied(),
+            limits,
+            &mut try_move,
+        ) == 0
+        {
+            spread(&mut loads, &mut counts, &scales, &items, limits, try_move);
         }
 
-        let fair = fair_loads(&loads, UNEVEN_PERCENT);
-        let servers = self.servers.iter().zip(loads);
-        let uneven = servers.filter(|(_, load)| !fair.contains(load));
+        let fair = fair_levels(&loads, &scales, UNEVEN_PERCENT);
+        let levels = scales.iter().zip(loads).map(|(it, load)| it.level(load));
+        let uneven = self
+            .servers
+            .iter()
+            .zip(levels)
+            .filter(|(_, it)| !fair.contains(it));
         plan.uneven.extend(uneven.map(|(server, _)| server.peer));
     }
 
@@ -237,15 +252,22 @@ impl<'a> Planning<'a> {
         });
         let items: Vec<Item> = items.collect();
         let limits = (self.percent, STEPS_MAX - steps.len());
-        even_out(&mut loads, items.into_iter(), limits, |item, to| {
-            let one = &self.streams[item.id];
-            let suits = one.places.contains(&to) && self.may_come(one, What::Leader, to);
-            if suits {
-                steps.push(self.step(one, What::Leader, item.server, to));
-                self.move_lead(item.id, to);
-            }
-            suits
-        });
+        let scales = vec![Scale::EQUAL; loads.len()];
+        even_out(
+            &mut loads,
+            &scales,
+            items.into_iter(),
+            limits,
+            |item, to| {
+                let one = &self.streams[item.id];
+                let suits = one.places.contains(&to) && self.may_come(one, What::Leader, to);
+                if suits {
+                    steps.push(self.step(one, What::Leader, item.server, to));
+                    self.move_lead(item.id, to);
+                }
+                suits
+            },
+        );
     }
 
     fn move_lead(&mut self, id: usize, to: usize) {

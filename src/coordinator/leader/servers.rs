@@ -5,6 +5,10 @@ use crate::catalog::{Draft, ServerRecord};
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
+/// One round places so many streams of up to this size, or a single larger one.
+const SMALL_PLACEMENTS_MAX: usize = 16;
+const SMALL_BYTES: u64 = 64 << 10;
+
 /// Drafts the records of servers that have joined, come back, or changed their cluster.
 pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
     let (records, group, now) = (&round.catalog.servers, round.group, round.context.time.now);
@@ -108,15 +112,13 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
             continue;
         } else if let Some(peer) = dismissed {
             new = placer.take_off(stream, peer, is_gone(&peer));
-            // The loads of the servers count each placement only when it is committed.
-            has_placed = new.is_some() && draft.streams.len() >= 16;
         } else if stream.wanted.len() < stream.replicas() {
             let (kept, own) = (
                 &stream.wanted,
                 round.context.known_peers.cluster_of(&stream.wanted),
             );
             new = placer
-                .place_some(&stream.config, kept.len() + 1, kept, &[], &[own])
+                .place_one(&stream.config, placer.bytes_of(stream), kept, &[], &[own])
                 .ok()
                 .map(|wanted| {
                     let mut new = (**stream).clone();
@@ -126,6 +128,10 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
         } else if stream.phase == Phase::Ready {
             new = placer.keep_running_replicas(stream);
         }
+        // The loads of the servers count a placement only when it is committed.
+        has_placed |= new.as_ref().is_some_and(|it| it.wanted != stream.wanted)
+            && (draft.streams.len() >= SMALL_PLACEMENTS_MAX
+                || placer.bytes_of(stream) > SMALL_BYTES);
         new.into_iter().for_each(|new| draft.put(new));
         if draft.streams.len() >= CHANGES_A_ROUND {
             break;

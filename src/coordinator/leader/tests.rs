@@ -21,6 +21,9 @@ fn texts(texts: &[&str]) -> Vec<String> {
 /// The servers 1 to 4 and a stream of three replicas, before a case changes them.
 struct Placing {
     servers: [(Presence, Load); 4],
+    /// Of files, as is the next field.
+    capacities: [u64; 4],
+    stored: [u64; 4],
     config: StreamConfig,
     rules: Rules<'static>,
     count: usize,
@@ -40,23 +43,27 @@ impl Placing {
         };
         let mut own = Placing {
             servers: ["az:a", "az:a", "az:b", "az:c"].map(server),
+            capacities: [1000; 4],
+            stored: [0; 4],
             config: StreamConfig::default(),
             rules: Rules {
                 clusters: &["C", "D"],
                 unique_tag: "",
                 replicated_max: 0,
                 takes_offline: false,
+                bytes: 0,
             },
             count: 3,
             kept: Vec::new(),
         };
         change(&mut own);
-        let numbered = (1..).zip(&own.servers);
-        let candidates = numbered.map(|(number, (presence, load))| Candidate {
-            peer: Peer(number),
+        let numbered = own.servers.iter().enumerate();
+        let candidates = numbered.map(|(place, (presence, load))| Candidate {
+            peer: Peer(place as u64 + 1),
             presence,
             load: *load,
-            capacity: [100, 1000],
+            capacity: [100, own.capacities[place]],
+            claimed: [0, own.stored[place].max(load.reserved[1])],
             is_stalled: false,
         });
         let candidates: Vec<_> = candidates.collect();
@@ -120,6 +127,39 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
     case(&[2, 3, 4], |it| {
         (it.kept, it.rules.unique_tag) = (peers(&[2]), "az:");
         it.presence(2).is_up = false;
+    });
+}
+
+#[test]
+fn a_stream_goes_where_its_bytes_fill_the_least_of_the_capacity() {
+    #[track_caller]
+    fn case(wanted: u64, change: fn(&mut Placing)) {
+        assert_eq!(Placing::with(change).map(|it| it[0]), Ok(Peer(wanted)));
+    }
+    fn prefer_first(it: &mut Placing) {
+        it.count = 1;
+        (2..=4).for_each(|server| it.load(server).streams = 3);
+    }
+    case(1, |it| {
+        prefer_first(it);
+        it.stored[0] = 90;
+    });
+    case(2, |it| {
+        prefer_first(it);
+        it.stored[0] = 110;
+    });
+    case(1, |it| {
+        prefer_first(it);
+        it.capacities[0] = 400;
+    });
+    case(2, |it| {
+        prefer_first(it);
+        it.capacities[0] = 100;
+    });
+    case(2, |it| {
+        prefer_first(it);
+        it.capacities[0] = 400;
+        it.rules.bytes = 200;
     });
 }
 

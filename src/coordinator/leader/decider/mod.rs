@@ -197,6 +197,7 @@ impl Decider<'_> {
         self.check_account(&asked.account, &config, &tier, &[])?;
         let wanted = self.round.placer().place(
             &config,
+            0,
             &[],
             &self
                 .round

@@ -1,0 +1,45 @@
+//! Makes the loads of servers with different capacities comparable. Pure.
+//!
+//! Placement and rebalancing both compare *levels*: a server's load, scaled to what it would be on
+//! the largest server if that were equally full.
+
+/// The capacity of the largest server as a multiple of this one's, in units of [`ONE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Scale(u128);
+
+const ONE: u128 = 16;
+/// Capacities that default to the free space of equal disks differ by less than this part.
+const TOLERANCE_DIVISOR: u64 = 8;
+
+impl Scale {
+    pub(super) const EQUAL: Scale = Scale(ONE);
+
+    /// The scales of servers with these capacities. A capacity of 0 is unknown: a server reports
+    /// that while its disk is full.
+    pub(super) fn of_all(capacities: &[u64]) -> Vec<Scale> {
+        let largest = capacities.iter().copied().max().unwrap_or(0);
+        let scale = |capacity: &u64| {
+            if *capacity == 0 || *capacity >= largest - largest / TOLERANCE_DIVISOR {
+                return Scale::EQUAL;
+            }
+            Scale((u128::from(largest) * ONE / u128::from(*capacity)).min(u32::MAX.into()))
+        };
+        capacities.iter().map(scale).collect()
+    }
+
+    pub(super) fn level(self, load: u64) -> u64 {
+        saturated(u128::from(load) * self.0 / ONE)
+    }
+
+    /// The level of every server if the loads were spread in proportion to the capacities.
+    pub(super) fn mean_level(scales: &[Scale], loads: &[u64]) -> u64 {
+        const PRECISION: u128 = 1 << 48;
+        let shares: u128 = scales.iter().map(|it| PRECISION * ONE / it.0).sum();
+        let total: u128 = loads.iter().copied().map(u128::from).sum();
+        saturated(total * PRECISION / shares.max(1))
+    }
+}
+
+fn saturated(value: u128) -> u64 {
+    u64::try_from(value).unwrap_or(u64::MAX)
+}
