@@ -131,6 +131,7 @@ impl Group {
             self.wake(now);
             return true;
         }
+        self.note_later_term(message);
         if self.has_more_than_survivor(message) {
             self.integrity.set_forked();
             return true;

@@ -105,6 +105,12 @@ pub enum RepairStep {
     Fork { time: u64 },
     /// The leader has listed what that fork has cost.
     ForkNoted,
+    /// A [`crate::Testimony`]. The frame has its index in the place of a sequence.
+    Testimony {
+        member: u64,
+        last_term: u64,
+        term: u64,
+    },
 }
 
 /// The library's messages that may cross the network, by the kind of their frames.
@@ -343,6 +349,11 @@ impl RepairStep {
             RepairStep::Lacks { end } => [4, end, 0, 0],
             RepairStep::Fork { time } => [5, time, 0, 0],
             RepairStep::ForkNoted => [6, 0, 0, 0],
+            RepairStep::Testimony {
+                member,
+                last_term,
+                term,
+            } => [7, member, last_term, term],
         }
     }
 
@@ -362,6 +373,11 @@ impl RepairStep {
             [4, end, ..] => RepairStep::Lacks { end },
             [5, time, ..] => RepairStep::Fork { time },
             [6, ..] => RepairStep::ForkNoted,
+            [7, member, last_term, term] => RepairStep::Testimony {
+                member,
+                last_term,
+                term,
+            },
             _ => return None,
         })
     }

@@ -16,6 +16,8 @@
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `written_index` | the entries that a majority has written, and may not have flushed |
 //! | `suspects` | elections among members whose logs may lack their ends |
+//! | `witnesses` | how voters that return can prove that nothing was lost |
+//! | `restart_vote` | when a group that has lost its majority may be replaced |
 //! | `read_index` | how far a member must have applied before it answers a read |
 //! | `membership_change` | the leader's steps towards other members |
 //! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
@@ -56,10 +58,12 @@ mod raft_log;
 mod raft_node;
 mod read_index;
 pub mod replica;
+mod restart_vote;
 mod stall_detection;
 mod suspects;
 mod timeouts;
 mod timers;
+mod witnesses;
 mod written_index;
 
 pub use frames::{Body, Frame, RepairStep, SnapshotStep, VERSION};
@@ -72,8 +76,10 @@ pub use proposal_parts::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use raft_node::{Group, Identity, Next, Progress};
 pub use read_index::ReadIndex;
+pub use restart_vote::is_vote_won;
 pub use suspects::ABSENT_WAIT;
 pub use trunkline_wal::Suspicion;
+pub use witnesses::{Testimony, Witnesses};
 
 // Another path to the module, for code outside this repository.
 #[doc(hidden)]

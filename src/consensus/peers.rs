@@ -40,6 +40,9 @@ pub struct Presence {
     pub boot: u64,
     /// It and this server hear each other.
     pub is_up: bool,
+    /// It has been down for [`crate::ABSENT_WAIT`], during which no other server has come up. So
+    /// no group waits for it any more.
+    pub is_overdue: bool,
     /// It is in lame duck mode, its disk is full, or its store is far fuller than most.
     pub is_leaving: bool,
     /// Its last beat was that of a release without order by key and consistent reads.
@@ -69,6 +72,10 @@ impl fmt::Display for Peer {
 impl Peers {
     pub fn is_up(&self, peer: Peer) -> bool {
         peer == self.me || self.servers.get(&peer).is_some_and(|server| server.is_up)
+    }
+
+    pub fn is_overdue(&self, peer: Peer) -> bool {
+        self.servers.get(&peer).is_some_and(|it| it.is_overdue)
     }
 
     /// Whether a server is up, and stays.

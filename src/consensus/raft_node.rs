@@ -21,6 +21,7 @@ use super::suspects::Ballot;
 use super::suspects::Recovery;
 use super::timeouts::Patience;
 use super::timers::Timers;
+use super::witnesses::Evidence;
 use super::written_index::WrittenIndex;
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
@@ -705,6 +706,7 @@ impl Group {
             // These repeat what others have said, which may be out of date.
             written: _,
             recovery: _,
+            evidence: _,
             restored: _,
             leaders_commit: _,
             integrity: _,

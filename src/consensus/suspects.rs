@@ -23,7 +23,7 @@
 //! an entry of that term without it, so the news outlives this leader.
 
 use super::entry_cache::LAST_PART;
-use super::{Group, Member, Members, Peer, majority};
+use super::{Group, Member, Members, Peer, Peers, Witnesses, majority};
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::Message;
@@ -50,6 +50,8 @@ pub(super) struct Ballot {
     votes: Vec<Message>,
     /// Since when a majority is up, and has no leader.
     since: Option<Now>,
+    /// The servers that have been awaited long enough, perhaps by another group.
+    overdue: Vec<Peer>,
     /// The servers that ask to join without any data, each with its new member.
     empty_servers: Vec<(Peer, u64)>,
 }
@@ -85,6 +87,11 @@ fn loss_entry(cause: LossCause) -> Vec<u8> {
     data
 }
 
+fn is_loss_entry(data: &[u8]) -> bool {
+    let causes = [LossCause::PowerCut, LossCause::LostMajority];
+    causes.into_iter().any(|it| data == loss_entry(it))
+}
+
 impl Ballot {
     pub(super) fn note_join(&mut self, server: Peer, member: u64, is_empty: bool) {
         self.empty_servers.retain(|(other, _)| *other != server);
@@ -115,6 +122,7 @@ impl Ballot {
             votes,
             empty_servers,
             since: _,
+            overdue: _,
         } = self;
         assert!(empty_servers.len() <= EMPTY_SERVERS_MAX);
         for (place, vote) in votes.iter().enumerate() {
@@ -131,8 +139,11 @@ impl Ballot {
         let is_successor = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
         voter.is_stand_in() || self.empty_servers.iter().any(is_successor)
     }
-    pub(super) fn note_majority(&mut self, is_up: bool, now: Now) {
-        self.since = is_up.then(|| self.since.unwrap_or(now));
+
+    pub(super) fn note_servers(&mut self, has_majority: bool, known_peers: &Peers, now: Now) {
+        self.since = has_majority.then(|| self.since.unwrap_or(now));
+        let overdue = known_peers.servers.iter().filter(|(_, it)| it.is_overdue);
+        self.overdue = overdue.map(|(peer, _)| *peer).collect();
     }
 }
 
@@ -194,7 +205,7 @@ impl Group {
         let votes = &mut self.ballot.votes;
         votes.retain(|it| (it.msg_type, it.term) == round && it.from != vote.from);
         votes.push(vote);
-        let is_whole = !self.has_suspect_votes() || self.has_all_acknowledged(Suspicion::None);
+        let is_whole = !self.has_suspect_votes() || self.has_all_acknowledged(Suspicion::None, 0);
         if !is_whole && !self.has_longest_log(now) {
             return;
         }
@@ -204,7 +215,7 @@ impl Group {
                 .absent_voters(self.members(), self.identity().member)
                 .next()
                 .is_none()
-                && self.has_all_acknowledged(Suspicion::Torn);
+                && self.has_all_acknowledged(Suspicion::Torn, 0);
         // Only what a power cut takes from early logs has a known bound.
         let cause = match self
             .ballot
@@ -214,21 +225,43 @@ impl Group {
             true => LossCause::LostMajority,
             false => LossCause::PowerCut,
         };
+        let witnesses = if is_whole { None } else { self.witnesses() };
         for vote in self.ballot.votes.clone() {
             let _ = self.node.step(vote);
         }
         if self.is_leader() && !is_whole {
             self.record_loss(cause);
+            self.evidence.set_witnesses(witnesses);
         }
     }
 
-    /// Whether each majority has a member that has voted for this one, and has no graver suspicion.
-    fn has_all_acknowledged(&self, tolerated: Suspicion) -> bool {
-        let whole = self
+    /// The absent voters, if their votes would have made this election one without a loss.
+    fn witnesses(&self) -> Option<Witnesses> {
+        let absent = self
             .ballot
-            .suspicions(self.suspicion())
-            .filter(|it| *it <= tolerated)
-            .count();
+            .absent_voters(self.members(), self.identity().member);
+        let members: Vec<u64> = absent.map(|it| it.id).collect();
+        // The stream would list an earlier loss together with this one.
+        let cache = self.node.store();
+        let has_earlier_loss = cache.after(cache.base.0).any(|it| is_loss_entry(&it.data));
+        let would_prove = self.has_all_acknowledged(Suspicion::Torn, members.len());
+        let (index, term) = self.last();
+        (!members.is_empty() && would_prove && !has_earlier_loss).then(|| Witnesses {
+            survivor: (term, index),
+            term: self.term(),
+            members,
+        })
+    }
+
+    /// Whether each majority has a member that has voted for this one, and has no graver suspicion.
+    /// So many `further` voters are taken to be such members.
+    fn has_all_acknowledged(&self, tolerated: Suspicion, further: usize) -> bool {
+        let whole = further
+            + self
+                .ballot
+                .suspicions(self.suspicion())
+                .filter(|it| *it <= tolerated)
+                .count();
         let voters = self.members().voters().count();
         // A change of the voters may be committed without its knowledge.
         let are_settled = self
@@ -248,7 +281,7 @@ impl Group {
         };
         self.ballot
             .absent_voters(self.members(), self.identity().member)
-            .all(|it| is_given_up(it.id))
+            .all(|it| self.ballot.overdue.contains(&it.peer) || is_given_up(it.id))
     }
 
     /// Whether a leader has gone on after a loss, from a shorter log than this member's. Raft would
@@ -258,13 +291,10 @@ impl Group {
         if message.msg_type != MsgAppend || term >= message.term {
             return false;
         }
-        let marks = [LossCause::PowerCut, LossCause::LostMajority].map(loss_entry);
         let mut before = message.log_term;
         message.entries.iter().any(|entry| {
             let survivor = (std::mem::replace(&mut before, entry.term), entry.index - 1);
-            term < entry.term
-                && (term, index) > survivor
-                && marks.iter().any(|it| entry.data == *it)
+            term < entry.term && (term, index) > survivor && is_loss_entry(&entry.data)
         })
     }
 

@@ -208,7 +208,7 @@ impl Group {
             .filter(|voter| known_peers.is_up(voter.peer));
         let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
         let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
-        self.ballot.note_majority(has_majority, now);
+        self.ballot.note_servers(has_majority, known_peers, now);
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
         let (at, count) = *self
             .timers

@@ -25,11 +25,13 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, PeerLiveness};
 use trunkline_jetstream::cluster::{BEAT_EVERY, messages, subjects};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct FailureDetector {
     heard: BTreeMap<Peer, Heard>,
     /// When the last pause of this server has ended.
     resumed_at: Now,
+    /// When a server last came up, this one included.
+    joined_at: Now,
 }
 
 #[derive(Debug)]
@@ -60,6 +62,14 @@ impl Heard {
 }
 
 impl FailureDetector {
+    pub(super) fn new(now: Now) -> FailureDetector {
+        FailureDetector {
+            heard: BTreeMap::new(),
+            resumed_at: Now::default(),
+            joined_at: now,
+        }
+    }
+
     /// This server has stood still, so the beats of the others wait in its sockets.
     pub(super) fn handle_pause(&mut self, now: Now) {
         self.resumed_at = now;
@@ -149,6 +159,9 @@ impl FailureDetector {
                 one.signs.set_watched(false);
             }
             let is_up = one.is_heard && one.beat.hears.contains(&boot);
+            if is_up && one.up_since.is_none() {
+                self.joined_at = now;
+            }
             one.up_since = is_up.then(|| one.up_since.unwrap_or(now));
         }
         debug_assert!(
@@ -201,6 +214,12 @@ impl FailureDetector {
     /// How long ago the last beat of a server came.
     pub(super) fn silence(&self, server: Peer, now: Now) -> Option<Duration> {
         self.heard.get(&server).map(|one| now.since(one.at))
+    }
+
+    /// How long the servers that are up have all been running without a beat from this one.
+    pub(super) fn awaited_for(&self, server: Peer, now: Now) -> Duration {
+        let heard_at = self.heard.get(&server).map_or(Now::ZERO, |one| one.at);
+        now.since(heard_at.max(self.joined_at))
     }
 
     /// The boots of the servers that are heard.

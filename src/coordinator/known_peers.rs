@@ -8,7 +8,7 @@ use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
-use trunkline_consensus::{PeerLiveness, Peers, Presence};
+use trunkline_consensus::{ABSENT_WAIT, PeerLiveness, Peers, Presence};
 
 /// The peers of the JetStream cluster with the id `cluster`, as they are now.
 pub(super) fn derive(
@@ -41,6 +41,7 @@ pub(super) fn derive(
                     tags: beat.tags.clone(),
                     boot: beat.boot,
                     is_up: up_since.is_some(),
+                    is_overdue: false,
                     is_leaving: beat.is_leaving,
                     is_earlier_release: !beat.has_metadata_settings,
                     lacks_repairs: beat.member.is_none(),
@@ -57,12 +58,16 @@ pub(super) fn derive(
             tags: setup.tags.clone(),
             boot: context.boot,
             is_up: true,
+            is_overdue: false,
             is_leaving: context.is_leaving(),
             is_earlier_release: false,
             lacks_repairs: false,
             signs: PeerLiveness::default(),
         },
     );
+    for (peer, server) in servers.iter_mut().filter(|(_, it)| !it.is_up) {
+        server.is_overdue = detector.awaited_for(*peer, context.time.now) >= ABSENT_WAIT;
+    }
     // Earlier versions name no cluster, and have no gateways.
     if setup.gateways.is_empty() {
         let is_own = |it: &Presence| ["", &setup.cluster_name].contains(&&*it.cluster_name);

@@ -188,12 +188,13 @@ impl Coordinator {
         let own = own
             .into_iter()
             .find(|(directory, _)| directory.number == CATALOG);
-        let (member, mut removals) = (replay.members.remove(&CATALOG), Removals::default());
+        let members = Membership::take_members(&mut replay);
+        let mut removals = Removals::default();
         let found = FoundStreams::new(streams, replay, &mut removals, &mut context.outbox);
-        let membership = Membership::open(own, member, FIRST_INBOX, &mut removals, &mut context);
+        let membership = Membership::open(own, members, FIRST_INBOX, &mut removals, &mut context);
         Coordinator {
             context,
-            detector: FailureDetector::default(),
+            detector: FailureDetector::new(time.now),
             clocks: Clocks::default(),
             founding,
             membership,

@@ -62,6 +62,12 @@ impl LossCause {
         }
     }
 
+    /// Whether such a loss covers sequences that messages may have had, rather than messages that
+    /// are known to be gone.
+    pub fn is_only_possible(self) -> bool {
+        matches!(self, LossCause::PowerCut | LossCause::LostMajority)
+    }
+
     /// The value of [`LOSS_STATE`]. Release 0.5 writes an empty one, for a power cut.
     pub fn as_state(self) -> &'static [u8] {
         match self {

@@ -213,7 +213,7 @@ impl Placer<'_> {
     /// down since it chose them. `None` if there is nothing to exchange.
     pub(super) fn keep_running_replicas(&self, stream: &Assignment) -> Option<Assignment> {
         let (before, config) = stream.origin.as_ref()?;
-        // A forced stream would give up the data of a server that it no longer wants.
+        // The operator may have given up one of the spare replicas.
         if config.num_replicas <= stream.config.num_replicas || stream.is_forced {
             return None;
         }
@@ -395,8 +395,7 @@ impl Placer<'_> {
                 (!new.wanted.is_empty()).then_some(new)
             })?;
         if is_gone {
-            new.founder = new.founder.filter(|(founder, _)| *founder != peer);
-            new.is_forced = true;
+            new.give_up(peer);
         }
         Some(new)
     }
@@ -437,8 +436,8 @@ impl Placer<'_> {
         if !is_up && new.wanted.len() > 1 {
             new.wanted.retain(|it| *it != peer);
         }
-        new.founder = new.founder.filter(|(founder, _)| *founder != peer);
-        (new.is_forced, new.revision) = (true, stream.revision + 1);
+        new.give_up(peer);
+        new.revision = stream.revision + 1;
         Ok(new)
     }
 }

@@ -1,30 +1,33 @@
-//! Whether a group that cannot elect a leader begins anew, and from which replica. *Control path.*
-//! Pure.
+//! Whether a stream's group that cannot elect a leader is restarted, and from which replica.
+//! *Control path.* Pure.
 //!
-//! | the replicas that are there | what follows |
+//! A restart takes two steps, and each needs [`is_vote_won`]. The replicas' statuses lead to
+//! [`Verdict::Close`], which the catalog commits. A replica that has seen that entry never acts in
+//! the old group again, so its next status is a promise. Only promises lead to [`Verdict::Found`].
+//!
+//! | the replicas that answer | what follows |
 //! |---|---|
-//! | show that one of them has each committed entry | It founds a new group. |
-//! | are a majority, and have data | The best one does, and reports a loss. |
-//! | are a majority, but too many are empty | The same, if an operator or the policy says so. |
+//! | show that one of them has every committed entry | That one founds a new group. |
+//! | win the vote, and a majority has data | The best one does, and reports a possible loss. |
+//! | win the vote, but too many are empty | The same, if an operator or the policy says so. |
 //! | are too few | They wait. |
 //!
-//! Before a loss, an absent replica is waited for: [`trunkline_consensus::ABSENT_WAIT`].
+//! Before a loss, an absent replica is awaited for [`trunkline_consensus::ABSENT_WAIT`].
 //!
-//! Invariant: a stream that begins anew from a replica which may lack an acknowledged message
-//! reports that. Only a stream in memory of which nothing is left does not.
+//! Invariant: a stream that restarts from a replica which may lack an acknowledged message reports
+//! that. The exception is a stream in memory of which nothing is left.
 
 use std::collections::BTreeMap;
 use trunkline_api::config::Storage;
 use trunkline_base::cold::SortCold;
-use trunkline_consensus::{Members, Peer, majority};
+use trunkline_consensus::{Members, Peer, Witnesses, is_vote_won, majority};
 use trunkline_jetstream::cluster::messages::ReplicaStatus;
 use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Wait(Wait),
-    /// Its replicas leave their group, and then tell again what they have. Otherwise an absent
-    /// voter might return, and commit more with them.
+    /// The replicas are to leave their group, and then report again what they have.
     Close,
     /// This server founds the group of this number.
     Found {
@@ -62,107 +65,184 @@ pub(super) struct Situation<'a> {
 
 impl Situation<'_> {
     pub(super) fn judge(&self) -> Verdict {
-        let (stream, heard) = (self.stream, self.heard);
-        let known = |it: &&ReplicaStatus| {
-            (
-                it.applied > 0,
-                it.group,
-                it.log.map(|(_, last)| last),
-                it.rank(),
-            )
-        };
-        let Some(newest) = heard.values().max_by_key(known) else {
+        let Some(newest) = self.newest() else {
             return Verdict::Wait(Wait::Election);
         };
-        let voters = match newest.members.0.is_empty() {
-            true => stream.voters.len(),
-            false => newest.members.voters().count(),
-        };
-        let needed = majority(voters);
-        // A stand-in counts for the majority, but its server has nothing to tell.
-        let mut servers: Vec<Peer> = newest
-            .members
-            .voting_replicas()
-            .chain(stream.voters.iter().copied())
-            .collect();
-        servers.sort_cold();
-        servers.dedup();
-        let is_absent = |peer: &&Peer| {
-            let is_given_up = stream.is_forced && !stream.wanted.contains(peer);
-            !heard.contains_key(peer) && stream.active.contains(peer) && !is_given_up
-        };
-        let absent: Vec<Peer> = servers.iter().filter(is_absent).copied().collect();
+        let needed = majority(self.voter_count(newest));
+        let absent = self.absent_voters(newest);
         if let Some(wait) = self.wait_for_election(newest, needed, &absent) {
             return Verdict::Wait(wait);
         }
-        if let Some(verdict) = self.without_absent().filter(|_| !absent.is_empty()) {
+        let is_won = self.is_won(newest);
+        if let Some(verdict) = self
+            .without_absent()
+            .filter(|_| !absent.is_empty() || !is_won)
+        {
             return verdict;
         }
         let Some((founder, best)) = self.best() else {
             return Verdict::Wait(Wait::Files);
         };
-        // A status is some time old, so members that could still commit must leave first.
-        let running = heard.values().filter(|it| {
-            it.is_whole && it.group == stream.group && it.is_voter_of(&newest.members)
-        });
-        let unheard = servers.iter().filter(|it| !heard.contains_key(it));
-        let may_commit =
-            running.count() + unheard.count() >= needed && newest.group == stream.group;
-        let found = |loss| match may_commit {
-            true => Verdict::Close,
-            false => Verdict::Found {
-                founder,
-                group: stream.group.max(newest.group) + 1,
-                loss,
-            },
-        };
-        // Each committed entry is on a majority. If fewer than that are unknown, the newest log
-        // has it.
-        let has_all = |is_sure: &dyn Fn(&ReplicaStatus) -> bool| {
-            let logs = heard.values().filter(|it| it.group == newest.group);
-            let sure = logs.filter(|it| it.is_voter_of(&newest.members) && is_sure(it));
-            let reaches_end =
-                best.group == newest.group && best.reach() >= newest.log.map(|it| it.1);
-            reaches_end && best.applied > 0 && voters.saturating_sub(sure.count()) < needed
-        };
-        // No client has had an answer from a group that the catalog has not heard of.
-        let has_just_begun = stream.committed == 0 && best.applied == 1 && newest.log.is_none();
-        let was_alone = voters <= 1
-            && best.group == newest.group
-            && best.applied > 0
-            && (best.group == 0 || has_just_begun);
-        let is_unused =
-            stream.phase == Phase::Restarting && best.group == stream.group && best.applied > 0;
-        if absent.is_empty() && (was_alone || is_unused || has_all(&|it| !it.is_suspect)) {
-            return found(None);
+        let present = self.present_voters(newest);
+        if !absent.is_empty() && present.len() < needed {
+            return Verdict::Wait(Wait::Majority(absent));
         }
-        let loss = match has_all(&|it| !it.is_torn || absent.is_empty()) {
-            true => Some(LostEnd::Unflushed),
-            false if stream.config.storage == Storage::Memory && best.applied == 0 => None,
-            false => Some(LostEnd::Unknown),
-        };
-        let present = || {
-            servers
-                .iter()
-                .filter_map(|peer| Some((*peer, heard.get(peer)?)))
-        };
-        let with_data = present().filter(|(_, it)| it.applied > 0).count();
+        if !is_won {
+            return Verdict::Wait(Wait::Majority(self.silent_servers().collect()));
+        }
+        if absent.is_empty() && self.has_lost_nothing(newest, best) {
+            return self.restart(founder, newest, None);
+        }
+
+        let stream = self.stream;
+        let (with_data, empty): (Vec<Peer>, Vec<Peer>) =
+            (present.into_iter()).partition(|it| self.heard[it].applied > 0);
         let needs_no_data = self.continues_without_majority
             || stream.is_forced
             || stream.config.storage == Storage::Memory
             // One replica has no more to lose than a server alone.
             || stream.active == [founder];
-        if !absent.is_empty() && present().count() < needed {
-            return Verdict::Wait(Wait::Majority(absent));
-        }
-        if with_data < needed && !needs_no_data {
-            let empty = present().filter(|(_, it)| it.applied == 0);
-            let empty = empty.map(|(peer, _)| peer).collect();
+        if with_data.len() < needed && !needs_no_data {
             return Verdict::Wait(Wait::Operator { empty, absent });
         }
-        match absent.is_empty() || self.is_overdue {
-            true => found(loss),
-            false => Verdict::Wait(Wait::Absent(absent)),
+        if !absent.is_empty() && !self.is_overdue {
+            return Verdict::Wait(Wait::Absent(absent));
+        }
+        let is_flushed = |it: &ReplicaStatus| !it.is_torn || absent.is_empty();
+        let loss = if self.has_all(newest, best, is_flushed, &[]) {
+            Some(LostEnd::Unflushed)
+        } else if stream.config.storage == Storage::Memory && best.applied == 0 {
+            None
+        } else {
+            Some(LostEnd::Unknown)
+        };
+        self.restart(founder, newest, loss)
+    }
+
+    /// The absent voters whose logs, with those that are here, would rule out a loss.
+    pub(super) fn witnesses(&self) -> Option<Witnesses> {
+        let (newest, (_, best)) = self.newest().zip(self.best())?;
+        let absent = self.absent_voters(newest);
+        let members = newest
+            .members
+            .voters()
+            .filter(|it| absent.contains(&it.peer));
+        let members: Vec<u64> = members.map(|it| it.id).collect();
+        let would_prove = self.has_all(newest, best, |it| !it.is_suspect, &members);
+        (!absent.is_empty() && members.len() == absent.len() && would_prove).then_some(Witnesses {
+            survivor: best.reach()?,
+            term: u64::MAX,
+            members,
+        })
+    }
+
+    /// The status with the latest log, and so with the latest member list.
+    fn newest(&self) -> Option<&ReplicaStatus> {
+        let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);
+        (self.heard.values()).max_by_key(|it| (it.applied > 0, it.group, last(it), it.rank()))
+    }
+
+    /// The servers that may run a member, and have not answered.
+    fn silent_servers(&self) -> impl Iterator<Item = Peer> {
+        let active = self.stream.active.iter().copied();
+        active.filter(|it| !self.heard.contains_key(it) && !self.stream.given_up.contains(it))
+    }
+
+    /// Whether the silent servers cannot be a quorum. The group may have changed its members
+    /// without the catalog's knowledge, so the vote is among all servers that run a replica.
+    fn is_won(&self, newest: &ReplicaStatus) -> bool {
+        let silent: Vec<Peer> = self.silent_servers().collect();
+        let lists = member_lists(newest).map(|it| it.voters().count());
+        let fewest = lists.fold(self.stream.fewest_replicas(), usize::min);
+        is_vote_won(&self.stream.active, fewest, |it| !silent.contains(&it))
+    }
+
+    /// With stand-ins, which count for the majority.
+    fn voter_count(&self, newest: &ReplicaStatus) -> usize {
+        let latest = member_lists(newest).next();
+        latest.map_or(self.stream.voters.len(), |it| it.voters().count())
+    }
+
+    /// The servers that have answered, of the one list that [`Situation::voter_count`] counts.
+    fn present_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
+        let mut servers: Vec<Peer> = match member_lists(newest).next() {
+            Some(members) => members.voting_replicas().collect(),
+            None => self.stream.voters.clone(),
+        };
+        servers.retain(|it| self.heard.contains_key(it));
+        servers.sort_cold();
+        servers.dedup();
+        servers
+    }
+
+    /// The silent servers that vote by any known list, and so may have committed entries.
+    fn absent_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
+        let votes = |peer: &Peer| {
+            let mut lists = member_lists(newest);
+            self.stream.voters.contains(peer)
+                || lists.any(|it| it.voting_replicas().any(|voter| voter == *peer))
+        };
+        let mut absent: Vec<Peer> = self.silent_servers().filter(votes).collect();
+        absent.sort_cold();
+        absent
+    }
+
+    /// Whether `best` has every committed entry. Each is on a majority, so the newest log has it if
+    /// fewer than a majority are unknown. The members in `assumed` count as known.
+    fn has_all(
+        &self,
+        newest: &ReplicaStatus,
+        best: &ReplicaStatus,
+        is_sure: impl Fn(&ReplicaStatus) -> bool,
+        assumed: &[u64],
+    ) -> bool {
+        let is_covered = |members: &Members| {
+            let logs = self.heard.values().filter(|it| it.group == newest.group);
+            let sure = logs.filter(|it| it.is_voter_of(members) && is_sure(it));
+            let known = sure.count() + assumed.iter().filter(|it| members.is_voter(**it)).count();
+            let count = members.voters().count();
+            count.saturating_sub(known) < majority(count)
+        };
+        let reaches_end = best.group == newest.group && best.reach() >= newest.log.map(|it| it.1);
+        let mut lists = member_lists(newest).peekable();
+        reaches_end && best.applied > 0 && lists.peek().is_some() && lists.all(is_covered)
+    }
+
+    /// Whether `best` has all that was acknowledged, when no voter is absent.
+    fn has_lost_nothing(&self, newest: &ReplicaStatus, best: &ReplicaStatus) -> bool {
+        let stream = self.stream;
+        // No client has had an answer from a group that the catalog has not heard of.
+        let has_just_begun = stream.committed == 0 && best.applied == 1 && newest.log.is_none();
+        let was_alone = self.voter_count(newest) <= 1
+            && best.group == newest.group
+            && best.applied > 0
+            && (best.group == 0 || has_just_begun);
+        let is_unused =
+            stream.phase == Phase::Restarting && best.group == stream.group && best.applied > 0;
+        was_alone || is_unused || self.has_all(newest, best, |it| !it.is_suspect, &[])
+    }
+
+    /// Closes the group first, unless the statuses are promises already.
+    fn restart(&self, founder: Peer, newest: &ReplicaStatus, loss: Option<LostEnd>) -> Verdict {
+        let stream = self.stream;
+        let is_running = |it: &&ReplicaStatus| {
+            it.is_whole && it.group == stream.group && it.is_voter_of(&newest.members)
+        };
+        let running = self.heard.values().filter(is_running).count();
+        let unheard = stream
+            .active
+            .iter()
+            .filter(|it| !self.heard.contains_key(it));
+        // The members of an unfinished restart serve no client, but may still commit entries.
+        let may_commit = newest.group == stream.group
+            && running + unheard.count() >= majority(self.voter_count(newest));
+        if stream.phase != Phase::Restarting || may_commit {
+            return Verdict::Close;
+        }
+        Verdict::Found {
+            founder,
+            group: stream.group.max(newest.group) + 1,
+            loss,
         }
     }
 
@@ -248,4 +328,10 @@ impl Situation<'_> {
         let present = stream.wanted.iter().filter(|it| heard.contains_key(it));
         (!can_elect && present.count() >= majority(stream.wanted.len())).then_some(Verdict::Close)
     }
+}
+
+/// The member lists that a replica knows: the committed one, and that of its last entry.
+fn member_lists(status: &ReplicaStatus) -> impl Iterator<Item = &Members> {
+    let lists = [&status.members].into_iter().chain(&status.last_members);
+    lists.filter(|it| !it.0.is_empty())
 }

@@ -9,6 +9,7 @@ use crate::catalog::Draft;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_api::config::Storage;
+use trunkline_base::backoff::Backoff;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
 use trunkline_consensus::{ABSENT_WAIT, Peer, Peers};
@@ -20,6 +21,8 @@ use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
 pub(super) struct ReplicaStatuses {
     /// By the number of the stream.
     streams: BTreeMap<u64, Leaderless>,
+    /// Of the streams that were restarted lately. A founder may fail again and again.
+    restarts: BTreeMap<u64, Backoff>,
 }
 
 /// A stream without a leader.
@@ -53,6 +56,7 @@ impl ReplicaStatuses {
     }
 
     pub(super) fn expire(&mut self, now: Now) {
+        self.restarts.retain(|_, it| !it.has_expired(now));
         self.streams.retain(|_, stream| {
             stream
                 .statuses
@@ -98,16 +102,20 @@ impl ReplicaStatuses {
         let heard: BTreeMap<Peer, ReplicaStatus> =
             heard.map(|(peer, (it, _))| (*peer, it.clone())).collect();
         let known_peers = &round.context.known_peers;
-        let verdict = Situation {
+        let has_waited = own
+            .absent_since
+            .is_some_and(|it| it.after(ABSENT_WAIT) <= now);
+        let mut silent = stream.active.iter().filter(|it| !heard.contains_key(it));
+        let situation = Situation {
             stream: &stream,
             heard: &heard,
             may_return: &|it| round.may_return(it),
-            is_overdue: own
-                .absent_since
-                .is_some_and(|it| it.after(ABSENT_WAIT) <= now),
+            is_overdue: has_waited || silent.all(|it| known_peers.is_overdue(*it)),
             continues_without_majority: known_peers.continues_without_majority,
-        }
-        .judge();
+        };
+        let verdict = situation.judge();
+        // A second loss is not the witnesses' to withdraw.
+        let witnesses = situation.witnesses().filter(|_| stream.loss.is_none());
         let lists_losses = |peer| {
             known_peers
                 .servers
@@ -147,6 +155,14 @@ impl ReplicaStatuses {
                 group,
                 loss,
             } => {
+                if !self
+                    .restarts
+                    .entry(stream.number)
+                    .or_default()
+                    .try_attempt(now)
+                {
+                    return None;
+                }
                 self.streams.remove(&stream.number);
                 let (name, account) = (stream.name(), &stream.account);
                 let server = known_peers.name(founder);
@@ -165,6 +181,7 @@ impl ReplicaStatuses {
                     group,
                     founder: Some((founder, round.context.boot_of(founder))),
                     loss,
+                    witnesses: witnesses.filter(|_| loss.is_some()),
                     bypassed,
                     ..stream
                 })

@@ -270,6 +270,21 @@ fn wiped(server: u64) -> (Peer, ReplicaStatus) {
 
 type Heard = [(Peer, ReplicaStatus)];
 
+/// The verdict after the group was closed, if that is the first step.
+fn outcome(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -> Verdict {
+    let closed = Assignment {
+        phase: Phase::Restarting,
+        closed_group: Some(stream.group),
+        group: stream.group + 1,
+        ..stream.clone()
+    };
+    match judge_with(stream, heard, change) {
+        Verdict::Close => judge_with(&closed, heard, change),
+        Verdict::Found { .. } if stream.phase == Phase::Ready => panic!("no replica has promised"),
+        verdict => verdict,
+    }
+}
+
 /// With the default policy, just after the absent servers have gone for good.
 fn judge(stream: &Assignment, heard: &Heard) -> Verdict {
     judge_with(stream, heard, |_| {})
@@ -316,7 +331,7 @@ const UNKNOWN: Option<LostEnd> = Some(LostEnd::Unknown);
 fn case(wanted: &Verdict, heard: &Heard, change: fn(&mut Assignment)) {
     let mut stream = ready(&[1, 2, 3]);
     change(&mut stream);
-    assert_eq!(judge(&stream, heard), *wanted);
+    assert_eq!(outcome(&stream, heard, |_| {}), *wanted);
 }
 
 #[test]
@@ -327,30 +342,30 @@ fn a_group_reports_no_loss_only_where_nothing_is_lost() {
     // Two of three logs are known, so the newer one has all that is committed.
     for other in [OLD, NEW] {
         case(
-            &found(1, 2, None),
+            &found(1, 3, None),
             &[whole(1, NEW), damaged(2, other), wiped(3)],
             |_| {},
         );
     }
     case(
-        &found(2, 2, None),
+        &found(2, 3, None),
         &[whole(1, OLD), damaged(2, NEW), wiped(3)],
         |_| {},
     );
     // Its files are older than its Raft log.
     let mut heard = [whole(1, OLD), damaged(2, NEW), wiped(3)];
     heard[1].1.reach = None;
-    case(&found(1, 2, UNKNOWN), &heard, |_| {});
+    case(&found(1, 3, UNKNOWN), &heard, |_| {});
     case(
-        &found(2, 2, UNKNOWN),
+        &found(2, 3, UNKNOWN),
         &[whole(1, OLD), cut(2, NEW), cut(3, OLD)],
         |_| {},
     );
     // The founder of group 2 has crashed before it began.
     let mut heard = [whole(1, OLD), whole(2, NEW), whole(3, OLD)];
-    case(&found(2, 3, None), &heard, |it| it.group = 2);
+    case(&found(2, 4, None), &heard, |it| it.group = 2);
     heard[1].1.can_found = false;
-    case(&found(3, 3, UNKNOWN), &heard, |it| it.group = 2);
+    case(&found(3, 4, UNKNOWN), &heard, |it| it.group = 2);
     heard.iter_mut().for_each(|(_, it)| it.can_found = false);
     case(&Verdict::Wait(Wait::Files), &heard, |it| it.group = 2);
 }
@@ -367,7 +382,7 @@ fn a_sole_voter_goes_on_and_reports_what_it_may_lack() {
         (wiped(1), UNKNOWN),
     ] {
         only.1.members.0.truncate(1);
-        case(&found(1, 2, loss), &[only], alone);
+        case(&found(1, 3, loss), &[only], alone);
     }
 }
 
@@ -381,21 +396,18 @@ fn an_empty_majority_waits_for_an_operator_or_a_policy() {
         |_| {},
     );
     case(&needs_operator(&[2], &[3]), &heard[..2], |_| {});
-    case(&found(1, 2, UNKNOWN), &heard, |it| it.is_forced = true);
-    case(&found(1, 2, UNKNOWN), &heard, |it| {
+    case(&found(1, 3, UNKNOWN), &heard, |it| it.is_forced = true);
+    case(&found(1, 3, UNKNOWN), &heard, |it| {
         it.config.storage = Storage::Memory
     });
-    case(&Verdict::Close, &[whole(1, OLD)], |it| {
-        (it.is_forced, it.wanted) = (true, peers(&[1]));
-    });
     case(&found(1, 3, UNKNOWN), &[whole(1, OLD)], |it| {
-        (it.is_forced, it.wanted) = (true, peers(&[1]));
-        (it.group, it.closed_group) = (2, Some(1));
+        it.give_up(Peer(2));
+        it.give_up(Peer(3));
     });
     let continues =
         |it: &mut Situation<'_>| (it.continues_without_majority, it.is_overdue) = (true, true);
     let stream = ready(&[1, 2, 3]);
-    assert_eq!(judge_with(&stream, &heard, continues), found(1, 2, UNKNOWN));
+    assert_eq!(outcome(&stream, &heard, continues), found(1, 3, UNKNOWN));
     // The two others may be running in another part of the network.
     let minority = Verdict::Wait(Wait::Majority(peers(&[2, 3])));
     assert_eq!(judge_with(&stream, &heard[..1], continues), minority);
@@ -404,15 +416,53 @@ fn an_empty_majority_waits_for_an_operator_or_a_policy() {
 
 #[test]
 fn an_absent_replica_is_awaited_until_the_deadline() {
-    let (mut stream, heard) = (ready(&[1, 2, 3]), [whole(1, OLD), cut(2, OLD)]);
+    let (stream, heard) = (ready(&[1, 2, 3]), [whole(1, OLD), cut(2, OLD)]);
     assert_eq!(
         judge(&stream, &heard),
         Verdict::Wait(Wait::Absent(peers(&[3])))
     );
     let overdue = |it: &mut Situation<'_>| it.is_overdue = true;
     assert_eq!(judge_with(&stream, &heard, overdue), Verdict::Close);
-    (stream.group, stream.closed_group) = (2, Some(1));
-    assert_eq!(judge_with(&stream, &heard, overdue), found(1, 3, UNKNOWN));
+    assert_eq!(outcome(&stream, &heard, overdue), found(1, 3, UNKNOWN));
+}
+
+#[test]
+fn servers_of_two_member_lists_are_no_majority() {
+    let overdue = |it: &mut Situation<'_>| {
+        it.is_overdue = true;
+        it.continues_without_majority = true;
+    };
+    let (_, mut successor) = whole(4, NEW);
+    successor.members.0[2] = Member {
+        id: 9,
+        peer: Peer(4),
+        is_voter: true,
+    };
+    let waits = Verdict::Wait(Wait::Majority(peers(&[1, 2])));
+    let stream = moved(ready(&[1, 2, 3]), &[1, 2, 4]);
+    let heard = [damaged(3, OLD), (Peer(4), successor)];
+    assert_eq!(outcome(&stream, &heard, overdue), waits);
+
+    // Three of five servers answer, but the two others may be a quorum of three voters.
+    let stream = moved(stream, &[1, 4, 5]);
+    let mut heard = [damaged(3, OLD), wiped(4), wiped(5)];
+    heard[0].1.members.0.extend([4, 5].map(|it| Member {
+        id: 2 * it + 1,
+        peer: Peer(it),
+        is_voter: true,
+    }));
+    assert_eq!(outcome(&stream, &heard, overdue), waits);
+}
+
+#[test]
+fn only_the_replica_that_an_operator_has_removed_is_given_up() {
+    let mut stream = moved(moved(ready(&[1]), &[2]), &[3]);
+    stream.give_up(Peer(2));
+    let waits = Verdict::Wait(Wait::Majority(peers(&[1])));
+    assert_eq!(
+        outcome(&stream, &[wiped(3)], |it| it.is_overdue = true),
+        waits
+    );
 }
 
 #[test]
@@ -433,13 +483,13 @@ fn the_server_of_a_stand_in_is_not_awaited() {
     );
     // Two of four voters cannot elect.
     assert_eq!(
-        judge(&stream, &[voter(1), voter(2), wiped(3)]),
-        found(1, 2, None)
+        outcome(&stream, &[voter(1), voter(2), wiped(3)], |_| {}),
+        found(1, 3, None)
     );
     let two_lost = [voter(1), wiped(2), wiped(3)];
     assert_eq!(judge(&stream, &two_lost), needs_operator(&[2, 3], &[]));
     stream.config.storage = Storage::Memory;
-    assert_eq!(judge(&stream, &two_lost), found(1, 2, UNKNOWN));
+    assert_eq!(outcome(&stream, &two_lost, |_| {}), found(1, 3, UNKNOWN));
 }
 
 #[test]
@@ -508,6 +558,7 @@ fn a_move_keeps_the_old_servers_until_the_leader_is_done() {
         active: all.clone(),
         holders: all.clone(),
         origin: Some((before.wanted.clone(), before.config.clone())),
+        fewest_wanted: Some(3),
         ..before
     };
     assert_eq!(moving, wanted);

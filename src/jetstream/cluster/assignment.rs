@@ -10,7 +10,7 @@ use crate::config::{Storage, StreamConfig};
 use crate::json::{Time, is_default};
 use serde::{Deserialize, Serialize};
 use trunkline_base::cold::SortCold;
-use trunkline_consensus::Peer;
+use trunkline_consensus::{Peer, Witnesses};
 use trunkline_log::LossCause;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -61,6 +61,15 @@ pub struct Assignment {
     pub bypassed: Vec<Peer>,
     /// An operator has given up a replica while the stream had no leader.
     pub is_forced: bool,
+    /// The servers of the replicas that the operator has given up.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub given_up: Vec<Peer>,
+    /// During overlapping moves or scalings: the fewest servers that an earlier one wanted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fewest_wanted: Option<usize>,
+    /// With `loss`: the absent voters that can prove that nothing was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub witnesses: Option<Witnesses>,
     /// If it was created with replicas: the lowest number that no other stream had then. All
     /// servers derive its shard from it. Earlier versions neither set nor keep it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -157,6 +166,22 @@ impl Assignment {
         self.active.len() == self.wanted.len() && self.origin.is_none()
     }
 
+    /// The fewest replicas that any leader can have aimed at since the stream was last settled.
+    pub fn fewest_replicas(&self) -> usize {
+        let before = self.origin.as_ref().map(|(wanted, _)| wanted.len());
+        let earlier = before.into_iter().chain(self.fewest_wanted);
+        earlier.fold(self.wanted.len(), usize::min)
+    }
+
+    /// Lets the stream go on without the replica on `peer`, whatever that costs.
+    pub fn give_up(&mut self, peer: Peer) {
+        self.is_forced = true;
+        self.founder.take_if(|(founder, _)| *founder == peer);
+        if !self.given_up.contains(&peer) {
+            self.given_up.push(peer);
+        }
+    }
+
     /// Changes the wanted servers. `boot_of` names the present start of a server.
     pub fn move_to(&mut self, wanted: Vec<Peer>, boot_of: impl Fn(Peer) -> u64) {
         let is_same =
@@ -166,6 +191,9 @@ impl Assignment {
         }
         if let (0, Some(only)) = (self.group, self.active.first().copied()) {
             (self.group, self.founder) = (1, Some((only, boot_of(only))));
+        }
+        if self.origin.is_some() {
+            self.fewest_wanted = Some(self.fewest_replicas());
         }
         self.origin
             .get_or_insert_with(|| (self.wanted.clone(), self.config.clone()));
@@ -221,6 +249,7 @@ impl Assignment {
                         .origin
                         .as_ref()
                         .filter(|(_, config)| *config == previous);
+                    new.fewest_wanted = self.origin.as_ref().map(|_| self.fewest_replicas());
                     new.wanted = origin.map_or(new.wanted, |(wanted, _)| wanted.clone());
                     (new.config, new.revision) = (previous, self.revision + 1);
                     if origin.is_none() && new.replicas() != self.replicas() {
@@ -236,6 +265,8 @@ impl Assignment {
         }
         (new.phase, new.previous, new.founder, new.is_forced) = (Phase::Ready, None, None, false);
         (new.restore_for, new.closed_group, new.loss) = (None, None, None);
+        new.witnesses = None;
+        new.given_up.clear();
         new.bypassed
             .retain(|it| new.holders.contains(it) && !report.voters.contains(it));
         new.voters.clone_from(&report.voters);
@@ -247,6 +278,7 @@ impl Assignment {
                 }
             }
             (new.active, new.origin) = (new.wanted.clone(), None);
+            new.fewest_wanted = None;
         }
         (new != *self).then_some(Assignment {
             committed: report.committed,

@@ -12,6 +12,7 @@ use crate::consumer::Moment;
 use crate::stream::core::LOST_WORK;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use trunkline_consensus::{Testimony, Witnesses};
 use trunkline_log::tap::ERASED_STATE;
 use trunkline_log::{
     Applied, FileOp, LOSS_STATE, LOSSES_STATE, Log, LossCause, MARK_STATE, SavedState, Sequence,
@@ -103,6 +104,20 @@ impl Stream {
     /// time. Returns whether nothing is left to do. Only for a leader.
     pub fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
         self.core.list_fork(last, time)
+    }
+
+    /// Names the voters that can disprove the loss which begins at `first`, if there is one.
+    pub fn set_witnesses(&mut self, first: Sequence, witnesses: Witnesses) {
+        self.core.set_witnesses(first, witnesses);
+    }
+
+    pub fn awaits_witnesses(&self) -> bool {
+        self.core.log.states().contains_key(work::WITNESSES)
+    }
+
+    /// Withdraws a possible loss when the last witness has testified. Only for a leader.
+    pub fn handle_testimony(&mut self, testimony: &Testimony) {
+        self.core.handle_testimony(testimony);
     }
 
     /// Lists the messages of entries that damage has taken from the Raft log of a founder.

@@ -546,6 +546,9 @@ struct LossesDetail {
 #[derive(Debug, Serialize)]
 struct LossDetail {
     cause: &'static str,
+    /// The range is an upper bound, and may have held no message at all.
+    #[serde(skip_serializing_if = "json::is_default")]
+    possible: bool,
     first_seq: u64,
     last_seq: u64,
     found_at: json::Time,
@@ -555,6 +558,7 @@ impl LossesDetail {
     fn new(losses: &Losses) -> Option<LossesDetail> {
         let detail = |loss: &Loss| LossDetail {
             cause: loss.cause.name(),
+            possible: loss.cause.is_only_possible(),
             first_seq: *loss.sequences.start(),
             last_seq: *loss.sequences.end(),
             found_at: json::Time::since_epoch(loss.found_at),

@@ -140,7 +140,11 @@ fn lost(info: &StreamInfo) -> Option<Trouble> {
         .filter(|it| it.cause == newest.cause)
         .map(|it| it.sequences.start())
         .min()?;
-    let text = format!("reports lost messages, the first at {first}: {cause}");
+    let text = if newest.cause.is_only_possible() {
+        format!("may have lost messages from {first} on: {cause}")
+    } else {
+        format!("reports lost messages, the first at {first}: {cause}")
+    };
     let last_loss = format!(
         "{}-{}-{}",
         info.created.nanos(),

@@ -173,6 +173,13 @@ impl StreamReplica {
             && !stream.log().awaits_messages()
             && !group.is_full()
             && (self.has_caught_up || (is_left_alone || is_near) && applied >= goal);
+        if self.has_caught_up
+            && applied >= replica.group.known_commit()
+            && let Some(testimony) = replica.group.take_testimony()
+            && stream.awaits_witnesses()
+        {
+            replica.group.send_to_leader(testimony.to_body());
+        }
         if !replica.group.can_propose() {
             return rest;
         }
@@ -201,7 +208,12 @@ impl StreamReplica {
                 .group
                 .transfer(next.id, "it was elected and cannot serve", time.now);
         } else if replica.is_ready_to_lead(stream.log()) {
+            let first_new = stream.log().next_sequence();
             stream.take_over(time);
+            let of_restart = || self.assignment.witnesses.clone();
+            if let Some(witnesses) = replica.group.take_witnesses().or_else(of_restart) {
+                stream.set_witnesses(first_new, witnesses);
+            }
             let since = Some((time.now, Time::since_epoch(time.wall)));
             self.lead = Lead {
                 term: replica.group.term(),

@@ -79,6 +79,22 @@ impl StreamReplica {
                     member.group.send_to(frame.peer, frame.from, noted);
                 }
             }
+            (
+                &Body::Repair(
+                    index,
+                    RepairStep::Testimony {
+                        member,
+                        last_term,
+                        term,
+                    },
+                ),
+                _,
+            ) => {
+                if let Some(stream) = stream.filter(|it| it.role() == Role::Leading) {
+                    let last = (last_term, index);
+                    stream.handle_testimony(&Testimony { member, last, term });
+                }
+            }
             (Body::Repair(_, RepairStep::ForkNoted), Stage::Stale(stale)) => {
                 stale.note_listed_fork()
             }

@@ -167,6 +167,9 @@ impl StreamReplica {
                 let damage = has_holes.then_some("its Raft log is damaged");
                 if let Some(why) = damage.or_else(|| self.fault_of_member(view)) {
                     self.go_stale(view, Some(why));
+                } else if self.founded != self.assignment.group {
+                    // It may have promised before the restart to take no part in its group.
+                    self.go_stale(view, None);
                 }
             }
             None => self.go_stale(view, Some("its Raft log is damaged or missing")),

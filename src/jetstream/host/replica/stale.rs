@@ -11,7 +11,7 @@ use crate::stream::Stream;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::{Replica, StateMachine};
-use trunkline_consensus::{Body, Group, RepairStep, Suspicion};
+use trunkline_consensus::{Body, Group, RepairStep, Suspicion, Testimony};
 use trunkline_log::{Applied, Change, Forgotten, Log, Rest, Sequence};
 
 #[derive(Debug)]
@@ -165,6 +165,12 @@ impl Stale {
         (joiner, leader): (&mut Group, u64),
         now: Now,
     ) -> bool {
+        if let Some(earlier) = self.earlier.as_ref().filter(|_| self.status.is_whole)
+            && let Some(testimony) = Testimony::of(&earlier.group, u64::MAX)
+            && !gaps.is_empty()
+        {
+            joiner.send(leader, testimony.to_body());
+        }
         let applied = log.applied().index;
         let has_entries = self
             .continuation(log)

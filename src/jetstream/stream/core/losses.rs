@@ -6,11 +6,13 @@ use super::Core;
 use crate::api::Lost;
 use crate::consumer::Removal as Why;
 use crate::json::Time;
-use crate::stream::saved::STREAM;
+use crate::stream::saved::{STREAM, work};
+use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use trunkline_api::ledger::Cause;
 use trunkline_base::cold::SortCold;
+use trunkline_consensus::{Testimony, Witnesses};
 use trunkline_log::{
     EARLY_SEQUENCES_MAX, LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, Removal, Sequence,
 };
@@ -20,6 +22,20 @@ use trunkline_log::{
 const SEQUENCES_A_SECOND_MAX: u64 = 1_000_000;
 /// That time is rounded up by this, for bursts and for clocks that differ.
 const SLACK_SECONDS: u64 = 60;
+
+/// The value of [`work::WITNESSES`].
+#[derive(Serialize, Deserialize)]
+struct PossibleLoss {
+    first: Sequence,
+    witnesses: Witnesses,
+}
+
+/// The value of [`work::MIRROR`].
+#[derive(Serialize, Deserialize)]
+struct LostCopies {
+    first: Sequence,
+    is_power_cut: bool,
+}
 
 impl Core {
     /// The list of its losses, with the one that release 0.5 has kept in the configuration.
@@ -106,7 +122,11 @@ impl Core {
         }
         // A mirror has the sequences of its origin, and copies the messages again.
         if self.config.mirror.is_some() {
-            return;
+            let lost = LostCopies {
+                first: self.log.next_sequence(),
+                is_power_cut: cause == LossCause::PowerCut,
+            };
+            return work::put(&mut self.log, work::MIRROR, &lost);
         }
         let state = self.state();
         let (count, why) = match cause {
@@ -137,6 +157,74 @@ impl Core {
         ));
         self.add_losses(cause, vec![first..=next - 1]);
         self.log.skip_to(next);
+    }
+
+    /// Moves a mirror on to `next`, because its origin has nothing before that. If the mirror has
+    /// lost its last messages, they may have been in this gap.
+    #[cold]
+    pub(in crate::stream) fn skip_in_mirror(&mut self, next: Sequence) {
+        let from = self.log.next_sequence();
+        let lost = work::get::<LostCopies>(&self.log, work::MIRROR).filter(|it| it.first == from);
+        let start = self.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
+        let first = from.max(start);
+        // The origin of a bucket has overwritten those values.
+        if let Some(lost) = lost.filter(|_| first < next && self.config.max_msgs_per_subject <= 0) {
+            let last = next - 1;
+            self.warnings.push(format!(
+                "may have lost messages from {first} to {last}: its origin no longer has them"
+            ));
+            let cause = if lost.is_power_cut {
+                LossCause::PowerCut
+            } else {
+                LossCause::LostMajority
+            };
+            self.add_losses(cause, vec![first..=last]);
+        }
+        self.note_mirror_complete();
+        self.log.skip_to(next);
+    }
+
+    /// A mirror has copied again all that it can.
+    pub(in crate::stream) fn note_mirror_complete(&mut self) {
+        work::remove(&mut self.log, work::MIRROR);
+    }
+
+    pub(in crate::stream) fn set_witnesses(&mut self, first: Sequence, witnesses: Witnesses) {
+        if self
+            .log
+            .losses()
+            .all()
+            .iter()
+            .any(|it| is_possible_from(it, first))
+        {
+            work::put(
+                &mut self.log,
+                work::WITNESSES,
+                &PossibleLoss { first, witnesses },
+            );
+        }
+    }
+
+    pub(in crate::stream) fn handle_testimony(&mut self, testimony: &Testimony) {
+        let Some(mut loss) = work::get::<PossibleLoss>(&self.log, work::WITNESSES) else {
+            return;
+        };
+        if !loss.witnesses.accept(testimony) {
+            return;
+        }
+        if !loss.witnesses.members.is_empty() {
+            return work::put(&mut self.log, work::WITNESSES, &loss);
+        }
+        work::remove(&mut self.log, work::WITNESSES);
+        let mut losses = self.log.losses();
+        losses.retain(|it| !is_possible_from(it, loss.first));
+        self.log.put_state(LOSSES_STATE, &losses.to_state());
+        self.log.require_flush();
+        self.warnings.push(format!(
+            "has lost no message from {} on: the replicas that were absent had no more than the \
+             others",
+            loss.first
+        ));
     }
 
     /// The most sequences that other replicas may have used since this log has ended. The bound
@@ -210,4 +298,8 @@ impl Core {
         self.log.put_state(LOSSES_STATE, &losses.to_state());
         self.log.require_flush();
     }
+}
+
+fn is_possible_from(loss: &Loss, first: Sequence) -> bool {
+    loss.cause.is_only_possible() && *loss.sequences.start() == first
 }

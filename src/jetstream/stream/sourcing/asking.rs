@@ -116,6 +116,7 @@ impl Feed {
     /// The origin has no further message at present.
     fn reach_end(&mut self, stream: &mut Core) {
         self.has_reached_end = true;
+        stream.note_mirror_complete();
         if self.is_mirror && self.position_in(stream) == 0 {
             stream.ledger.expect_first();
         }
@@ -426,7 +427,7 @@ impl Sourcing {
         if self.feed(id).is_mirror {
             self.note_missed(stream, id, passed);
             if passed >= stream.log.next_sequence() {
-                stream.log.skip_to(passed + 1);
+                stream.skip_in_mirror(passed + 1);
             }
             return;
         }

@@ -335,7 +335,7 @@ impl Feed {
             return Ok(());
         }
         if numbers.stream_sequence > intake.core.log.next_sequence() {
-            intake.core.log.skip_to(numbers.stream_sequence);
+            intake.core.skip_in_mirror(numbers.stream_sequence);
         }
         // A mirror keeps the time of each message.
         let wall = std::mem::replace(

@@ -1,0 +1,69 @@
+//! When the servers of a Raft group may replace it by a new one. Pure.
+//!
+//! A group that has lost its majority cannot decide anything, so its servers vote outside Raft. A
+//! server votes with a durable *promise*: it takes no further part in the old group, and backs no
+//! other successor. Streams and the meta group count promises by the same rule. Decision 0065 has
+//! the safety argument.
+
+use super::{Peer, majority};
+
+/// Whether enough of `servers` have promised.
+///
+/// `servers` is one list, which has every server that may still vote in the old group. That group
+/// has `fewest_voters` at least, whatever its members have become.
+pub fn is_vote_won(
+    servers: &[Peer],
+    fewest_voters: usize,
+    has_promised: impl Fn(Peer) -> bool,
+) -> bool {
+    let promised = servers.iter().filter(|it| has_promised(**it)).count();
+    let others = servers.len() - promised;
+    promised >= majority(servers.len()) && others < majority(fewest_voters)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::voters_needed;
+
+    const SERVERS_MAX: u32 = 7;
+
+    /// Sets of servers are bit masks.
+    fn wins(servers: u32, fewest: usize, promised: u32) -> bool {
+        let all = Vec::from_iter((0..servers.into()).map(Peer));
+        is_vote_won(&all, fewest, |peer| promised >> peer.0 & 1 == 1)
+    }
+
+    fn electorates() -> impl Iterator<Item = (u32, usize)> {
+        (1..=SERVERS_MAX).flat_map(|servers| (1..=servers as usize).map(move |it| (servers, it)))
+    }
+
+    #[test]
+    fn after_a_vote_no_possible_member_list_has_a_quorum() {
+        for (servers, replicas) in electorates() {
+            let is_possible = |list: &u32| list.count_ones() as usize >= voters_needed(replicas);
+            for promised in (0..1 << servers).filter(|it| wins(servers, replicas, *it)) {
+                for list in (1..1 << servers).filter(is_possible) {
+                    let free = (list & !promised).count_ones() as usize;
+                    assert!(
+                        free < majority(list.count_ones() as usize),
+                        "{promised:b} {list:b}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn two_winners_need_a_server_that_promises_twice() {
+        for (servers, fewest) in electorates() {
+            let winners = Vec::from_iter((0..1 << servers).filter(|it| wins(servers, fewest, *it)));
+            assert!(!winners.is_empty());
+            assert!(
+                winners
+                    .iter()
+                    .all(|one| winners.iter().all(|other| one & other != 0))
+            );
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! How voters that return can prove that a possible loss was none. *Control path.*
+//!
+//! A group that goes on without some voters reports a possible loss, and names those voters as its
+//! [`Witnesses`]. Each gives a [`Testimony`] when it returns. If all had intact logs, and none had
+//! more than the survivor, the group would have gone on without a loss had they been there.
+
+use super::{Body, Group, RepairStep};
+use raft::eraftpb::{Message, MessageType};
+use serde::{Deserialize, Serialize};
+use trunkline_wal::Suspicion;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Witnesses {
+    /// The term and the index of the last entry from which the group went on.
+    pub survivor: (u64, u64),
+    /// The term that followed. `u64::MAX` if a new group did.
+    pub term: u64,
+    /// The ids of the members that have yet to testify.
+    pub members: Vec<u64>,
+}
+
+/// Where the intact log of a member ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Testimony {
+    pub member: u64,
+    /// The term and the index of its last entry.
+    pub last: (u64, u64),
+    /// The term that it then learned of. `u64::MAX` if its group had ended.
+    pub term: u64,
+}
+
+/// What a member keeps until its stream can use it.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    witnesses: Option<Box<Witnesses>>,
+    testimony: Option<Box<Testimony>>,
+}
+
+impl Witnesses {
+    /// Strikes a witness off if it had no more than the survivor. Returns whether it did.
+    pub fn accept(&mut self, testimony: &Testimony) -> bool {
+        // Before that term, the member may have got further entries.
+        let is_final = testimony.term >= self.term;
+        let place = self.members.iter().position(|it| *it == testimony.member);
+        let place = place.filter(|_| is_final && testimony.last <= self.survivor);
+        place.map(|it| self.members.remove(it)).is_some()
+    }
+}
+
+impl Testimony {
+    /// That of a member as it is now. `None` if its log may lack acknowledged entries.
+    pub fn of(group: &Group, term: u64) -> Option<Testimony> {
+        let (index, last_term) = group.last();
+        let is_intact = !group.is_broken() && group.suspicion() <= Suspicion::Torn;
+        is_intact.then(|| Testimony {
+            member: group.identity().member,
+            last: (last_term, index),
+            term,
+        })
+    }
+
+    pub fn to_body(self) -> Body {
+        let (last_term, index) = self.last;
+        let step = RepairStep::Testimony {
+            member: self.member,
+            last_term,
+            term: self.term,
+        };
+        Body::Repair(index, step)
+    }
+}
+
+impl Evidence {
+    pub(super) fn set_witnesses(&mut self, witnesses: Option<Witnesses>) {
+        self.witnesses = witnesses.map(Box::new);
+    }
+}
+
+impl Group {
+    /// Keeps the end of its log when it learns of a later term. Pre-votes name a term that has not
+    /// begun.
+    #[inline]
+    pub(super) fn note_later_term(&mut self, message: &Message) {
+        use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse};
+        if message.term > self.term()
+            && message.msg_type != MsgRequestPreVote
+            && (message.msg_type != MsgRequestPreVoteResponse || message.reject)
+        {
+            self.evidence.testimony = Testimony::of(self, message.term).map(Box::new);
+        }
+    }
+
+    /// Returns its testimony about the last change of terms, once.
+    #[inline]
+    pub fn take_testimony(&mut self) -> Option<Testimony> {
+        self.evidence.testimony.take().map(|it| *it)
+    }
+
+    /// Returns the witnesses of the loss with which this leader's term began, once.
+    pub fn take_witnesses(&mut self) -> Option<Witnesses> {
+        let witnesses = *self.evidence.witnesses.take()?;
+        (witnesses.term == self.term()).then_some(witnesses)
+    }
+
+    /// Sends a frame to its leader, if it knows one.
+    pub fn send_to_leader(&mut self, body: Body) {
+        if self.leader().is_some() && !self.is_leader() {
+            self.send(self.node.raft.leader_id, body);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_final_log_without_more_entries_counts() {
+        let mut witnesses = Witnesses {
+            survivor: (3, 10),
+            term: 5,
+            members: vec![7, 9],
+        };
+        let mut accepts = |member, last, term| witnesses.accept(&Testimony { member, last, term });
+        assert!(!accepts(7, (3, 11), 5) && !accepts(7, (4, 2), 5));
+        assert!(!accepts(7, (3, 10), 4) && !accepts(8, (3, 10), 5));
+        assert!(accepts(7, (3, 10), 5) && !accepts(7, (3, 10), 5));
+        assert!(accepts(9, (2, 20), 6));
+    }
+}
