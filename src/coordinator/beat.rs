@@ -3,6 +3,7 @@
 //! Beats are JSON, and servers of other versions read them: the names of their fields stay.
 
 use super::clocks::Reading;
+use super::membership::Ballot;
 use super::rooms::RoomReport;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -41,6 +42,8 @@ pub(super) struct Beat {
     /// If it leads the catalog: its term, and what is committed.
     pub(super) lead: Option<(u64, u64)>,
     pub(super) is_rescuing: bool,
+    /// Its part in a vote on a new meta group. Releases up to 0.6 do not vote.
+    pub(super) ballot: Option<Ballot>,
     /// How many replicated streams it leads.
     pub(super) leads: usize,
     /// How many streams it has for adoption.

@@ -258,7 +258,7 @@ impl Coordinator {
                     .outbox
                     .log_once("A message of another server cannot be read, and is ignored"),
             },
-            _ => match (Frame::read(bytes), self.membership.replica_mut()) {
+            _ => match (Frame::read(bytes), self.membership.running_replica()) {
                 (Some(frame), Some(CatalogReplica { catalog, replica })) => {
                     replica.take(frame, Some(&catalog.log), time.now);
                 }
@@ -445,6 +445,9 @@ impl Coordinator {
     /// Takes what the write-ahead log says about the member of a stream.
     pub fn handle_wal_news(&mut self, stream: StreamId, news: News) {
         self.context.has_work = true;
+        if stream == StreamId::PROMISE {
+            return self.membership.handle_promise_news(news, &mut self.context);
+        }
         let own = self.membership.replica_mut();
         let raft_log = own.and_then(|own| own.replica.group.raft_log.as_mut());
         if let Some(raft_log) = raft_log.filter(|_| stream == StreamId::CATALOG) {
@@ -504,7 +507,7 @@ impl Coordinator {
         if self.context.has_work {
             return Now::ZERO;
         }
-        let own = self.membership.replica();
+        let own = (self.membership.replica()).filter(|_| self.membership.is_running());
         let replica = own.map_or(Now::NEVER, |own| own.replica.next_time());
         // All slower timers are looked at with each beat.
         let beat = self.context.beat_timer.next_time();

@@ -47,6 +47,7 @@ impl Coordinator {
             log: self.membership.stale_position().unwrap_or_default(),
             offer: self.founding.offer(),
             is_rescuing: self.membership.is_rescuing(now),
+            ballot: Some(self.membership.ballot()),
             leads: self.usage.replicated_leads(),
             offers: found.offer_count(self.membership.catalog()),
             declined: found.declined(),

@@ -22,6 +22,8 @@ pub const CATALOG_NAME: &str = "catalog";
 impl StreamId {
     /// The catalog of a cluster is stored like a stream, under this number.
     pub const CATALOG: StreamId = StreamId(1);
+    /// The write-ahead log keeps a server's promise in a vote of the meta group under this number.
+    pub const PROMISE: StreamId = StreamId(2);
 }
 
 impl LogId {

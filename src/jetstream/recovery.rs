@@ -114,7 +114,9 @@ pub fn recover_catalog(catalog: &mut impl StreamFiles, listing: Listing, seed: u
 
 /// Drops the Raft members whose streams have no directory.
 pub fn retain_members(replay: &mut Replay, streams: impl Iterator<Item = u64>) {
-    let streams: BTreeSet<u64> = streams.chain([StreamId::CATALOG.0]).collect();
+    let streams: BTreeSet<u64> = streams
+        .chain([StreamId::CATALOG.0, StreamId::PROMISE.0])
+        .collect();
     replay.members.retain(|stream, _| streams.contains(stream));
     replay.lost.retain(|stream| streams.contains(stream));
 }

@@ -1,26 +1,39 @@
-//! Whether a catalog that cannot elect a leader goes on without an operator. *Control path.*
+//! Whether this server asks for a vote on a new meta group without an operator. *Control path.*
 //!
-//! The rule is that of streams (`leader/restart.rs`). A majority of the catalog's servers must be
-//! running, so that no other part of the cluster can have a leader. Those with a damaged catalog
-//! always count, and those without one only with `on_lost_majority: continue`.
+//! As for streams (`leader/restart.rs`), a majority of the group's servers must be running. Those
+//! with a damaged catalog always count, and those without one only with `on_lost_majority:
+//! continue`. The timers here only start the vote.
 
 use crate::beat::Beat;
 use crate::context::Context;
 use crate::detector::FailureDetector;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, majority};
+use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, is_vote_won, majority};
 
 /// A server's own part in the catalog.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OwnCatalog<'a> {
     pub(super) members: &'a Members,
+    /// The members as of its last entry, which may be committed without its knowledge.
+    pub(super) last_members: Option<&'a Members>,
     /// As in a beat.
     pub(super) position: (u64, u64, u64),
     /// The id under which it votes, or 0.
     pub(super) member: u64,
     /// It does not vote, but has a Raft log.
     pub(super) is_damaged: bool,
+}
+
+impl OwnCatalog<'_> {
+    /// Whether these promises win the vote, by each member list that may be in force.
+    pub(super) fn is_won_by(&self, backers: &[Peer]) -> bool {
+        let mut lists = [self.members].into_iter().chain(self.last_members);
+        lists.all(|members| {
+            let servers: Vec<Peer> = members.voters().map(|it| it.peer).collect();
+            is_vote_won(&servers, servers.len(), |it| backers.contains(&it))
+        })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -47,8 +60,8 @@ impl LostMajority {
         self.wait.as_deref()
     }
 
-    /// Returns whether the catalog goes on from this server now. `own` is `None` while it has a
-    /// leader, or nothing to go on from.
+    /// Returns whether this server is a candidate. `own` is `None` while it has a leader, or
+    /// nothing to go on from.
     pub(super) fn review(
         &mut self,
         own: Option<OwnCatalog<'_>>,

@@ -12,6 +12,7 @@
 //! | `quorum` | which servers are enough to found a cluster |
 //! | `rescue` | goes on without a majority, if an operator says so |
 //! | `lost_majority` | says when that needs no operator |
+//! | `ballot`, `vote` | the promises that a rescue needs; when they are given, and stored |
 //! | `leader_watch` | since when the catalog has no leader; logs its leaders |
 //! | `files` | opens the catalog at a start, and says when its log writes |
 //!
@@ -21,13 +22,18 @@
 //! - Only a server with a replica has been current, or is between the two groups of a rescue. Only
 //!   one without has a former cluster.
 
+mod ballot;
+#[cfg(test)]
+mod ballot_model;
 mod files;
 mod founding;
 mod leader_watch;
 mod lost_majority;
 mod quorum;
 mod rescue;
+mod vote;
 
+pub(super) use ballot::Ballot;
 pub(super) use founding::Founding;
 pub(super) use quorum::FoundingQuorum;
 
@@ -53,9 +59,12 @@ use trunkline_base::log::Level;
 use trunkline_consensus::{Identity, Members, Peer, Peers, majority};
 use trunkline_jetstream::catalog::read;
 use trunkline_jetstream::cluster::subjects;
+use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
+use trunkline_wal::{News, Replay};
+use vote::{Standing, Vote};
 
 #[derive(Debug)]
 pub(super) struct Membership {
@@ -70,6 +79,7 @@ pub(super) struct Membership {
     inbox: (InterestId, u64),
     rescue: Rescue,
     lost_majority: LostMajority,
+    vote: Vote,
     leader_watch: LeaderWatch,
     write_timers: WriteTimers,
     /// Its catalog has found no leader since the start, and a server of another one is up.
@@ -90,11 +100,16 @@ pub(super) struct CatalogChanges {
 const FOUNDING_MAX: Duration = Duration::from_secs(3);
 
 impl Membership {
+    /// Takes the catalog's member and the promise out of what the start has found.
+    pub(super) fn take_members(replay: &mut Replay) -> [Option<trunkline_wal::Member>; 2] {
+        [StreamId::CATALOG, StreamId::PROMISE].map(|it| replay.members.remove(&it.0))
+    }
+
     /// `found` is the catalog's directory. Each cluster that the server is in gets a further
     /// subscription, whose ids follow `inbox`.
     pub(super) fn open(
         found: Option<(Arc<StreamDirectory>, Restored)>,
-        member: Option<trunkline_wal::Member>,
+        [member, promise]: [Option<trunkline_wal::Member>; 2],
         inbox: InterestId,
         removals: &mut Removals,
         context: &mut Context,
@@ -113,6 +128,7 @@ impl Membership {
             inbox: (inbox, 0),
             rescue,
             lost_majority: LostMajority::default(),
+            vote: Vote::new(promise.as_ref()),
             leader_watch: LeaderWatch::new(now),
             write_timers: WriteTimers::IDLE,
             is_shut_out: false,
@@ -127,6 +143,32 @@ impl Membership {
 
     pub(super) fn replica_mut(&mut self) -> Option<&mut CatalogReplica> {
         self.replica.as_mut()
+    }
+
+    /// The replica, unless it has left its group or has promised to take no part in it.
+    pub(super) fn running_replica(&mut self) -> Option<&mut CatalogReplica> {
+        let is_running = self.is_running();
+        self.replica.as_mut().filter(|_| is_running)
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.rescue.is_between_groups() && self.vote.promised_in(self.position().0).is_none()
+    }
+
+    /// Of the replica, or of the files that a rescue could go on from.
+    fn position(&self) -> (u64, u64, u64) {
+        let of_replica = self.replica().map(CatalogReplica::position);
+        of_replica
+            .or_else(|| self.stale_position())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn ballot(&self) -> Ballot {
+        self.vote.for_beat()
+    }
+
+    pub(super) fn handle_promise_news(&mut self, news: News, context: &mut Context) {
+        self.vote.handle_wal_news(news, context);
     }
 
     pub(super) fn catalog(&self) -> Option<&Catalog> {
@@ -234,7 +276,13 @@ impl Membership {
             && !self.has_been_current
             && self.leader_watch.is_leaderless_for(FOUNDING_MAX, now);
         let has_nats_server = network.has_foreign_jetstream();
-        let goes_on = self.review_majority(detector, context);
+        let goes_on = self.review_vote(detector, context);
+        let candidate = self.vote.promised_in(self.position().0);
+        let lost_candidate = candidate.filter(|it| {
+            !detector
+                .up()
+                .any(|(peer, beat)| peer == *it && beat.log.2 > 0)
+        });
         let trouble = match &self.replica {
             _ if has_nats_server => Some(
                 "A nats-server with JetStream is among the routes. The two cannot share a JetStream \
@@ -256,6 +304,13 @@ impl Membership {
                  It waits for a server that has both. If none has, stop all servers and put their \
                  directories %wal back. To do without these, ask for a rescue".to_owned(),
             ).filter(|_| self.leader_watch.is_overdue(now)),
+            _ if lost_candidate.is_some() => lost_candidate.map(|peer| {
+                format!(
+                    "This server has voted to go on from the catalog of server {:?}, and waits for \
+                     it. If that server or its store is gone for good, ask for a rescue",
+                    context.known_peers.name(peer)
+                )
+            }),
             _ if self.lost_majority.wait().is_some() => self.lost_majority.wait().map(str::to_owned),
             None if known.is_none() && (cluster != 0 || local.has_streams_of_cluster()) => Some(
                 "This server has streams of a JetStream cluster, but not its catalog. It waits for \
@@ -303,15 +358,17 @@ impl Membership {
         }
     }
 
-    /// Returns whether the catalog goes on from this server without an operator.
-    fn review_majority(&mut self, detector: &FailureDetector, context: &Context) -> bool {
+    /// Stands or promises in a vote on a new group. Returns whether this server has won it.
+    fn review_vote(&mut self, detector: &FailureDetector, context: &mut Context) -> bool {
         let of_replica = self.replica.as_ref().filter(|own| {
             own.is_established()
                 && own.group().leader().is_none()
                 && !self.rescue.is_between_groups()
         });
+        let last = of_replica.and_then(|own| own.group().at(own.group().last().0));
         let of_replica = of_replica.map(|own| OwnCatalog {
             members: own.group().members(),
+            last_members: last.as_ref().map(|(_, members)| members),
             position: own.position(),
             member: own.group().identity().member,
             is_damaged: false,
@@ -320,13 +377,28 @@ impl Membership {
             let stale = self.stale.as_ref()?;
             Some(OwnCatalog {
                 members: stale.members(),
+                last_members: None,
                 position: stale.position()?,
                 member: 0,
                 is_damaged: stale.has_raft_log(),
             })
         };
-        self.lost_majority
-            .review(of_replica.or_else(of_stale), detector, context)
+        let own = of_replica.or_else(of_stale);
+        let is_by_policy = self.lost_majority.review(own, detector, context);
+        let is_requested = own.is_some_and(|it| self.rescue.is_due(it.position, detector, context));
+        let standing = Standing {
+            position: self.position(),
+            has_leader: self
+                .replica()
+                .is_some_and(|it| it.group().leader().is_some()),
+            is_candidate: is_by_policy || is_requested,
+            has_won: self.rescue.is_between_groups(),
+        };
+        let backers = self.vote.review(standing, detector, context);
+        let cluster = context.known_peers.cluster;
+        let is_won = is_by_policy && own.is_some_and(|it| it.is_won_by(&backers))
+            || is_requested && self.rescue.is_won_by(&backers, detector, cluster);
+        is_won && !backers.is_empty()
     }
 
     fn keep_or_rescue(
@@ -336,8 +408,7 @@ impl Membership {
         detector: &FailureDetector,
         context: &mut Context,
     ) {
-        let is_due = |position| self.rescue.is_due(position, detector, context);
-        if goes_on || stale.position().is_some_and(is_due) {
+        if goes_on {
             let cluster = detector
                 .up()
                 .map(|(_, beat)| beat.cluster)
@@ -377,7 +448,7 @@ impl Membership {
         } else if is_stuck && is_founder && !own.is_established() && known_group.is_none() {
             self.remove_replica(removals);
         } else {
-            self.rescue.run(own, detector, context);
+            self.rescue.run(own, context);
         }
     }
 
@@ -447,6 +518,7 @@ impl Membership {
             .ok()
             .filter(|it| *it > 0)
             .ok_or(errors::BAD_REQUEST)?;
+        self.vote.handle_rescue(detector, context);
         let expected = founding.quorum(detector, context).servers_expected();
         let before = match self.replica().map(CatalogReplica::group) {
             Some(group) if group.leader().is_some() => {
@@ -479,11 +551,8 @@ impl Membership {
 
     /// Applies what is committed, and keeps the group's members in step with the servers.
     pub(super) fn run_replica(&mut self, context: &mut Context) -> CatalogChanges {
-        let Some(own) = self
-            .replica
-            .as_mut()
-            .filter(|_| !self.rescue.is_between_groups())
-        else {
+        let is_running = self.is_running();
+        let Some(own) = self.replica.as_mut().filter(|_| is_running) else {
             return CatalogChanges::default();
         };
         let have_servers_changed = own.apply(context);
@@ -496,11 +565,7 @@ impl Membership {
     }
 
     pub(super) fn finish_run(&mut self, context: &mut Context) {
-        if let Some(own) = self
-            .replica
-            .as_mut()
-            .filter(|_| !self.rescue.is_between_groups())
-        {
+        if let Some(own) = self.running_replica() {
             own.send_frames(context);
         }
     }

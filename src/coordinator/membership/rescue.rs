@@ -1,7 +1,8 @@
 //! Begins a new group for a catalog that has lost its majority for good. *Control path.*
 //!
 //! An operator asks all servers that are left, or `lost_majority` decides. The server with the
-//! newest log applies all of it, and goes on alone. The others then join its group.
+//! newest log then needs the promises of the others. It applies all of its log, and goes on alone.
+//! The others join its group.
 //!
 //! Invariant: the new group begins only when the catalog's log has stored the group's number.
 
@@ -72,6 +73,21 @@ impl Rescue {
         rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed) && others().all(is_behind)
     }
 
+    /// Whether as many servers as the operator has named back this one. A release that does not
+    /// vote counts once it has got the request.
+    pub(super) fn is_won_by(
+        &self,
+        backers: &[Peer],
+        detector: &FailureDetector,
+        cluster: u64,
+    ) -> bool {
+        let earlier = detector
+            .up_in(cluster)
+            .filter(|(_, it)| it.ballot.is_none());
+        let count = backers.len() + earlier.count();
+        !backers.is_empty() && self.request.is_some_and(|(_, needed)| count >= needed)
+    }
+
     /// Lets the catalog's log store the number of the next group.
     fn leave_group(&mut self, own: &mut CatalogReplica) {
         let group = own.position().0 + 1;
@@ -85,19 +101,11 @@ impl Rescue {
         self.set_next_group(Some(group));
     }
 
-    /// Begins a new group if a rescue was asked for, and this server has the newest log.
-    pub(super) fn run(
-        &mut self,
-        own: &mut CatalogReplica,
-        detector: &FailureDetector,
-        context: &mut Context,
-    ) {
+    /// Takes the next step towards the new group, after [`Rescue::begin`].
+    pub(super) fn run(&mut self, own: &mut CatalogReplica, context: &mut Context) {
         let me = context.known_peers.me;
         if own.replica.group.leader().is_some() {
             self.request = None;
-        }
-        if self.is_due(own.position(), detector, context) && own.is_established() {
-            self.begin();
         }
         if self.is_leaving {
             context.has_work = true;

@@ -1,0 +1,154 @@
+//! Explores every order of events in a vote among three servers.
+//!
+//! A heartbeat may be delayed for any time or never arrive, which covers all partitions, pauses and
+//! timeouts. Any server may stand or withdraw at any moment, and one may restart.
+
+use super::ballot::{Ballot, Stage, Voter};
+use std::collections::BTreeSet;
+use trunkline_consensus::{Peer, is_vote_won};
+
+const SERVERS: usize = 3;
+/// The ballots that all servers together may open.
+const BALLOTS_MAX: u8 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct State {
+    servers: [Voter; SERVERS],
+    /// The last heartbeat that each server has from each other one.
+    heard: [[Option<Voter>; SERVERS]; SERVERS],
+    ballots: u8,
+    has_restarted: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restart {
+    KeepsPromise,
+    ForgetsPromise,
+}
+
+impl State {
+    fn new() -> State {
+        let server = |place: usize| Voter {
+            peer: Peer(place as u64),
+            boot: 0,
+            position: (1, 1, 1),
+            ballot: Ballot::default(),
+        };
+        State {
+            servers: std::array::from_fn(server),
+            heard: [[None; SERVERS]; SERVERS],
+            ballots: 0,
+            has_restarted: false,
+        }
+    }
+
+    /// At most one new group begins, and then the old one has no quorum left.
+    fn is_safe(&self) -> bool {
+        let ballots = self.servers.map(|it| it.ballot);
+        let winners = ballots.iter().filter(|it| it.stage == Stage::Won).count();
+        let is_free = |it: &&Ballot| it.stage != Stage::Won && it.promise.is_none();
+        winners == 0 || winners == 1 && ballots.iter().filter(is_free).count() <= SERVERS / 2
+    }
+
+    fn has_won(&self, place: usize) -> bool {
+        let own = &self.servers[place];
+        let heard = || self.heard[place].iter().flatten();
+        let backs =
+            |peer| peer == own.peer || heard().any(|it| it.peer == peer && own.is_backed_by(it));
+        let all = self.servers.map(|it| it.peer);
+        own.ballot.stage == Stage::Open && is_vote_won(&all, SERVERS, backs)
+    }
+
+    fn successors(&self, restart: Restart) -> Vec<State> {
+        let mut all = Vec::new();
+        let mut add = |change: &dyn Fn(&mut State)| {
+            let mut next = *self;
+            change(&mut next);
+            all.push(next);
+        };
+        for place in 0..SERVERS {
+            if self.ballots < BALLOTS_MAX {
+                add(&|it| {
+                    it.servers[place].stand();
+                    it.ballots += u8::from(it.servers != self.servers);
+                });
+            }
+            add(&|it| it.servers[place].withdraw());
+            if self.has_won(place) {
+                add(&|it| it.servers[place].ballot.stage = Stage::Won);
+            }
+            if !self.has_restarted {
+                add(&|it| it.restart(place, restart));
+            }
+            for other in (0..SERVERS).filter(|it| *it != place) {
+                add(&|it| it.receive(place, other));
+                if let Some(heard) = &self.heard[place][other] {
+                    add(&|it| it.servers[place].promise_to(heard));
+                    add(&|it| it.servers[place].release_by(heard));
+                }
+            }
+        }
+        all
+    }
+
+    /// Keeps only what the receiver can act on, which merges states that behave alike.
+    fn receive(&mut self, place: usize, sender: usize) {
+        let mut heartbeat = self.servers[sender];
+        let receiver = self.servers[place].peer;
+        heartbeat
+            .ballot
+            .promise
+            .take_if(|it| it.candidate != receiver);
+        if sender < place {
+            heartbeat.boot = 0;
+            heartbeat.ballot.number = 0;
+            heartbeat.ballot.stage = Stage::Closed;
+        }
+        self.heard[place][sender] = Some(heartbeat);
+    }
+
+    fn restart(&mut self, place: usize, restart: Restart) {
+        let server = &mut self.servers[place];
+        server.withdraw();
+        server.boot += 1;
+        server.ballot.number = 0;
+        server
+            .ballot
+            .promise
+            .take_if(|_| restart == Restart::ForgetsPromise);
+        self.heard[place] = [None; SERVERS];
+        self.has_restarted = true;
+    }
+}
+
+/// Returns an unsafe state, or else all states.
+fn explore(restart: Restart) -> Result<BTreeSet<State>, Box<State>> {
+    let mut seen = BTreeSet::from([State::new()]);
+    let mut open = vec![State::new()];
+    while let Some(state) = open.pop() {
+        if !state.is_safe() {
+            return Err(Box::new(state));
+        }
+        let successors = state.successors(restart).into_iter();
+        open.extend(successors.filter(|next| *next != state && seen.insert(*next)));
+    }
+    Ok(seen)
+}
+
+#[test]
+fn no_order_of_events_starts_two_groups() {
+    let states = explore(Restart::KeepsPromise).expect("every state is safe");
+    println!("{} states", states.len());
+    for place in 1..SERVERS {
+        assert!(
+            states
+                .iter()
+                .any(|it| it.servers[place].ballot.stage == Stage::Won)
+        );
+    }
+}
+
+#[test]
+fn a_promise_that_a_restart_forgets_is_unsafe() {
+    assert!(explore(Restart::ForgetsPromise).is_err());
+}

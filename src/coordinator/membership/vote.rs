@@ -1,0 +1,191 @@
+//! Runs this server's [`Ballot`]: when it stands or promises, and how its promise is stored.
+//! *Control path.*
+//!
+//! The promise is a member without entries in the write-ahead log, so a server without a catalog
+//! can keep one too.
+//!
+//! Invariant: a heartbeat shows a promise only when it is durable.
+
+use super::ballot::{Ballot, Position, Promise, Stage, Voter};
+use crate::beat::Beat;
+use crate::context::Context;
+use crate::detector::FailureDetector;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::Peer;
+use trunkline_jetstream::cluster::messages;
+use trunkline_jetstream::ids::StreamId;
+use trunkline_wal::{Change, Member, News, Receipt, State, Update};
+
+#[derive(Debug, Default)]
+pub(super) struct Vote {
+    ballot: Ballot,
+    /// When the open ballot is given up, or else when the next one may open.
+    due_at: Now,
+    /// The updates that were given to the WAL, and those that are durable.
+    submitted: u64,
+    durable: u64,
+    receipt: Option<Receipt>,
+}
+
+/// This server during one run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standing {
+    pub(super) position: Position,
+    pub(super) has_leader: bool,
+    /// It has the newest catalog, and the policy or an operator lets it go on.
+    pub(super) is_candidate: bool,
+    pub(super) has_won: bool,
+}
+
+/// Two candidates that do not hear each other may split the promises. So a ballot ends after this
+/// time, and the next one opens after a random part of it.
+const BALLOT_MILLIS: u32 = 5_000;
+
+impl Vote {
+    /// `stored` is what the start has found under [`StreamId::PROMISE`].
+    pub(super) fn new(stored: Option<&Member>) -> Vote {
+        let ballot = Ballot {
+            promise: stored.and_then(|it| messages::read(&it.state.head)),
+            ..Ballot::default()
+        };
+        Vote {
+            ballot,
+            receipt: stored.map(|_| Receipt::FOUND),
+            ..Vote::default()
+        }
+    }
+
+    pub(super) fn for_beat(&self) -> Ballot {
+        Ballot {
+            promise: self
+                .ballot
+                .promise
+                .filter(|_| self.durable == self.submitted),
+            ..self.ballot
+        }
+    }
+
+    /// The candidate to whom this server has promised to take no part in this group.
+    pub(super) fn promised_in(&self, group: u64) -> Option<Peer> {
+        let promise = self.ballot.promise.filter(|it| group <= it.position.0);
+        promise.map(|it| it.candidate)
+    }
+
+    /// Returns the servers that back this one's ballot, itself included.
+    pub(super) fn review(
+        &mut self,
+        standing: Standing,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) -> Vec<Peer> {
+        let mut own = Voter {
+            peer: context.known_peers.me,
+            boot: context.boot,
+            position: standing.position,
+            ballot: self.ballot,
+        };
+        let cluster = context.known_peers.cluster;
+        let is_related = |it: &Beat| cluster == 0 || [0, cluster].contains(&it.cluster);
+        let others = detector.up().filter(|(_, beat)| is_related(beat));
+        let sees_leader = standing.has_leader || others.clone().any(|(_, it)| it.lead.is_some());
+        let others = others.filter_map(|(peer, beat)| voter_in(peer, beat));
+
+        own.ballot
+            .promise
+            .take_if(|it| standing.position.0 > it.position.0);
+        others.clone().for_each(|other| own.release_by(&other));
+        self.review_candidacy(&mut own, standing, context);
+        if !sees_leader && let Some(best) = others.clone().max_by_key(|it| (it.position, it.peer)) {
+            own.promise_to(&best);
+        }
+        self.set_ballot(own.ballot, context);
+
+        if own.ballot.stage != Stage::Open {
+            return Vec::new();
+        }
+        let backers = others.filter(|it| own.is_backed_by(it)).map(|it| it.peer);
+        backers.chain([own.peer]).collect()
+    }
+
+    fn review_candidacy(&mut self, own: &mut Voter, standing: Standing, context: &mut Context) {
+        let now = context.time.now;
+        let after = |millis: u32| now.after(Duration::from_millis(millis.into()));
+        match own.ballot.stage {
+            _ if standing.has_won => own.ballot.stage = Stage::Won,
+            Stage::Won => own.ballot.stage = Stage::Closed,
+            Stage::Open if !standing.is_candidate || self.due_at <= now => {
+                own.withdraw();
+                self.due_at = after(context.rng.below(BALLOT_MILLIS));
+            }
+            Stage::Closed if standing.is_candidate && self.due_at <= now => {
+                own.stand();
+                self.due_at = after(BALLOT_MILLIS);
+            }
+            Stage::Open | Stage::Closed => {}
+        }
+    }
+
+    /// An operator's rescue vouches that the absent servers are gone. That ends a promise to one of
+    /// them, or to one that has lost its catalog since.
+    pub(super) fn handle_rescue(&mut self, detector: &FailureDetector, context: &mut Context) {
+        let mut ballot = self.ballot;
+        ballot.promise.take_if(|promise| {
+            let mut up = detector.up();
+            !up.any(|(peer, beat)| peer == promise.candidate && beat.log >= promise.position)
+        });
+        self.set_ballot(ballot, context);
+    }
+
+    fn set_ballot(&mut self, new: Ballot, context: &mut Context) {
+        let old = std::mem::replace(&mut self.ballot, new);
+        if old != new {
+            context.beat_timer.send_soon();
+        }
+        if old.promise != new.promise {
+            self.store(new.promise, context);
+        }
+    }
+
+    fn store(&mut self, promise: Option<Promise>, context: &mut Context) {
+        let earlier = self.receipt;
+        let change = promise.map_or(Change::End { earlier }, |promise| {
+            let name = context.known_peers.name(promise.candidate);
+            let text = format!("JetStream votes to go on from the catalog of server {name:?}");
+            context.outbox.log(Level::Warn, text);
+            let state = State {
+                member: 1,
+                head: messages::write(&promise).into(),
+                ..State::default()
+            };
+            let entries = Vec::new();
+            let member = Member { state, entries };
+            Change::Whole { member, earlier }
+        });
+        self.submitted += 1;
+        context.outbox.update_wal(Update {
+            stream: StreamId::PROMISE.0,
+            number: self.submitted,
+            change,
+        });
+    }
+
+    pub(super) fn handle_wal_news(&mut self, news: News, context: &mut Context) {
+        if let News::Durable { number, receipt } = news {
+            self.durable = self.durable.max(number);
+            self.receipt = Some(receipt);
+            context.beat_timer.send_soon();
+        }
+    }
+}
+
+/// `None` for a release up to 0.6, which does not vote.
+fn voter_in(peer: Peer, beat: &Beat) -> Option<Voter> {
+    Some(Voter {
+        peer,
+        boot: beat.boot,
+        position: beat.log,
+        ballot: beat.ballot?,
+    })
+}
