@@ -9,6 +9,7 @@ use super::{
     settle, tell, three_servers, try_publish,
 };
 use crate::storage::app::App;
+use crate::storage::model::stream::Message;
 use crate::storage::mutant::Mutant;
 use crate::storage::plan::Plan;
 use crate::storage::rules::{Checked, Rule};
@@ -26,6 +27,11 @@ fn damage_of_one_server_at_a_time_loses_nothing() {
 #[test]
 fn wrong_bits_in_different_messages_of_all_servers_lose_nothing() {
     keeps_its_rules(each_server_has_a_wrong_bit);
+}
+
+#[test]
+fn a_different_lost_block_on_each_server_loses_nothing() {
+    keeps_its_rules(each_server_loses_a_block);
 }
 
 #[test]
@@ -69,6 +75,42 @@ async fn each_server_has_a_wrong_bit(app: App) -> Checked {
         let what = app.stage().cluster.servers[place].disks.flip_in(&payload);
         trace(app.now(), || format!("n{place}: {what:?}"));
     }
+    go_on_without(&app, app.range(0, 3) as usize).await?;
+    judge(&app, false).await
+}
+
+/// Each block has messages and commit records. No two blocks share a message.
+async fn each_server_loses_a_block(app: App) -> Checked {
+    begin(&app).await?;
+    for _ in 0..60 {
+        for _ in 0..app.range(1, 4) {
+            let number = app.new_message("S", Message::to("s.0"), 1_000);
+            app.send("S", number, 0);
+        }
+        app.sleep(Duration::from_millis(30)).await;
+    }
+    settle(&app).await?;
+    let mut payloads = Vec::new();
+    let mut distance = 0;
+    let sequences: Vec<u64> = app.record("S").seen.keys().copied().collect();
+    for sequence in sequences {
+        let payload = app.record("S").message_at(sequence).payload.clone();
+        distance += payload.len();
+        if distance > 10_000 {
+            distance = 0;
+            payloads.push(payload);
+        }
+    }
+    for place in 0..3 {
+        super::end(&app, place, End::Stopped);
+    }
+    for (place, payload) in payloads[..3].iter().enumerate() {
+        let what = app.stage().cluster.servers[place]
+            .disks
+            .lose_block_with(payload);
+        trace(app.now(), || format!("n{place}: {what:?}"));
+    }
+    app.stage().cluster.links.wiretap.has_fork = true;
     go_on_without(&app, app.range(0, 3) as usize).await?;
     judge(&app, false).await
 }

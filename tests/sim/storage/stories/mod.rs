@@ -6,14 +6,24 @@
 //! | `machines` | a store is put back from an older copy, or a clock is stepped |
 //! | `power_cuts` | what was written and not flushed is lost |
 //! | `damage` | any file of any server is damaged |
+//! | `moves` | a fault or an operator strikes while a replica moves |
+//! | `majorities` | a group loses its majority, or a stream its only server |
+//! | `outages` | random faults that outlast every timeout, beside an operator's commands |
+//! | `stepdowns` | a leader steps down after every step of a feature |
+//! | `operator` | what the stories see of the servers, and do to them |
 //! | `narrow_leaf` | copies and dead letters cross a narrow link to a leaf node |
 //! | `late_acks` | an ack comes after a crash has forgotten its delivery |
 
 mod damage;
 mod late_acks;
 mod machines;
+mod majorities;
+mod moves;
 mod narrow_leaf;
+mod operator;
+mod outages;
 mod power_cuts;
+mod stepdowns;
 
 use super::app::App;
 use super::model::stream::Message;
@@ -49,6 +59,20 @@ fn tell(world: &mut World, story: impl AsyncFn(App) -> Checked + 'static) -> Che
 
 fn keeps_its_rules(story: impl AsyncFn(App) -> Checked + Copy + 'static) {
     super::search(SEEDS, three_servers, |world| tell(world, story));
+}
+
+/// For stories that last minutes, or need another cluster.
+fn keeps_its_rules_in(
+    (seeds, servers): (u64, usize),
+    focus: fn(&mut Plan),
+    story: impl AsyncFn(App) -> Checked + Copy + 'static,
+) {
+    let focus = |plan: Plan| {
+        let mut plan = plan.only(servers, &[], &[]);
+        focus(&mut plan);
+        plan
+    };
+    super::search(seeds, focus, |world| tell(world, story));
 }
 
 fn is_noticed(
