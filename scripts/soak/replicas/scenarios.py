@@ -23,8 +23,8 @@ from workload import Workload
 
 from scripts.shared.processes import NotYet
 
-# Longer than a server needs to give up a silent link.
-LONG_SECONDS = 22
+# Longer than a server needs to give up a silent link, and than a group waits for an absent replica.
+LONG_SECONDS = 70
 DISK_MIB = 128
 # The longest time without an acknowledgement that an upgrade may cost.
 UPGRADE_GAP_SECONDS = 1
@@ -63,7 +63,7 @@ async def kill_all(load: Workload, _: int) -> None:
 
 
 async def endure(load: Workload, number: int) -> None:
-    """The majority must go on. In every third round, the fault outlasts the links."""
+    """The majority must go on. In every third round, the fault outlasts all timeouts."""
     await asyncio.gather(
         load.await_progress(), asyncio.sleep(LONG_SECONDS if number % 3 == 2 else random.uniform(0, 3))
     )
@@ -126,11 +126,11 @@ async def one_pair(load: Workload, number: int) -> None:
     await recover(load)
 
 
-async def no_majority(load: Workload, _: int) -> None:
+async def no_majority(load: Workload, number: int) -> None:
     await load.await_publish()
     load.cluster.cut((one, other) for one in load.cluster.servers for other in load.cluster.others(one))
     began = time.monotonic()
-    await asyncio.sleep(random.uniform(3, 12))
+    await asyncio.sleep(LONG_SECONDS if number % 3 == 2 else random.uniform(3, 12))
     for stream in load.logs:
         if max(stream.served_at.values()) > began:
             stream.report("a message was acknowledged without a majority")
