@@ -96,6 +96,48 @@ fn a_server_is_evacuated(launch: Launch) {
     }
 }
 
+/// Follows "Removing a server" in the manual, twice. The three servers that stay must then survive
+/// the loss of one more.
+#[test]
+fn a_cluster_shrinks_from_five_servers_to_three() {
+    let mut cluster = Cluster::start(crate::trunkline(), 5);
+    let mut streams = Vec::new();
+    for (number, replicas) in [1, 1, 1, 1, 1, 3, 3, 3, 5].into_iter().enumerate() {
+        let name = format!("S{number}");
+        let mut ledger = Ledger::new(&name);
+        (cluster.client()).add_stream(&name, json!({"num_replicas": replicas}));
+        ledger.store(&cluster, 20);
+        streams.push((ledger, replicas.min(3)));
+    }
+
+    let _repeats = Repeats::allow();
+    let mut config = cluster.client().must("STREAM.INFO.S8", EMPTY)["config"].take();
+    config["num_replicas"] = json!(3);
+    cluster.client().must("STREAM.UPDATE.S8", config);
+    for leaving in [4, 3] {
+        let peer = json!({"peer": cluster[leaving].name});
+        cluster.admin().must("SERVER.EVACUATE", peer.clone());
+        eventually("the server has no streams", || {
+            let count = cluster[leaving].page("/jsz")["streams"].take();
+            require(count == 0, count)
+        });
+        cluster[leaving].stop("INT");
+        cluster.catalog_leader();
+        cluster.admin().must("SERVER.REMOVE", peer);
+        await_catalog_size(&cluster, leaving);
+    }
+    for (ledger, replicas) in &streams {
+        ledger.verify(&cluster, *replicas);
+    }
+
+    cluster[2].stop("KILL");
+    cluster.catalog_leader();
+    (cluster.client()).add_stream("NEW", json!({"num_replicas": 1}));
+    for (ledger, _) in streams.iter_mut().filter(|(_, replicas)| *replicas == 3) {
+        ledger.store(&cluster, 5);
+    }
+}
+
 fn an_account_is_purged(launch: Launch) {
     let cluster = Cluster::start_with(launch, 3, |_, member| {
         member.accounts = r#"no_auth_user: b
