@@ -275,7 +275,8 @@ impl Cable {
         let has_arrived = |(arrival, _): &(Now, Vec<u8>)| *arrival <= now;
         let is_busy = from.whole.front().is_some_and(has_arrived);
         while chance(&mut rngs.kernel, 85)
-            && let Some((_, sent)) = from.whole.pop_front_if(|it| has_arrived(it))
+            && from.whole.front().is_some_and(has_arrived)
+            && let Some((_, sent)) = from.whole.pop_front()
         {
             socket.to_server.extend(sent);
         }

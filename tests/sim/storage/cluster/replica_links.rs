@@ -227,7 +227,9 @@ impl Connection {
 
 impl End {
     fn release_delayed(&mut self, now: Now) {
-        while let Some((_, bytes)) = self.delayed.pop_front_if(|(arrival, _)| *arrival <= now) {
+        let arrivals = self.delayed.iter().map(|(arrival, _)| *arrival);
+        let arrived = arrivals.take_while(|arrival| *arrival <= now).count();
+        for (_, bytes) in self.delayed.drain(..arrived) {
             self.sent.extend(bytes);
         }
     }

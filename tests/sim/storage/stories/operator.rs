@@ -85,8 +85,8 @@ pub(super) async fn await_healthz(app: &App, place: usize) -> Checked {
     let mut deadline = app.deadline();
     loop {
         app.sleep(Duration::from_millis(200)).await;
-        let fault =
-            survey(app, place).map_or(Some("it is down".to_owned()), |it| it.health_fault());
+        let fault = survey(app, place)
+            .map_or_else(|| Some("it is down".to_owned()), |it| it.health_fault());
         let Some(fault) = fault else {
             return Ok(());
         };
