@@ -19,7 +19,8 @@ pub(super) struct ImportPath<'a> {
     pub(super) is_routed: bool,
     /// It has been delivered in its first account, and whether a subscription has got it there.
     pub(super) delivered: Option<bool>,
-    /// It is a response, or a stream says it. So no permission was checked for its subject.
+    /// It is a response, or the server or a stream has produced it. No permission was checked for
+    /// its subject, so it must not be executed as a request.
     pub(super) is_answer: bool,
     /// The ways that it takes from its present account: through imports that lead to a subscriber,
     /// and one for all subscribers in the account.
@@ -73,13 +74,16 @@ impl<'a> ImportPath<'a> {
         }
     }
 
-    /// The path of a message that the server itself publishes.
+    /// The path of a reply or an event that the server itself publishes.
     pub(super) fn of_server(
         origin: AccountId,
         shard: ShardId,
         describe: Describe<'a>,
     ) -> ImportPath<'a> {
-        ImportPath::new(origin, Sender::server(shard), true, describe)
+        ImportPath {
+            is_answer: true,
+            ..ImportPath::new(origin, Sender::server(shard), true, describe)
+        }
     }
 
     pub(super) fn has_been_in(&self, account: AccountId) -> bool {

@@ -69,7 +69,7 @@ use remote_latency::RemoteLatency;
 pub use replies::is_measured;
 use replies::{Awaited, Replies};
 pub use requesters::Requester;
-pub use requests::is_for_jetstream;
+pub use requests::{is_for_jetstream, is_server_request};
 use server_quota::ServerQuota;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -172,6 +172,26 @@ impl Services {
             }
         }
         reached_any
+    }
+
+    /// Publishes a message of the server's internal client. All its requests have a reply subject,
+    /// so a message without one is a reply or an event.
+    #[cold]
+    pub fn publish_internal(
+        &mut self,
+        router: &mut Router,
+        publisher: Publisher<'_>,
+        message: &Message<'_>,
+        shared: Option<&Bytes>,
+        describe: Describe<'_>,
+    ) {
+        router.charge(price::LOOK_UP);
+        let scope = publisher.scope;
+        let mut import_path =
+            ImportPath::new(scope.account(), publisher.sender, publisher.echo, describe);
+        import_path.is_answer = message.reply().is_empty();
+        let reached = self.travel(router, scope, message, shared, &mut import_path);
+        router.counters.dropped_no_interest += u64::from(!reached);
     }
 
     /// Publishes what a stream says, if [`Router::publish_unasked`] said [`Published::Imported`].
@@ -326,7 +346,7 @@ impl Services {
         router.charge(router.budget().used_since(before) * (price::EVENT_FACTOR - 1));
     }
 
-    /// Publishes a message of the server itself.
+    /// Publishes a reply or an event of the server itself.
     pub fn say(
         &mut self,
         router: &mut Router,
@@ -397,7 +417,7 @@ impl Services {
         shared: Option<&Bytes>,
         import_path: &mut ImportPath<'_>,
     ) -> bool {
-        if import_path.is_answer && is_for_jetstream(message.subject) {
+        if import_path.is_answer && is_server_request(message.subject) {
             return false;
         }
         if self.nested == 0 {

@@ -259,6 +259,16 @@ pub fn is_for_jetstream(subject: &[u8]) -> bool {
     })
 }
 
+/// Whether a server may execute a message to this subject. Clients choose where replies, deliveries
+/// and trace events go, so the server never sends one of those to such a subject.
+pub fn is_server_request(subject: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 3] = [b"$SYS.REQ.", b"$SYS.DEBUG.", b"$TRUNKLINE."];
+    subject.starts_with(b"$")
+        && (is_for_jetstream(subject)
+            || PREFIXES.iter().any(|prefix| subject.starts_with(prefix))
+            || subject.starts_with(b"$SYS.ACCOUNT.") && subject.ends_with(b".CLAIMS.UPDATE"))
+}
+
 /// What follows `API.` in a request to JetStream, with or without a domain.
 fn call_of(subject: &[u8]) -> Option<&[u8]> {
     let rest = subject.strip_prefix(b"$JS.")?;

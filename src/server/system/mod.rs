@@ -440,6 +440,9 @@ impl SystemService {
         if service == Service::OfferedToken {
             return self.token_sync.offer(&message.body);
         }
+        if catalogue::is_peer_event(&message.reply) {
+            return;
+        }
         let is_about_client = matches!(
             service,
             Service::UserInfo | Service::Flush | Service::Silence

@@ -21,7 +21,7 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::protocol::dialect::Dialect;
-use trunkline_protocols::protocol::message::{Message, UniformBatch};
+use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, Limits, Step};
 use trunkline_protocols::protocol::reply;
@@ -110,11 +110,10 @@ impl InternalClient {
         let mut memo = Memo::default();
         let publisher = publisher(&self.endpoint, account, false, &mut memo, context.router);
         let shared = whole.map(|whole| whole.slice_ref(message.tail));
-        let uniform = UniformBatch::of_one(*message);
-        context.services.publish(
+        context.services.publish_internal(
             context.router,
             publisher,
-            &uniform,
+            message,
             shared.as_ref(),
             &describe,
         );
