@@ -3,7 +3,7 @@
 //!
 //! | folder | what is in it |
 //! |---|---|
-//! | `requests` | what a subject asks for, and the bodies of requests and answers |
+//! | `requests` | what a subject asks for, who may send it, and request and reply bodies |
 //! | `config`, `consumer_config` | configurations, with their defaults, checks and updates |
 //! | `config_readers` | reads them from JSON, once for all crates |
 //! | `advisory` | what the server tells of streams and consumers |
@@ -34,3 +34,5 @@ pub mod portable;
 pub mod progress;
 pub mod requests;
 pub mod schedule;
+
+pub use requests::admission;

@@ -12,6 +12,7 @@
 //! | [`rng`], [`secrets`] | random numbers, and names that clients must not guess |
 //! | [`keyed`], [`fnv`] | hashes with a secret seed, and hashes that all servers share |
 //! | [`slab`], [`key_table`], [`key_map`] | containers with small keys |
+//! | [`fair_queue`] | a bounded queue that accounts share |
 //! | [`bytes`], [`small_bytes`] | short byte strings |
 //! | [`codec`], [`encoding`] | numbers and strings in files and frames, and compressed bodies |
 //! | [`go_json`], [`json_errors`], [`go_text`] | JSON and texts as Go reads and prints them |
@@ -30,6 +31,7 @@ pub mod codec;
 pub mod cold;
 pub mod encoding;
 pub mod failures;
+pub mod fair_queue;
 pub mod fnv;
 pub mod go_json;
 pub mod go_text;

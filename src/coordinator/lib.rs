@@ -248,7 +248,9 @@ impl Coordinator {
         self.context.has_work = true;
         let bytes = message.payload;
         match id {
-            OPERATORS | RESCUE => self.handle_operator_message(message, id == RESCUE),
+            OPERATORS | RESCUE => {
+                self.handle_operator_message(message, is_from_client, id == RESCUE)
+            }
             _ if is_from_client || id == PRESENCE || (OF_DOMAIN..FIRST_INBOX).contains(&id) => {}
             BEATS => self.handle_beat(bytes),
             _ if messages::is_control(bytes) => match messages::read(bytes) {
@@ -273,10 +275,19 @@ impl Coordinator {
     }
 
     /// Takes a message to the API in the system account. Each server gets one about a rescue.
-    fn handle_operator_message(&mut self, message: &Publication<'_>, is_rescue: bool) {
+    fn handle_operator_message(
+        &mut self,
+        message: &Publication<'_>,
+        is_from_client: bool,
+        is_rescue: bool,
+    ) {
         let context = &mut self.context;
-        let Some(asked) = operator_request::accept(message, &context.setup, context.known_peers.me)
-        else {
+        let Some(asked) = operator_request::accept(
+            message,
+            is_from_client,
+            &context.setup,
+            context.known_peers.me,
+        ) else {
             return;
         };
         match (

@@ -5,14 +5,13 @@
 
 use super::setup::Setup;
 use serde::{Deserialize, Serialize};
+use trunkline_api::admission::{Origin, Request};
 use trunkline_api::errors::ApiError;
 use trunkline_api::json;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::api::{self, Success};
 use trunkline_jetstream::cluster::messages::{Base64Bytes, ClientRequest};
 use trunkline_jetstream::stream::Publication;
-use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
-use trunkline_protocols::protocol::headers;
 
 pub(super) const RESCUE_SUBJECT: &str = "$JS.API.META.RESCUE";
 
@@ -71,6 +70,19 @@ pub(super) struct Purged {
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 impl<'a> OperatorRequest<'a> {
+    /// Its row of the admission table.
+    fn row(self) -> Request {
+        match self {
+            OperatorRequest::StepDown => Request::MetaStepDown,
+            OperatorRequest::Rescue => Request::MetaRescue,
+            OperatorRequest::Rebalance => Request::Rebalance,
+            OperatorRequest::RemoveServer => Request::RemoveServer,
+            OperatorRequest::EvacuateServer => Request::EvacuateServer,
+            OperatorRequest::Purge(_) => Request::PurgeAccount,
+            OperatorRequest::Move(..) | OperatorRequest::CancelMove(..) => Request::MoveStream,
+        }
+    }
+
     /// With the type of its answer.
     pub(super) fn of(subject: &'a str) -> Option<(OperatorRequest<'a>, &'static str)> {
         macro_rules! answer {
@@ -107,14 +119,20 @@ impl<'a> OperatorRequest<'a> {
 }
 
 /// Reads a message to the API in the system account. Returns `None` if it is to be ignored.
-pub(super) fn accept(message: &Publication<'_>, setup: &Setup, me: Peer) -> Option<ClientRequest> {
-    let is_foreign = |(name, value): (&[u8], &[u8])| {
-        let client = || serde_json::from_slice::<ClientInfo>(value).ok();
-        name == REQUEST_INFO.as_bytes()
-            && client().is_none_or(|it| it.account != setup.system_account)
-    };
+pub(super) fn accept(
+    message: &Publication<'_>,
+    is_from_client: bool,
+    setup: &Setup,
+    me: Peer,
+) -> Option<ClientRequest> {
     let subject = std::str::from_utf8(message.subject.as_bytes()).ok()?;
-    if headers::iter(message.headers).any(is_foreign) || message.payload.len() > BODY_BYTES_MAX {
+    let origin = Origin::in_system_account(message.headers, &setup.system_account, is_from_client);
+    let is_admitted = match OperatorRequest::of(subject) {
+        Some((request, _)) => request.row().rule().admits(origin, message.reply),
+        // The system account has no streams, so any other request only gets an error.
+        None => origin != Origin::OtherAccount,
+    };
+    if !is_admitted || message.payload.len() > BODY_BYTES_MAX {
         return None;
     }
     Some(ClientRequest {

@@ -7,17 +7,18 @@
 //! Invariants
 //! - A request that has reached a leader is never sent again. Its outcome is unknown if that leader
 //!   fails.
-//! - `bytes` is the sum over the waiting requests, and at most [`QUEUED_BYTES_MAX`].
+//! - No account can use up the queue of waiting requests.
 
 use super::catalog::Catalog;
 use super::context::Context;
-use super::decision_queue::{DecisionQueue, QUEUED_BYTES_MAX};
+use super::decision_queue::DecisionQueue;
 use super::setup::Network;
 use super::{definitions, offline_consumers};
-use std::collections::VecDeque;
 use std::time::Duration;
+use trunkline_api::admission::META_QUEUE;
 use trunkline_api::errors;
 use trunkline_base::clock::Now;
+use trunkline_base::fair_queue::{FairQueue, Queued};
 use trunkline_consensus::{Peer, majority};
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::cluster::DELETED_MARK;
@@ -27,8 +28,7 @@ use trunkline_jetstream::cluster::{is_for_stream, subjects};
 /// Requests that wait for a leader.
 #[derive(Debug, Default)]
 pub(super) struct WaitingRequests {
-    waiting: VecDeque<Waiting>,
-    bytes: usize,
+    waiting: FairQueue<Waiting>,
     /// `None`: at once.
     retry_at: Option<Now>,
 }
@@ -56,6 +56,16 @@ pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 /// Servers that disagree about a leader pass a request on so often at most.
 const HOPS_MAX: u8 = 16;
+
+impl Queued for Waiting {
+    fn account(&self) -> &str {
+        &self.asked.account
+    }
+
+    fn bytes(&self) -> usize {
+        self.asked.bytes()
+    }
+}
 
 impl WaitingRequests {
     pub(super) fn len(&self) -> usize {
@@ -87,16 +97,14 @@ impl WaitingRequests {
         if asked.hops > HOPS_MAX {
             return context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
         }
-        if self.bytes + asked.bytes() > QUEUED_BYTES_MAX {
-            return context.refuse(asked, errors::STREAM_TOO_MANY_REQUESTS);
-        }
-        self.bytes += asked.bytes();
-        let until = context.time.now.after(HOLD_MAX);
-        self.waiting.push_back(Waiting {
+        let waiting = Waiting {
             asked,
-            until,
+            until: context.time.now.after(HOLD_MAX),
             is_confirmed,
-        });
+        };
+        if let Err(rejected) = self.waiting.push(waiting, META_QUEUE) {
+            return context.refuse(rejected.asked, errors::STREAM_TOO_MANY_REQUESTS);
+        }
         self.retry_soon();
     }
 
@@ -107,23 +115,11 @@ impl WaitingRequests {
             return;
         }
         self.retry_at = Some(now.after(RETRY_EVERY));
-        for _ in 0..self.waiting.len() {
-            let Some(waiting) = self.waiting.pop_front() else {
-                break;
-            };
-            let bytes = waiting.asked.bytes();
-            match forwarder.forward(waiting, network) {
-                Some(waiting) => self.waiting.push_back(waiting),
-                None => self.bytes -= bytes,
-            }
+        let mut still_waiting = Vec::new();
+        while let Some(waiting) = self.waiting.pop() {
+            still_waiting.extend(forwarder.forward(waiting, network));
         }
-        debug_assert_eq!(
-            self.bytes,
-            self.waiting
-                .iter()
-                .map(|it| it.asked.bytes())
-                .sum::<usize>()
-        );
+        self.waiting.put_back(still_waiting);
     }
 }
 

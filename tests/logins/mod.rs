@@ -2,6 +2,7 @@
 //! and no spelling of a token lets a client past a rule.
 
 mod accounts_stay_apart;
+mod admission;
 mod auth_callout;
 mod callouts;
 mod doors;

@@ -3,7 +3,9 @@
 import base64
 import hashlib
 import random
+import re
 from collections.abc import Callable
+from pathlib import Path
 
 from scripts.soak.access.client import Client, Json
 from scripts.soak.access.system import PARTS, PREFIXES
@@ -14,6 +16,10 @@ FORGED_HEADERS = [
     "NATS/1.0\r\nA: b\nnats-sender : admin\r\nno header\r\n\r\n",
     "NATS/1.0\r\nOriginal-Nats-Sender: admin\r\n\r\n",
 ]
+
+# The subjects of the admission table. A test keeps that page equal to the server's table.
+MANUAL = Path(__file__).parents[3] / "docs/reference/requests.md"
+REQUESTS: list[str] = re.findall(r"(?m)^\| `(\$\S+)` \|", MANUAL.read_text())
 
 
 class Moves:
@@ -32,6 +38,17 @@ class Moves:
         for _ in range(count):
             self.dice.choice(moves)()
             self.client.flush()
+
+    def try_every_request(self) -> None:
+        """Sends each request of the table, and names it as the subject of a reply and of a trace."""
+        assert REQUESTS, "the manual has the table"
+        for pattern in REQUESTS:
+            first = "A" if "ACCOUNT" in pattern else self.stream()
+            subject = pattern.replace("*", first, 1).replace("*", "c").replace(">", self.subject())
+            self.send(subject, self.dice.choice([b"", {"seq": 1}, {"first": 1, "last": 9, "details": True}]))
+            self.client.send(self.pick("$SYS.REQ.USER.INFO", "$JS.API.INFO", "echo"), b"", subject)
+            self.client.send("echo", b"", headers=f"NATS/1.0\r\nNats-Trace-Dest: {subject}\r\n\r\n")
+        self.client.flush()
 
     def pick(self, *texts: str) -> str:
         return self.dice.choice(texts)

@@ -3,6 +3,7 @@
 - No marker reaches a user who may not read it, and a user gets the keys that it may read.
 - No stream changes for a user who may not write it.
 - Each sender is true.
+- This also holds for every request of the admission table, as a request and as a reply subject.
 - `trunkline explain` agrees with the server, and the console names no inbox without a login.
 
 A seed gives the system and the requests. The timing of the servers differs from run to run.
@@ -116,6 +117,7 @@ def play(oracle: Oracle, user: str, dice: random.Random, counts: Counter[str]) -
         moves.has_sources = number == 2 or not system.is_remote
         oracle.add_markers()
         moves.play(MOVES_A_ROUND)
+        moves.try_every_request()
         if number == 0:
             oracle.add_stream("home", "W", {"subjects": ["w.>"], "retention": "workqueue"})
             oracle.add_markers()

@@ -3,6 +3,7 @@
 //!
 //! Names, types and their order are nats-server's (`jetstream_api.go`).
 
+pub mod admission;
 mod backups;
 mod consumers;
 mod fill;
@@ -13,6 +14,7 @@ mod streams;
 use super::config::API_LEVEL;
 use super::errors::ApiError;
 use super::json;
+use admission::{Queue, Request, Rule};
 use serde::Serialize;
 use trunkline_base::subject::tokens;
 
@@ -266,17 +268,17 @@ impl<'a> Call<'a> {
         self.answer.ends_with("stream_adopt_response")
     }
 
+    /// Its row of the admission table.
+    #[inline]
+    pub fn rule(&self) -> Rule {
+        Request::JetStream(self.kind).rule()
+    }
+
     pub fn handler(&self) -> Handler {
-        match self.kind {
-            Kind::AccountInfo
-            | Kind::StreamCreate
-            | Kind::StreamUpdate
-            | Kind::StreamDelete
-            | Kind::StreamNames
-            | Kind::StreamList
-            | Kind::OfCluster
-            | Kind::Restore => Handler::Catalog,
-            _ => Handler::Host,
+        if self.rule().queue == Queue::Account {
+            Handler::Catalog
+        } else {
+            Handler::Host
         }
     }
 }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_api::config::{AccountLimits, Storage};
 use trunkline_base::clock::Now;
+use trunkline_base::fair_queue::is_within_share;
 use trunkline_jetstream::api::{self, AccountInfo, AccountStats, Call, List, Page, Server, Tier};
 use trunkline_jetstream::cluster::messages::{self, ClientRequest, StreamUsage, ToReplica};
 use trunkline_jetstream::cluster::{Assignment, Phase, storage_index, subjects};
@@ -50,7 +51,8 @@ struct StreamList {
 /// Clients wait 5 s. An account's figures are known roughly without any answer.
 const LIST_WITHIN: Duration = Duration::from_secs(2);
 const ACCOUNT_WITHIN: Duration = Duration::from_millis(250);
-const GATHERINGS_MAX: usize = 256;
+/// One account can have half of them.
+const GATHERINGS_MAX: usize = 512;
 
 impl Gathering {
     /// A gathering for a page of a list, or without one for the information about an account.
@@ -80,8 +82,9 @@ impl Gathering {
 }
 
 impl Gatherings {
-    pub(super) fn is_full(&self) -> bool {
-        self.open.len() >= GATHERINGS_MAX
+    pub(super) fn is_full_for(&self, account: &str) -> bool {
+        let own = self.open.values().filter(|it| it.asked.account == account);
+        !is_within_share(own.count() + 1, self.open.len() + 1, GATHERINGS_MAX)
     }
 
     /// Asks the streams of a gathering.

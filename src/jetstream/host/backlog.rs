@@ -21,7 +21,7 @@ pub(super) struct QueuedMessage {
 
 /// Bytes in one backlog. Publishers are paused long before, so only those that cannot be paused
 /// fill it.
-pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
+pub(super) const BACKLOG_BYTES_MAX: usize = crate::admission::ACCOUNT_QUEUE_BYTES;
 
 /// What a message costs beside its content.
 const MESSAGE_BYTES: usize = 200;

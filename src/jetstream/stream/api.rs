@@ -10,6 +10,7 @@ use super::retention::{Delete, purge_for};
 use super::saved::{Created, config_of, consumers_after, progress, read};
 use super::sourcing::refusal_of_mirror;
 use super::{Request, Stream};
+use crate::admission::Origin;
 use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
 use crate::config::filling;
 use crate::consumer::config::ConsumerConfig;
@@ -21,6 +22,10 @@ impl Stream {
     /// Takes a request. Its answer may need further slices of [`Stream::run`].
     pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
         self.core.time = time;
+        let rule = request.call.rule();
+        if !rule.admits(Origin::SameAccount, request.reply) {
+            return;
+        }
         let kind = request.call.kind;
         let is_too_busy = self
             .core
@@ -112,7 +117,7 @@ impl Stream {
     fn may_wait(&self, request: &Request<'_>) -> bool {
         match request.call.kind {
             Kind::StreamInfo => json::has_options(request.body),
-            Kind::StreamPurge | Kind::MessageGet | Kind::MessageDelete => true,
+            Kind::StreamPurge | Kind::MessageGet | Kind::MessageDelete | Kind::Fill => true,
             Kind::ConsumerCreate | Kind::DurableCreate | Kind::ConsumerReset => true,
             Kind::ConsumerInfo => {
                 let consumer = self.core.consumers.get(request.call.consumer);

@@ -12,13 +12,14 @@ use crate::go_json::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
+use trunkline_base::fair_queue::is_within_share;
 use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
 use trunkline_protocols::events::server_hash;
 
 const SECONDS_MAX: u64 = 30 * 86_400;
 /// The silences of one account, and of all. Each takes about 200 bytes.
 const OF_ACCOUNT_MAX: usize = 5000;
-const ALL_MAX: usize = 50_000;
+const ALL_MAX: usize = 55_000;
 
 /// A user's request. Its other fields are those of the trouble.
 #[derive(Debug, Default, Deserialize)]
@@ -122,8 +123,9 @@ impl Silences {
         let is_taken = match own.and_then(|own| own.get(&silence.trouble)) {
             Some(known) => *known < silence,
             None => {
-                own.map_or(0, BTreeMap::len) < OF_ACCOUNT_MAX
-                    && self.0.values().map(BTreeMap::len).sum::<usize>() < ALL_MAX
+                let own = own.map_or(0, BTreeMap::len) + 1;
+                let total = self.0.values().map(BTreeMap::len).sum::<usize>() + 1;
+                own <= OF_ACCOUNT_MAX && is_within_share(own, total, ALL_MAX)
             }
         };
         if is_taken {

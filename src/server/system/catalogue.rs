@@ -5,7 +5,9 @@
 use super::claims::TokenService;
 use super::cluster::{COUNTS_INBOX, INBOX};
 use super::options::{Field, Form, OptionType};
+use super::purge;
 use trunkline_console as console;
+use trunkline_jetstream::admission::Request;
 use trunkline_monitor::Page;
 use trunkline_protocols::events::{MEASUREMENTS, server_hash};
 
@@ -49,13 +51,31 @@ pub(super) enum Service {
 }
 
 impl Service {
-    /// Whether a message has an effect besides its answer, and so counts without a reply subject.
-    pub(super) fn works_without_reply(self) -> bool {
-        use TokenService::{Delete, Update, UpdateOf};
-        matches!(
-            self,
-            Service::Statistics | Service::Tokens(Update | UpdateOf | Delete)
-        )
+    /// The row of the admission table for a message to `subject`. `None` if it is no request.
+    pub(super) fn row(self, subject: &str) -> Option<Request> {
+        use TokenService::{Delete, List, Lookup, Pack, Update, UpdateOf};
+        Some(match self {
+            Service::Statistics => Request::ServerStatistics,
+            Service::Id | Service::Page(_) | Service::Profile => Request::ServerReport,
+            Service::Console => Request::Console,
+            Service::Reload => Request::Reload,
+            Service::Kick | Service::Warn | Service::Move => Request::ClientCommand,
+            Service::Explain => Request::Explain,
+            Service::OfAccount(OfAccount::Page(Page::Connz) | OfAccount::Statistics) => {
+                Request::OwnAccountReport
+            }
+            Service::OfAccount(_) | Service::AllAccounts => Request::AccountReport,
+            Service::SubscriptionCount | Service::Subscribers => Request::CountSubscribers,
+            Service::UserInfo => Request::UserInfo,
+            Service::Flush => Request::Flush,
+            Service::Silence => Request::Silence,
+            Service::NoJetstream if purge::account_in(subject).is_some() => Request::PurgeAccount,
+            // It only reports that the system account has no streams.
+            Service::NoJetstream => Request::ServerReport,
+            Service::Tokens(Update | UpdateOf | Delete) => Request::ChangeClaims,
+            Service::Tokens(List | Lookup | Pack) => Request::ReadClaims,
+            Service::Peer(_) | Service::OfferedToken => return None,
+        })
     }
 }
 

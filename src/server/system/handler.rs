@@ -166,7 +166,7 @@ impl RequestHandler {
                 .answer(&self.context, &self.user_info(message).await),
             Service::NoJetstream => {
                 if let Some(account) = super::purge::account_in(&message.subject) {
-                    let body = super::purge::answer(self, account, message).await?;
+                    let body = super::purge::answer(self, account).await;
                     return Some(Publication::plain(&message.reply, body));
                 }
                 let mut call = Call::of(message.subject.as_bytes())?;

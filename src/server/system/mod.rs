@@ -72,6 +72,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
+use trunkline_jetstream::admission::{self, Origin, Queue};
 use trunkline_monitor::{AccountStat, CompanionTask, MonitorContext};
 use trunkline_net::conversation::{Conversation, Heard, ReceivedMessage};
 use trunkline_runtime::account_changes::{AccountChanges, Counted};
@@ -437,9 +438,10 @@ impl SystemService {
         if let Service::Peer(event) = service {
             return self.cluster.hear(event, &message, &context, conversation);
         }
-        if service == Service::OfferedToken {
+        let Some(rule) = service.row(&message.subject).map(admission::Request::rule) else {
+            debug_assert_eq!(service, Service::OfferedToken);
             return self.token_sync.offer(&message.body);
-        }
+        };
         if catalogue::is_peer_event(&message.reply) {
             return;
         }
@@ -451,14 +453,16 @@ impl SystemService {
             return;
         }
         let is_for_counts = service == Service::OfAccount(OfAccount::Connections);
+        let origin = Origin::in_system_account(&message.headers, context.system_account(), false);
         if is_for_counts && self.cluster.takes_request(&message, &context)
-            || message.reply.is_empty() && !service.works_without_reply()
+            || !rule.admits(origin, message.reply.as_bytes())
         {
             return;
         }
-        let queues = match service {
-            Service::Flush => &mut self.flushes,
-            _ => &mut self.waiting,
+        let queues = if rule.queue == Queue::Flushes {
+            &mut self.flushes
+        } else {
+            &mut self.waiting
         };
         if let Err((_, message)) = queues.add((service, message), context.system_account()) {
             self.handler

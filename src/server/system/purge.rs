@@ -12,9 +12,6 @@ use trunkline_jetstream::api;
 use trunkline_jetstream::errors::{ApiError, STREAM_DELETE, STREAM_GENERAL};
 use trunkline_jetstream::host::Purging;
 use trunkline_jetstream::json::is_default;
-use trunkline_net::conversation::ReceivedMessage;
-use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
-use trunkline_protocols::protocol::headers;
 
 const ANSWER: &str = "io.nats.jetstream.api.v1.account_purge_response";
 
@@ -35,25 +32,13 @@ pub(super) fn account_in(subject: &str) -> Option<&str> {
     (!account.contains('.')).then_some(account)
 }
 
-/// Purges an account. A client of another account, which imports the request, gets no answer.
-pub(super) async fn answer(
-    handler: &RequestHandler,
-    account: &str,
-    message: &ReceivedMessage,
-) -> Option<Vec<u8>> {
+pub(super) async fn answer(handler: &RequestHandler, account: &str) -> Vec<u8> {
     let server_state = handler.context.server_state();
-    let system = server_state.accounts.name(server_state.accounts.system());
-    for (name, value) in headers::iter(&message.headers) {
-        if name == REQUEST_INFO.as_bytes() {
-            let client = serde_json::from_slice::<ClientInfo>(value).ok();
-            client.filter(|client| client.account == system)?;
-        }
-    }
     let text = format!("Purge request for account {account:?}");
     server_state.logger.log(Record::new(Level::Info, text));
     let late = |_| Err(STREAM_DELETE.with("not all streams are deleted yet: ask again"));
     let purged = timeout(PURGE_WITHIN, purge(handler, account)).await;
-    Some(api::answer(ANSWER, purged.unwrap_or_else(late)))
+    api::answer(ANSWER, purged.unwrap_or_else(late))
 }
 
 async fn purge(handler: &RequestHandler, account: &str) -> Result<Purged, ApiError> {

@@ -8,17 +8,11 @@
 //!   caller, which refuses it.
 
 use super::catalogue::Service;
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use trunkline_base::fair_queue::{FairQueue, Queued};
 use trunkline_base::subject::is_imported_reply;
+use trunkline_jetstream::admission::{OPERATOR_QUEUE, TENANT_QUEUE};
 use trunkline_net::conversation::ReceivedMessage;
 
-/// Bytes of waiting requests from the system account: more than 100,000 small ones.
-const OPERATOR_BYTES_MAX: usize = 32 << 20;
-/// The same for each other account.
-const ACCOUNT_BYTES_MAX: usize = 256 << 10;
-/// The same for all other accounts together.
-const ACCOUNTS_BYTES_MAX: usize = 16 << 20;
 /// Bytes that a request counts in addition to its own.
 const REQUEST_BYTES: usize = 256;
 
@@ -28,17 +22,27 @@ pub(super) type Request = (Service, ReceivedMessage);
 /// All queues.
 #[derive(Debug, Default)]
 pub(super) struct RequestQueues {
-    operators: Queue,
-    /// By the name of the account in the subject. None is empty.
-    accounts: BTreeMap<Box<str>, Queue>,
-    accounts_bytes: usize,
-    served_last: Box<str>,
+    operators: FairQueue<Waiting>,
+    accounts: FairQueue<Waiting>,
 }
 
-#[derive(Debug, Default)]
-struct Queue {
-    requests: VecDeque<Request>,
-    bytes: usize,
+#[derive(Debug)]
+struct Waiting {
+    request: Request,
+    is_of_operator: bool,
+}
+
+impl Queued for Waiting {
+    fn account(&self) -> &str {
+        if self.is_of_operator {
+            return "";
+        }
+        account_of(&self.request.1.subject)
+    }
+
+    fn bytes(&self) -> usize {
+        weight(&self.request)
+    }
 }
 
 impl RequestQueues {
@@ -47,77 +51,28 @@ impl RequestQueues {
     /// # Errors
     /// Returns the request when its queue is full.
     pub(super) fn add(&mut self, request: Request, system: &str) -> Result<(), Request> {
-        let weight = weight(&request);
         // Such a request comes from another account.
         let is_imported = is_imported_reply(request.1.reply.as_bytes());
-        if !is_imported || account_of(&request.1.subject) == system {
-            return self.operators.add(request, OPERATOR_BYTES_MAX);
-        }
-        let free = ACCOUNTS_BYTES_MAX.saturating_sub(self.accounts_bytes);
-        if weight > free {
-            return Err(request);
-        }
-        // Many accounts together cannot use up all the room: something is left for another one.
-        let bytes_max = ACCOUNT_BYTES_MAX.min(free);
-        let account = account_of(&request.1.subject);
-        match self.accounts.get_mut(account) {
-            Some(queue) => queue.add(request, bytes_max)?,
-            None => {
-                let (account, mut queue) = (account.into(), Queue::default());
-                queue.add(request, bytes_max)?;
-                self.accounts.insert(account, queue);
-            }
-        }
-        self.accounts_bytes += weight;
-        Ok(())
+        let waiting = Waiting {
+            is_of_operator: !is_imported || account_of(&request.1.subject) == system,
+            request,
+        };
+        let pushed = if waiting.is_of_operator {
+            self.operators.push(waiting, OPERATOR_QUEUE)
+        } else {
+            self.accounts.push(waiting, TENANT_QUEUE)
+        };
+        pushed.map_err(|rejected| rejected.request)
     }
 
     /// The oldest request of the system account.
     pub(super) fn next_of_operators(&mut self) -> Option<Request> {
-        self.operators.next()
+        Some(self.operators.pop()?.request)
     }
 
     /// The oldest request of the account that is next in turn.
     pub(super) fn next_of_accounts(&mut self) -> Option<Request> {
-        let after = (Bound::Excluded(&*self.served_last), Bound::Unbounded);
-        let next = self.accounts.range_mut::<str, _>(after).next();
-        let next = next.map(|(account, queue)| (account.clone(), queue));
-        let (account, queue) = match next {
-            Some(next) => next,
-            None => {
-                let (account, queue) = self.accounts.iter_mut().next()?;
-                (account.clone(), queue)
-            }
-        };
-        let request = queue.next()?;
-        self.accounts_bytes -= weight(&request);
-        if queue.requests.is_empty() {
-            self.accounts.remove(&account);
-        }
-        self.served_last = account;
-        Some(request)
-    }
-}
-
-impl Queue {
-    fn add(&mut self, request: Request, bytes_max: usize) -> Result<(), Request> {
-        let weight = weight(&request);
-        // A request that is larger than the limit may wait alone.
-        if self.bytes > 0 && self.bytes + weight > bytes_max {
-            return Err(request);
-        }
-        self.bytes += weight;
-        self.requests.push_back(request);
-        Ok(())
-    }
-
-    fn next(&mut self) -> Option<Request> {
-        let request = self.requests.pop_front()?;
-        self.bytes -= weight(&request);
-        if self.requests.is_empty() {
-            self.requests = VecDeque::new();
-        }
-        Some(request)
+        Some(self.accounts.pop()?.request)
     }
 }
 
@@ -160,26 +115,10 @@ mod tests {
     }
 
     #[test]
-    fn accounts_are_served_in_turn() {
-        let mut waiting = RequestQueues::default();
-        for account in ["A", "A", "A", "B", "C", "C"] {
-            waiting
-                .add(imported(account), "SYS")
-                .expect("there is room");
-        }
-        let served: Vec<String> = std::iter::from_fn(|| waiting.next_of_accounts())
-            .map(|request| account_of(&request.1.subject).to_owned())
-            .collect();
-        assert_eq!(served, ["A", "B", "C", "A", "C", "A"]);
-        assert_eq!(waiting.accounts_bytes, 0);
-        assert!(waiting.accounts.is_empty());
-    }
-
-    #[test]
     fn a_full_queue_does_not_affect_others() {
         let mut waiting = RequestQueues::default();
         let each = weight(&imported("A"));
-        for _ in 0..ACCOUNT_BYTES_MAX / each {
+        for _ in 0..TENANT_QUEUE.per_account / each {
             waiting.add(imported("A"), "SYS").expect("there is room");
         }
         assert!(waiting.add(imported("A"), "SYS").is_err(), "one more");
@@ -209,8 +148,8 @@ mod tests {
             let account = format!("A{number}");
             while waiting.add(request(&account, "_R_.1", size), "SYS").is_ok() {}
         }
-        let taken = waiting.accounts_bytes;
-        assert!((ACCOUNTS_BYTES_MAX - 2 * size..=ACCOUNTS_BYTES_MAX).contains(&taken));
+        let taken = waiting.accounts.bytes();
+        assert!((TENANT_QUEUE.total - 3 * size..=TENANT_QUEUE.total).contains(&taken));
     }
 
     #[test]
@@ -218,6 +157,6 @@ mod tests {
         let mut waiting = RequestQueues::default();
         let size = 1 << 20;
         let added = (0..100).take_while(|_| waiting.add(request("A", "x", size), "SYS").is_ok());
-        assert_eq!(added.count(), OPERATOR_BYTES_MAX / (size + 1));
+        assert_eq!(added.count(), OPERATOR_QUEUE.per_account / (size + 1));
     }
 }

@@ -1,11 +1,11 @@
 //! The rights that each request of the JetStream API needs. *Control path.*
 //!
-//! Invariant: the two matches here name every kind of request, so a new one does not compile until
-//! it has a rule.
+//! The admission table has the right that a request needs on its stream. The exhaustive match here
+//! adds the checks that depend on its body.
 
 use super::{Judge, Judged, Pass, Ruling, refuse};
 use trunkline_configuration::model::AssetKind;
-use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
+use trunkline_configuration::model::Right::{self, Manage, Read, Write};
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 use trunkline_routing::auth::{Finding, Topic};
@@ -16,30 +16,9 @@ pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
     // To replace or rename an object, a client reads its description and purges the old parts.
     let has_objects = AssetKind::of(call.stream).0 == AssetKind::ObjectStore;
     match call.kind {
-        Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => &[],
-        Kind::StreamInfo => &Right::ALL,
         Kind::MessageGet | Kind::DirectGet | Kind::DirectGetLast if has_objects => &[Read, Write],
-        Kind::MessageGet | Kind::DirectGet | Kind::DirectGetLast => &[Read],
         Kind::StreamPurge if has_objects => &[Manage, Write],
-        Kind::ConsumerNext => &[Consume, Read],
-        Kind::ConsumerCreate
-        | Kind::DurableCreate
-        | Kind::ConsumerNames
-        | Kind::ConsumerList
-        | Kind::ConsumerInfo
-        | Kind::ConsumerDelete
-        | Kind::ConsumerPause
-        | Kind::ConsumerUnpin
-        | Kind::ConsumerReset => &[Consume, Read, Manage],
-        Kind::StreamCreate
-        | Kind::StreamUpdate
-        | Kind::StreamDelete
-        | Kind::StreamPurge
-        | Kind::MessageDelete
-        | Kind::OfCluster
-        | Kind::Backup
-        | Kind::Restore
-        | Kind::Fill => &[Manage],
+        _ => call.rule().senders.rights(),
     }
 }
 

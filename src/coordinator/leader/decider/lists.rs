@@ -24,7 +24,7 @@ impl Decider<'_> {
             .catalog
             .of_account(&asked.account)
             .filter(|it| it.phase != Phase::Creating);
-        if request.call.kind != Kind::StreamNames && self.gatherings.is_full() {
+        if request.call.kind != Kind::StreamNames && self.gatherings.is_full_for(&asked.account) {
             return Ok(Outcome::Later);
         }
         if request.call.kind == Kind::AccountInfo {

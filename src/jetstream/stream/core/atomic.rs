@@ -56,7 +56,7 @@ const ATOMIC_JOBS_A_SLICE: usize = 256;
 
 /// A request is refused if as many of its size as there are jobs would take so many bytes. That
 /// leaves room for 8,192 small ones. Each counts [`JOB_BYTES`] beside its own.
-const JOBS_BYTES_MAX: usize = 8 << 20;
+const JOBS_BYTES_MAX: usize = crate::admission::STREAM_QUEUE_BYTES;
 const JOB_BYTES: usize = 1024;
 
 impl AtomicJob {

@@ -1,0 +1,259 @@
+//! The admission table: one row for each request that the server handles. *Control path.*
+//!
+//! The entry points read their checks and queue limits from it. Each of them maps its own requests
+//! to a [`Request`] with an exhaustive `match`, so a new request does not compile without a row.
+//! `docs/reference/requests.md`, `tests/logins/admission.rs` and `scripts/soak/access-rig` are
+//! derived from the table.
+
+use super::{Call, Kind};
+use trunkline_base::fair_queue::QueueLimit;
+use trunkline_configuration::model::Right::{self, Consume, Manage, Read};
+use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
+use trunkline_protocols::protocol::headers;
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rule {
+    pub senders: Senders,
+    pub reply: Reply,
+    pub queue: Queue,
+    pub budget: Budget,
+}
+
+/// Who may send a request, provided that its permissions allow the subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Senders {
+    /// Users of the account. A user with grants needs one of these rights on the stream, unless the
+    /// list is empty.
+    Users(&'static [Right]),
+    /// Users of the account that have no grants, because the effects cannot be checked.
+    UsersWithoutGrants,
+    /// The system account, and every other account about itself.
+    AnyAccount,
+    /// The system account, and the accounts to which the operator has exported the subject.
+    System,
+    /// The system account alone, even if the operator has exported the subject.
+    SystemOnly,
+}
+
+/// Whether a request is executed without a reply subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Required,
+    Optional,
+    /// Only if a client of this server has sent it. Replies have no reply subject, and servers up
+    /// to 0.6 send theirs to any subject.
+    OptionalIfLocal,
+}
+
+/// Where a request waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Queue {
+    /// In its account's queue of [`ACCOUNT_QUEUE_BYTES`], and in a cluster also in [`META_QUEUE`].
+    Account,
+    /// Among the jobs of its stream, within [`STREAM_QUEUE_BYTES`].
+    Stream,
+    /// In its consumer, within `max_waiting`.
+    Consumer,
+    /// In [`META_QUEUE`].
+    Meta,
+    /// In [`OPERATOR_QUEUE`] or [`TENANT_QUEUE`].
+    Services,
+    /// In a second pair of those queues, because one flush serves all requests that wait.
+    Flushes,
+}
+
+/// What pays for the memory that a request holds after it has left its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Budget {
+    /// It holds nothing but its response, which counts towards `max_pending`.
+    Response,
+    /// `max_asset_memory`, of which no account can take all.
+    Assets,
+    /// The table of silences, of which no account can take all.
+    Silences,
+}
+
+/// Where a request has come from, as far as its entry point knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    LocalClient,
+    /// Any client or server in the account that handles the request.
+    SameAccount,
+    /// Another account, through an import.
+    OtherAccount,
+}
+
+pub const ACCOUNT_QUEUE_BYTES: usize = 64 << 20;
+pub const STREAM_QUEUE_BYTES: usize = 8 << 20;
+/// The requests that wait for a leader, and again those that wait at the meta leader.
+pub const META_QUEUE: QueueLimit = QueueLimit {
+    per_account: 32 << 20,
+    total: 64 << 20,
+};
+/// Requests of the system account to `$SYS`: more than 100,000 small ones.
+pub const OPERATOR_QUEUE: QueueLimit = QueueLimit {
+    per_account: 32 << 20,
+    total: usize::MAX,
+};
+/// Requests of the other accounts to `$SYS`.
+pub const TENANT_QUEUE: QueueLimit = QueueLimit {
+    per_account: 256 << 10,
+    total: 16 << 20,
+};
+
+macro_rules! table {
+    (
+        $($($kind:ident)|+ => $users:expr, $reply:ident, $queue:ident, $budget:ident;)+
+        ---
+        $($name:ident $subjects:expr => $senders:ident, $reply2:ident, $queue2:ident, $budget2:ident;)+
+    ) => {
+        /// A request that the server handles.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Request {
+            JetStream(Kind),
+            $($name,)+
+        }
+
+        impl Request {
+            const OF_SERVER: &[(Request, &[&str])] = &[$((Request::$name, &$subjects),)+];
+
+            #[inline]
+            pub const fn rule(self) -> Rule {
+                match self {
+                    $(Request::JetStream($(Kind::$kind)|+) => Rule {
+                        senders: $users,
+                        reply: Reply::$reply,
+                        queue: Queue::$queue,
+                        budget: Budget::$budget,
+                    },)+
+                    $(Request::$name => Rule {
+                        senders: Senders::$senders,
+                        reply: Reply::$reply2,
+                        queue: Queue::$queue2,
+                        budget: Budget::$budget2,
+                    },)+
+                }
+            }
+        }
+    };
+}
+
+const ANY_USER: Senders = Senders::Users(&[]);
+const ANY_RIGHT: Senders = Senders::Users(&Right::ALL);
+const READERS: Senders = Senders::Users(&[Read]);
+const CONSUMERS: Senders = Senders::Users(&[Consume, Read]);
+const CONSUMER_ADMINS: Senders = Senders::Users(&[Consume, Read, Manage]);
+const MANAGERS: Senders = Senders::Users(&[Manage]);
+const WITHOUT_GRANTS: Senders = Senders::UsersWithoutGrants;
+
+// In the subjects, `ID` stands for a server's id, and `*` for any token.
+table! {
+    AccountInfo | StreamNames | StreamList => ANY_USER, Optional, Account, Response;
+    StreamCreate | StreamUpdate => MANAGERS, Optional, Account, Assets;
+    StreamDelete | OfCluster => MANAGERS, Optional, Account, Response;
+    Restore => WITHOUT_GRANTS, Optional, Account, Assets;
+    Fill => WITHOUT_GRANTS, Required, Stream, Assets;
+    StreamInfo => ANY_RIGHT, Optional, Stream, Response;
+    StreamPurge | MessageDelete | Backup => MANAGERS, Optional, Stream, Response;
+    MessageGet => READERS, Optional, Stream, Response;
+    DirectGet | DirectGetLast => READERS, Required, Stream, Response;
+    ConsumerCreate | DurableCreate => CONSUMER_ADMINS, Optional, Stream, Assets;
+    ConsumerNames | ConsumerList | ConsumerInfo => CONSUMER_ADMINS, Optional, Stream, Response;
+    ConsumerDelete | ConsumerReset => CONSUMER_ADMINS, Optional, Stream, Response;
+    ConsumerPause | ConsumerUnpin => CONSUMER_ADMINS, Optional, Stream, Response;
+    ConsumerNext => CONSUMERS, Required, Consumer, Assets;
+    ---
+    MetaStepDown ["$JS.API.META.LEADER.STEPDOWN"] => SystemOnly, OptionalIfLocal, Meta, Response;
+    MetaRescue ["$JS.API.META.RESCUE"] => SystemOnly, Optional, Meta, Response;
+    Rebalance ["$JS.API.META.REBALANCE"] => SystemOnly, OptionalIfLocal, Meta, Response;
+    RemoveServer ["$JS.API.SERVER.REMOVE"] => SystemOnly, OptionalIfLocal, Meta, Response;
+    EvacuateServer ["$JS.API.SERVER.EVACUATE"] => SystemOnly, OptionalIfLocal, Meta, Response;
+    PurgeAccount ["$JS.API.ACCOUNT.PURGE.*"] => SystemOnly, OptionalIfLocal, Meta, Response;
+    MoveStream ["$JS.API.ACCOUNT.STREAM.MOVE.*.*", "$JS.API.ACCOUNT.STREAM.CANCEL_MOVE.*.*"]
+        => SystemOnly, OptionalIfLocal, Meta, Response;
+    ServerStatistics ["$SYS.REQ.SERVER.PING", "$SYS.REQ.SERVER.ID.STATSZ"]
+        => System, Optional, Services, Response;
+    ServerReport ["$SYS.REQ.SERVER.PING.*", "$SYS.REQ.SERVER.ID.*"]
+        => System, Required, Services, Response;
+    Console ["$SYS.REQ.SERVER.PING.CONSOLE"] => System, Required, Services, Response;
+    Reload ["$SYS.REQ.SERVER.ID.RELOAD"] => System, Required, Services, Response;
+    ClientCommand ["$SYS.REQ.SERVER.ID.KICK", "$SYS.REQ.SERVER.ID.LDM", "$SYS.REQ.SERVER.ID.MOVE"]
+        => System, Required, Services, Response;
+    Explain ["$SYS.REQ.SERVER.ID.EXPLAIN"] => System, Required, Services, Response;
+    AccountReport ["$SYS.REQ.ACCOUNT.*.*"] => System, Required, Services, Response;
+    CountSubscribers ["$SYS.REQ.ACCOUNT.NSUBS", "$SYS.DEBUG.SUBSCRIBERS"]
+        => System, Required, Services, Response;
+    ReadClaims ["$SYS.REQ.CLAIMS.LIST", "$SYS.REQ.CLAIMS.PACK", "$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP"]
+        => System, Required, Services, Response;
+    ChangeClaims [
+        "$SYS.REQ.CLAIMS.UPDATE", "$SYS.REQ.CLAIMS.DELETE",
+        "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.ACCOUNT.*.CLAIMS.UPDATE"
+    ] => System, Optional, Services, Response;
+    OwnAccountReport ["$SYS.REQ.ACCOUNT.PING.CONNZ", "$SYS.REQ.ACCOUNT.PING.STATZ"]
+        => AnyAccount, Required, Services, Response;
+    UserInfo ["$SYS.REQ.USER.INFO"] => AnyAccount, Required, Services, Response;
+    Flush ["$TRUNKLINE.FLUSH"] => AnyAccount, Required, Flushes, Response;
+    Silence ["$TRUNKLINE.SILENCE"] => AnyAccount, Required, Services, Silences;
+}
+
+impl Request {
+    /// Every subject of the table, with its request.
+    pub fn all() -> impl Iterator<Item = (String, Request)> {
+        let of_jetstream = Call::patterns().map(|pattern| {
+            let subject = format!("$JS.API.{pattern}");
+            let kind = Call::of(subject.as_bytes()).expect("its own pattern").kind;
+            (subject, Request::JetStream(kind))
+        });
+        let of_server = Request::OF_SERVER
+            .iter()
+            .flat_map(|(request, subjects)| subjects.iter().map(|it| ((*it).to_owned(), *request)));
+        of_jetstream.chain(of_server)
+    }
+}
+
+impl Rule {
+    /// Whether a request with this origin and reply subject is executed. The sender's own server
+    /// has checked its permissions and grants.
+    #[inline]
+    pub fn admits(self, origin: Origin, reply: &[u8]) -> bool {
+        let needs_reply = match self.reply {
+            Reply::Required => true,
+            Reply::Optional => false,
+            Reply::OptionalIfLocal => origin != Origin::LocalClient,
+        };
+        if needs_reply && reply.is_empty() {
+            return false;
+        }
+        self.senders != Senders::SystemOnly || origin != Origin::OtherAccount
+    }
+}
+
+impl Senders {
+    /// A user with grants needs one of these rights. Without any, the request names no stream.
+    pub fn rights(self) -> &'static [Right] {
+        match self {
+            Senders::Users(rights) => rights,
+            Senders::UsersWithoutGrants => &[Manage],
+            Senders::AnyAccount | Senders::System | Senders::SystemOnly => &[],
+        }
+    }
+}
+
+impl Origin {
+    /// The origin of a request in the system account. An import adds a header that names the
+    /// requester's account, and a header that cannot be read counts as another account's.
+    pub fn in_system_account(block: &[u8], system: &str, is_from_local_client: bool) -> Origin {
+        let is_foreign = headers::iter(block).any(|(name, value)| {
+            let client = || serde_json::from_slice::<ClientInfo>(value).ok();
+            name == REQUEST_INFO.as_bytes() && client().is_none_or(|it| it.account != system)
+        });
+        if is_foreign {
+            Origin::OtherAccount
+        } else if is_from_local_client {
+            Origin::LocalClient
+        } else {
+            Origin::SameAccount
+        }
+    }
+}

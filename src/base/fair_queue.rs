@@ -1,0 +1,166 @@
+//! A bounded queue that accounts share. No account can fill it, or delay the others for long.
+//!
+//! Invariants
+//! - The items of one account leave in their order, and the accounts are served in turn.
+//! - An account never holds more than it leaves free ([`is_within_share`]).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+
+/// An item of a [`FairQueue`].
+pub trait Queued {
+    fn account(&self) -> &str;
+    /// The memory that it takes. It must not change while the item is queued.
+    fn bytes(&self) -> usize;
+}
+
+/// The size of a [`FairQueue`] in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueLimit {
+    pub per_account: usize,
+    pub total: usize,
+}
+
+#[derive(Debug)]
+pub struct FairQueue<T> {
+    /// None of them is empty.
+    accounts: BTreeMap<Box<str>, AccountQueue<T>>,
+    len: usize,
+    bytes: usize,
+    served_last: Box<str>,
+}
+
+#[derive(Debug)]
+struct AccountQueue<T> {
+    items: VecDeque<T>,
+    bytes: usize,
+}
+
+/// Whether an account may hold `own` units of a table or queue of `max` units, of which all
+/// accounts then hold `total`. One account gets at most half, and the next one half of the rest.
+pub fn is_within_share(own: usize, total: usize, max: usize) -> bool {
+    total <= max && own <= max - total
+}
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> Self {
+        FairQueue {
+            accounts: BTreeMap::new(),
+            len: 0,
+            bytes: 0,
+            served_last: Box::default(),
+        }
+    }
+}
+
+impl<T: Queued> FairQueue<T> {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Appends an item. An account's only item may exceed `limit.per_account`.
+    ///
+    /// # Errors
+    /// Returns the item if its account has used up its share.
+    pub fn push(&mut self, item: T, limit: QueueLimit) -> Result<(), T> {
+        let held = self.accounts.get(item.account()).map_or(0, |it| it.bytes);
+        let own = held + item.bytes();
+        if held > 0 && own > limit.per_account
+            || !is_within_share(own, self.bytes + item.bytes(), limit.total)
+        {
+            return Err(item);
+        }
+        self.charge(&item).push_back(item);
+        Ok(())
+    }
+
+    /// Removes the oldest item of the account whose turn it is.
+    pub fn pop(&mut self) -> Option<T> {
+        let after = (Bound::Excluded(&*self.served_last), Bound::Unbounded);
+        let next = self.accounts.range::<str, _>(after).next();
+        let (account, _) = next.or_else(|| self.accounts.first_key_value())?;
+        self.served_last = account.clone();
+
+        let queue = self.accounts.get_mut(&self.served_last)?;
+        let item = queue.items.pop_front().expect("no queue is empty");
+        queue.bytes -= item.bytes();
+        if queue.items.is_empty() {
+            self.accounts.remove(&self.served_last);
+        }
+        self.len -= 1;
+        self.bytes -= item.bytes();
+        debug_assert_eq!(self.len == 0, self.accounts.is_empty());
+        Some(item)
+    }
+
+    /// Returns items that were just popped to the front, in their order.
+    pub fn put_back(&mut self, popped: Vec<T>) {
+        for item in popped.into_iter().rev() {
+            self.charge(&item).push_front(item);
+        }
+    }
+
+    /// Counts an item, and returns the queue to which the caller must add it.
+    fn charge(&mut self, item: &T) -> &mut VecDeque<T> {
+        self.len += 1;
+        self.bytes += item.bytes();
+        let queue = self.accounts.entry(item.account().into());
+        let queue = queue.or_insert_with(|| AccountQueue {
+            items: VecDeque::new(),
+            bytes: 0,
+        });
+        queue.bytes += item.bytes();
+        &mut queue.items
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: QueueLimit = QueueLimit {
+        per_account: 1000,
+        total: 1024,
+    };
+
+    impl Queued for (&'static str, usize) {
+        fn account(&self) -> &str {
+            self.0
+        }
+
+        fn bytes(&self) -> usize {
+            self.1
+        }
+    }
+
+    #[test]
+    fn accounts_are_served_in_turn_and_keep_their_order() {
+        let mut queue = FairQueue::default();
+        for item in [("A", 1), ("A", 2), ("A", 3), ("B", 4), ("C", 5), ("C", 6)] {
+            queue.push(item, LIMIT).expect("there is room");
+        }
+        let popped = Vec::from_iter(std::iter::from_fn(|| queue.pop()));
+        queue.put_back(popped);
+        let sizes = Vec::from_iter(std::iter::from_fn(|| Some(queue.pop()?.1)));
+        assert_eq!(sizes, [4, 5, 1, 6, 2, 3]);
+        assert_eq!((queue.len(), queue.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn each_flood_leaves_room_for_the_next_account() {
+        let mut queue = FairQueue::default();
+        let taken = ["A", "B", "C", "D"].map(|account| {
+            let pushed = (0..).take_while(|_| queue.push((account, 1), LIMIT).is_ok());
+            pushed.count()
+        });
+        assert_eq!(taken, [512, 256, 128, 64]);
+    }
+}
