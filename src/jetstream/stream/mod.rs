@@ -351,6 +351,7 @@ impl Stream {
             + self.core.log.memory().removed_states
             + self.core.log.files().states_bytes()
             + self.service().map_or(0, Service::asset_bytes)
+            + self.backups.as_ref().map_or(0, |it| it.asset_bytes())
     }
 
     /// Bytes of the messages that wait for the end of their batch.

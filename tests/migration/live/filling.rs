@@ -211,3 +211,35 @@ fn a_wrong_chunk_is_refused_and_the_next_session_goes_on() {
     assert_eq!(fill(&mut client, &[(0, &append(6, "S"))])["messages"], 2);
     assert_eq!(client.state("S")["consumer_count"], 0);
 }
+
+#[test]
+fn unfinished_records_share_the_memory_of_assets() {
+    let server = StoringServer::start_with(trunkline(), "max_asset_memory: 4MB");
+    let mut client = server.client();
+    let head = [&2_000_000_u32.to_le_bytes()[..], &[1]].concat();
+    let mut send_most_of_a_record = |name: &str| {
+        let mut config = config(Some("2020-02-02T02:02:02Z"));
+        config["name"] = json!(name);
+        client.must(&format!("STREAM.CREATE.{name}"), &config.to_string());
+        let begun = client.must(&format!("STREAM.FILL.{name}"), "");
+        let subject = begun["deliver_subject"].as_str().expect("a subject");
+        let chunks = [head.clone(), vec![0; 950_000], vec![0; 950_000]];
+        (0_u64..).zip(chunks).find_map(|(number, bytes)| {
+            let chunk = [&number.to_le_bytes()[..], &bytes].concat();
+            let answer = client.request(subject, &[], &chunk).json();
+            answer["error"]["description"].as_str().map(str::to_owned)
+        })
+    };
+    assert_eq!(send_most_of_a_record("A"), None);
+    let error = send_most_of_a_record("B").expect("a rejection");
+    assert!(error.contains("max_asset_memory"), "{error}");
+
+    let mut client = server.client();
+    client.must("STREAM.DELETE.A", "");
+    eventually("the memory is free again", || {
+        let begun = client.must("STREAM.FILL.B", "");
+        let subject = begun["deliver_subject"].as_str().expect("a subject");
+        let answer = client.request(subject, &[], &[&[0; 8][..], &head].concat());
+        require(answer.json()["error"].is_null(), answer.json())
+    });
+}

@@ -10,7 +10,7 @@
 //!   replaced, because the update that opens the stream may come from an earlier session's client.
 
 use super::restore::{check_consumer, check_subject, failure, lack_of_room, room_in};
-use super::{Backups, Transfers};
+use super::{Backups, Transfers, lack_of_memory};
 use crate::api::{self, FILL_ANSWER, FillOrder, FillRecord, FillShown, FoundMessages};
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::consumer::{BackupProgress, ConsumerState, PortableProgress, Removal as Why};
@@ -124,6 +124,13 @@ impl Backups {
             true => own.run(target, quota),
             false => Err(errors::CLUSTER_NOT_AVAILABLE),
         };
+        let result = result.and_then(|rest| {
+            if rest == Rest::Idle {
+                let bytes = own.compact();
+                Backups::hold(&mut self.held_bytes, bytes, target.follower.core)?;
+            }
+            Ok(rest)
+        });
         result.unwrap_or_else(|error| {
             self.end_fill(target.follower.core, &error);
             Rest::Idle
@@ -133,6 +140,7 @@ impl Backups {
     /// Ends the session, if there is one. The chunks that are not answered get `error`.
     pub(super) fn end_fill(&mut self, stream: &mut Core, error: &ApiError) {
         if let Some(own) = self.fill.take() {
+            self.held_bytes = 0;
             (own.owed.iter()).for_each(|(to, _)| refuse(stream, to, error));
             let end = StreamEffect::Listen(StreamSubscription::Restore, None);
             self.effects.push_back(end);
@@ -148,15 +156,28 @@ impl Fill {
         }
     }
 
+    fn drop_done(&mut self) {
+        let done = std::mem::take(&mut self.done);
+        self.records.drain(..done);
+        (self.owed.iter_mut()).for_each(|(_, end)| *end = end.saturating_sub(done));
+    }
+
+    /// Frees all but the unfinished record, and returns the bytes of that which have come.
+    fn compact(&mut self) -> usize {
+        if self.done > 0 {
+            self.drop_done();
+            self.records.shrink_to_fit();
+        }
+        self.records.len()
+    }
+
     fn take(&mut self, chunk: &Publication<'_>, now: Now) -> Result<(), &'static str> {
         let numbered = chunk.payload.split_first_chunk();
         let (_, bytes) = numbered
             .filter(|(number, _)| u64::from_le_bytes(**number) == self.next_chunk)
             .ok_or("a chunk is missing")?;
         if self.done >= self.records.len() / 2 {
-            let done = std::mem::take(&mut self.done);
-            self.records.drain(..done);
-            (self.owed.iter_mut()).for_each(|(_, end)| *end = end.saturating_sub(done));
+            self.drop_done();
         }
         let unread = self.records.len() - self.done + bytes.len();
         if unread > RECORDS_BYTES_MAX || self.owed.len() >= OWED_MAX {
@@ -183,11 +204,12 @@ impl Fill {
             }
             let length = FillRecord::length(&self.records[self.done..]);
             let end = length.map_or(usize::MAX, |length| self.done + length);
+            let missing = length.map_or(0, |_| end.saturating_sub(self.records.len()));
+            if missing as u64 > target.follower.core.allowance {
+                return Err(lack_of_memory());
+            }
             self.answer_chunks_before(end, room, target.follower.core);
             let Some(record) = self.records.get(self.done..end) else {
-                if self.done == self.records.len() {
-                    (self.records, self.done) = (Vec::new(), 0);
-                }
                 return Ok(Rest::Idle);
             };
             let stream = &mut *target.follower.core;

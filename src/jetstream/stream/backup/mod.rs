@@ -26,7 +26,7 @@ use super::{Publication, StreamEffect, StreamSubscription};
 use crate::advisory::Transfer;
 use crate::backup::{BackupConsumer, CONSUMER_ENTRY, STATE_ENTRY};
 use crate::consumer::Moment;
-use crate::errors::CLUSTER_NOT_AVAILABLE;
+use crate::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
 use fill::Fill;
 use restore::Restore;
 use sending::OutgoingBackup;
@@ -43,6 +43,8 @@ pub(super) struct Backups {
     backups: BTreeMap<u8, OutgoingBackup>,
     restore: Option<Box<Restore>>,
     fill: Option<Box<Fill>>,
+    /// The bytes that the restore or the fill session holds while it waits for its client.
+    held_bytes: u64,
     pub(super) effects: VecDeque<StreamEffect>,
     events: VecDeque<Transfer>,
 }
@@ -51,6 +53,23 @@ pub(super) struct Backups {
 const CHUNK_BYTES_DEFAULT: usize = 128 << 10;
 
 impl Backups {
+    /// What counts towards `max_asset_memory`.
+    pub(super) fn asset_bytes(&self) -> u64 {
+        self.held_bytes
+    }
+
+    /// Charges the input that a transfer cannot process before its client sends more. A client can
+    /// leave that unfinished in any number of streams, so it needs a budget.
+    fn hold(held_bytes: &mut u64, bytes: usize, stream: &mut Core) -> Result<(), ApiError> {
+        let growth = (bytes as u64).saturating_sub(*held_bytes);
+        if growth > stream.allowance {
+            return Err(lack_of_memory());
+        }
+        stream.allowance -= growth;
+        *held_bytes = bytes as u64;
+        Ok(())
+    }
+
     /// When a transfer has something to do, if no event comes first.
     pub(super) fn next_time(&self) -> Now {
         let restore = self.restore.as_ref().map(|it| it.next_time());
@@ -58,6 +77,10 @@ impl Backups {
         let all = all.chain(self.fill.as_ref().map(|it| it.next_time()));
         all.min().unwrap_or(Now::NEVER)
     }
+}
+
+fn lack_of_memory() -> ApiError {
+    restore::failure("an unfinished record does not fit into max_asset_memory")
 }
 
 /// Begins, feeds and ends the backups and the restore of a stream.

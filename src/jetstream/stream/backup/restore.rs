@@ -206,6 +206,13 @@ impl Backups {
             Step::Consumers => Ok(Rest::Idle),
             Step::Whole | Step::Failed(_) => return RestoreProgress::Slice(Rest::Idle),
         };
+        let result = result.and_then(|rest| {
+            if rest == Rest::Idle {
+                let bytes = own.reader.bytes() + own.content.consumers_bytes;
+                Backups::hold(&mut self.held_bytes, bytes, follower.core)?;
+            }
+            Ok(rest)
+        });
         match result {
             Ok(Rest::Idle) => {
                 let answered = own.owed.len() - usize::from(own.has_last_chunk);
@@ -231,6 +238,7 @@ impl Backups {
 
     fn conclude(&mut self, stream: &Core) -> RestoreProgress {
         let own = self.restore.take().expect("it is restored");
+        self.held_bytes = 0;
         self.effects.extend([
             StreamEffect::Listen(StreamSubscription::Restore, None),
             StreamEffect::Open,
@@ -268,6 +276,7 @@ impl Backups {
         (own.step, own.reader, own.content) =
             (Step::Failed(error), Reader::default(), Content::default());
         own.older = None;
+        self.held_bytes = 0;
         self.effects
             .push_back(StreamEffect::Listen(StreamSubscription::Restore, None));
         self.events.push_back(own.end(stream));
