@@ -83,7 +83,7 @@ static SERVICES: [Service; 6] = [
 ];
 /// The only three of these services that the system account imports too.
 const FLUSH: &str = "$TRUNKLINE.FLUSH";
-const SILENCE: &str = "$TRUNKLINE.SILENCE";
+pub const SILENCE: &str = "$TRUNKLINE.SILENCE";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 /// The beginning of all subjects in the importing accounts.
 const PREFIX: &[u8] = b"$";

@@ -72,14 +72,16 @@ async fn carry_out(context: &MonitorContext, message: &ReceivedMessage) -> Resul
     Ok(silence)
 }
 
-/// A user who may delete a stream could end its troubles anyway.
+/// A user who may delete a stream could end its troubles anyway. An explanation does not look up
+/// the stream, so the user's session has checked a narrowed grant (`Judge::silence`).
 async fn check_right(
     context: &MonitorContext,
     account: &str,
     requester: &ClientInfo,
     order: &SilenceOrder,
 ) -> Result<(), String> {
-    if order.account != account || order.stream.is_empty() {
+    // The permissions of a user who has come through an import are about another account.
+    if order.account != account || requester.account != account || order.stream.is_empty() {
         return Err("only a user of the system account may silence this trouble".to_owned());
     }
 

@@ -3,6 +3,7 @@
 use super::bodies::{options, read, with_field};
 use super::imports::pattern_of;
 use super::{Judge, Judged, Outlet, Pass, Ruling, Stop, refuse};
+use serde::Deserialize;
 use serde_json::json;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_configuration::model::AssetKind;
@@ -124,6 +125,27 @@ impl<'a> Judge<'a> {
         let manages =
             scope.is_whole || !scope.is_empty() && self.stream(stream)?.is_none_or(is_within);
         self.require(manages, &[Manage], stream)
+    }
+
+    /// To silence a stream's alerts, a user must manage all of that stream. A deleted stream may
+    /// have had any subjects, so a narrowed grant does not cover it.
+    pub(super) fn silence(&self, subject: &[u8], body: &[u8]) -> Judged {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Order {
+            stream: String,
+        }
+
+        self.publish(subject)?;
+        let Order { stream } = options(body)?;
+        // The service itself rejects an order without a stream.
+        if !stream.is_empty() {
+            self.check_manages_all(&stream)?;
+            let is_known =
+                self.scope(&stream, &[Manage]).is_whole || self.stream(&stream)?.is_some();
+            self.require(is_known, &[Manage], &stream)?;
+        }
+        Ok(Ruling::Route)
     }
 
     pub(super) fn check_snapshot(&self, stream: &str) -> Judged<()> {

@@ -3,7 +3,7 @@
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::get;
 use crate::support::jetstream::{ApiClient, StoringServer};
-use crate::support::{Launch, wait_until};
+use crate::support::{Launch, RawClient, wait_until};
 use serde_json::{Value, json};
 
 const SUBJECT: &str = "$TRUNKLINE.SILENCE";
@@ -164,4 +164,35 @@ fn only_a_user_who_may_act_silences_a_trouble() {
     assert_eq!(by("owner", &lost), "");
     assert_eq!(by("operator", &lost), "");
     assert_eq!(by("operator", &of_server), "");
+}
+
+#[test]
+fn a_narrowed_grant_silences_only_the_streams_that_it_covers() {
+    let accounts = r#"accounts { A { jetstream: true, users: [
+        {user: owner, password: p}
+        {user: logs, password: p, permissions: {publish: ">", streams: {"*": {manage: "logs.>"}}}}
+        {user: jobs, password: p, permissions: {publish: ">", streams: {"*": {manage: "JOBS"}}}}
+    ] } }"#;
+    let server = StoringServer::start(Launch::trunkline(2).config_line(accounts));
+    let lost = lose_a_job(&server, &mut server.client_of("owner"));
+    let mut of_deleted = lost.clone();
+    of_deleted["stream"] = json!("DELETED");
+
+    for (user, trouble) in [("logs", &lost), ("jobs", &of_deleted)] {
+        let login = format!(r#"{{"verbose":false,"user":"{user}","pass":"p"}}"#);
+        let mut client = RawClient::join(server.server().address(), &login);
+        // Earlier messages must not open the subject for later ones.
+        client.publish_and_sync("$TRUNKLINE.OTHER", b"");
+        client.publish_and_sync(SUBJECT, b"{}");
+        client.publish(
+            &format!("{SUBJECT} _INBOX.x"),
+            trouble.to_string().as_bytes(),
+        );
+        client.expect_line(&format!(
+            "-ERR 'Permissions Violation for Publish to {SUBJECT:?}'"
+        ));
+    }
+    assert_eq!(trouble(&server)["level"], "critical");
+    assert_eq!(order(&mut server.client_of("jobs"), &lost, None), "");
+    assert_eq!(trouble(&server), Value::Null);
 }
