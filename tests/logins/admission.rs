@@ -1,9 +1,9 @@
 //! Tests that are generated from the admission table, so that a new request gets them too.
 
-use crate::support::Launch;
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::cluster::{Cluster, eventually, require};
-use crate::support::jetstream::ApiClient;
+use crate::support::jetstream::{ApiClient, StoringServer};
+use crate::support::{Launch, RawClient};
 use serde_json::json;
 use std::fmt::Write;
 use std::path::Path;
@@ -235,4 +235,27 @@ fn the_manual_has_the_table() {
         return std::fs::write(&path, expected).expect("the page");
     }
     assert_eq!(page, expected, "run this test with WRITE_DOCS=1");
+}
+
+#[test]
+fn a_digest_needs_permission_to_read_the_stream() {
+    let users = r#"authorization { users: [
+        { user: denied, password: p, permissions: { publish: { deny: "$JS.API.STREAM.MSG.GET.S" } } }
+        { user: unlisted, password: p, permissions: { publish: "$JS.API.STREAM.*.*" } }
+        { user: reader, password: p, permissions: { publish: [ "$JS.API.STREAM.>", "S" ] } }
+    ] }"#;
+    let server = StoringServer::start(Launch::trunkline(2).config_line(users));
+    let digest = r#"{"first":1,"last":1,"details":true}"#;
+    let mut reader = server.client_of("reader");
+    reader.add_stream("S", r#""storage":"file""#);
+    reader.store("S", b"secret");
+    assert_eq!(reader.must("STREAM.FILL.S", digest)["messages"], 1);
+    for user in ["denied", "unlisted"] {
+        let login = format!(r#"{{"verbose":false,"user":"{user}","pass":"p"}}"#);
+        let mut client = RawClient::join(server.server().address(), &login);
+        client.subscribe("inbox");
+        client.publish("$JS.API.STREAM.FILL.S inbox", digest.as_bytes());
+        client
+            .expect_line(r#"-ERR 'Permissions Violation for Publish to "$JS.API.STREAM.FILL.S"'"#);
+    }
 }

@@ -3,6 +3,7 @@
 //! The verdict comes from the code that sessions ask. Only the search for the rule is here.
 
 use super::identity::{Identity, Name, PermissionSource};
+use super::permissions::implied_read;
 use super::permissions::{Permissions, set};
 use serde::Serialize;
 use std::fmt;
@@ -131,6 +132,14 @@ impl Explanation {
                     .push("the server adds this rule in the account of an auth callout".to_owned());
             }
             return Some(format!("{verb}.deny {entry}"));
+        }
+        if let Some(get) = implied_read(subject).filter(|_| operation.queue.is_none())
+            && permissions.grants().is_none()
+            && !permissions.may_publish(&get)
+        {
+            let get = String::from_utf8_lossy(&get);
+            self.reason = format!("it also needs permission to publish to {get:?}");
+            return None;
         }
         let by_grants = operation
             .queue

@@ -24,6 +24,16 @@ struct Rules {
     deny: Arc<PatternSet>,
 }
 
+/// The get that a user must also be allowed if `subject` is a `STREAM.FILL`. That request returns
+/// hashes of messages, and permissions written for nats-server do not know it. Domains and imports
+/// give the API any prefix.
+#[inline]
+pub(super) fn implied_read(subject: &[u8]) -> Option<Vec<u8>> {
+    let (request, stream) = subject.split_at(memchr::memrchr(b'.', subject)?);
+    let prefix = request.strip_suffix(b".STREAM.FILL")?;
+    Some([prefix, b".STREAM.MSG.GET", stream].concat())
+}
+
 impl Permissions {
     /// # Panics
     /// If a subject is invalid. The maker of the model has checked them.
@@ -48,7 +58,9 @@ impl Permissions {
             Some(_) => subject == USER_INFO || !is_of_jetstream(subject) && is_listed(),
             None => is_listed(),
         };
-        is_allowed && !self.denies_publish(subject)
+        is_allowed
+            && !self.denies_publish(subject)
+            && implied_read(subject).is_none_or(|get| self.may_publish(&get))
     }
 
     /// Whether `publish.deny` has the subject. No grant opens such a subject.
