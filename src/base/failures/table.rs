@@ -4,11 +4,13 @@
 //! - Every failure is counted, in a row and in the total of its reason.
 //! - Clients cannot make the table grow beyond its limit. If it has no room for a party, the
 //!   failure goes into a row for the whole account, and at last into one for the whole server.
+//! - An account with less than an equal share of the rows takes one from the account with the most.
 //! - Expected failures cannot take all rows from the others.
 
 use super::{Failure, Reason, Whom, kept};
 use crate::clock::Now;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -27,6 +29,8 @@ const ACCOUNT_ROWS_MAX: usize = 128;
 #[derive(Debug, Default)]
 pub struct FailureTable {
     rows: BTreeMap<RowKey, Counted>,
+    /// The number of detailed rows of each account that has any.
+    detailed: BTreeMap<String, usize>,
     /// Since the start.
     totals: BTreeMap<Reason, u64>,
     /// The step in which old rows were last removed.
@@ -40,6 +44,21 @@ pub struct RowKey {
     whom: Whom,
     /// The first token of the subject. So one subject that fails often hides no other.
     topic: String,
+}
+
+impl RowKey {
+    /// Whether it names more than an account.
+    fn is_detailed(&self) -> bool {
+        let whom = &self.whom;
+        let names = [
+            &self.topic,
+            &whom.stream,
+            &whom.consumer,
+            &whom.user,
+            &whom.client,
+        ];
+        names.iter().any(|name| !name.is_empty())
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -93,6 +112,17 @@ impl Counted {
         (self.last, self.last_at) = (failure, now);
     }
 
+    /// Adds the counts of another row.
+    fn merge(&mut self, mut other: Counted) {
+        if other.last_at > self.last_at {
+            std::mem::swap(self, &mut other);
+        }
+        for step in first_step(self.last_at)..=step_of(other.last_at) {
+            self.steps[place_of(step)] += other.steps[place_of(step)];
+        }
+        self.first_at = self.first_at.min(other.first_at);
+    }
+
     fn recent(&self, whom: &Whom, now: Now) -> Recent {
         let steps = first_step(now)..=step_of(self.last_at);
         let counts = steps.map(|step| self.steps[place_of(step)]);
@@ -115,39 +145,88 @@ impl FailureTable {
     pub fn add(&mut self, mut failure: Failure, now: Now) {
         *self.totals.entry(failure.reason).or_default() += failure.count;
         if std::mem::replace(&mut self.swept_in, step_of(now)) != step_of(now) {
-            self.rows.retain(|_, row| row.is_recent(now));
+            self.sweep(now);
         }
         let key = self.with_room(RowKey {
             reason: failure.reason,
             topic: kept(failure.example.topic()),
             whom: std::mem::take(&mut failure.whom),
         });
-        let row = self.rows.entry(key).or_insert_with(|| Counted {
-            last: failure.clone(),
-            steps: [0; STEPS],
-            first_at: now,
-            last_at: now,
+        let row = self.rows.entry(key).or_insert_with_key(|key| {
+            if key.is_detailed() {
+                *self.detailed.entry(key.whom.account.clone()).or_default() += 1;
+            }
+            Counted {
+                last: failure.clone(),
+                steps: [0; STEPS],
+                first_at: now,
+                last_at: now,
+            }
         });
         row.add(failure, now);
     }
 
-    /// The most exact key that has a row, or room for one.
-    fn with_room(&self, mut key: RowKey) -> RowKey {
+    fn sweep(&mut self, now: Now) {
+        self.rows.retain(|_, row| row.is_recent(now));
+        self.detailed.clear();
+        for key in self.rows.keys().filter(|key| key.is_detailed()) {
+            *self.detailed.entry(key.whom.account.clone()).or_default() += 1;
+        }
+    }
+
+    fn has_room(&self, key: &RowKey, max: usize) -> bool {
         let share = 1 + usize::from(key.reason.is_expected);
-        let fits =
-            |key: &RowKey, max: usize| self.rows.len() < max / share || self.rows.contains_key(key);
-        if fits(&key, ROWS_MAX) {
+        self.rows.len() < max / share || self.rows.contains_key(key)
+    }
+
+    /// The most exact key that has a row, or room for one.
+    fn with_room(&mut self, key: RowKey) -> RowKey {
+        if self.has_room(&key, ROWS_MAX) || key.is_detailed() && self.evict_for(&key) {
             return key;
         }
+        self.summary_key(key)
+    }
+
+    /// The key of the row for the whole account, or for the whole server if that has no room.
+    fn summary_key(&self, mut key: RowKey) -> RowKey {
         key.topic = String::new();
         key.whom = Whom {
             account: key.whom.account,
             ..Whom::default()
         };
-        if !fits(&key, ROWS_MAX + ACCOUNT_ROWS_MAX) {
+        if !self.has_room(&key, ROWS_MAX + ACCOUNT_ROWS_MAX) {
             key.whom = Whom::default();
         }
         key
+    }
+
+    /// Frees a row for an account that has less than an equal share. The least important row of the
+    /// account with the most is merged into that account's summary. Returns whether a row is free.
+    fn evict_for(&mut self, wanted: &RowKey) -> bool {
+        let own = self
+            .detailed
+            .get(&wanted.whom.account)
+            .copied()
+            .unwrap_or(0);
+        if (own + 1) * self.detailed.len() >= self.rows.len().min(ROWS_MAX) {
+            return false;
+        }
+        let largest = self.detailed.iter_mut().max_by_key(|(_, count)| **count);
+        let Some((account, count)) = largest.filter(|(_, count)| **count > own + 1) else {
+            return false;
+        };
+        let rows = self.rows.iter();
+        let rows = rows.filter(|(key, _)| key.whom.account == *account && key.is_detailed());
+        let least = rows.min_by_key(|(key, row)| (!key.reason.is_expected, row.last_at));
+        let key = least.expect("the account has detailed rows").0.clone();
+        *count -= 1;
+
+        let row = self.rows.remove(&key).expect("it was just found");
+        match self.rows.entry(self.summary_key(key)) {
+            Entry::Occupied(summary) => summary.into_mut().merge(row),
+            Entry::Vacant(summary) => _ = summary.insert(row),
+        }
+        true
     }
 
     /// The failures of each reason since the start.
@@ -229,6 +308,29 @@ mod tests {
         assert!(all.iter().all(|row| row.failure.whom.stream.len() < 256));
         table.add(Failure::new(FULL, "").of_stream("LATER", ""), at(300));
         assert_eq!(rows(&table, 300)[0].failure.whom.stream, "LATER");
+    }
+
+    #[test]
+    fn a_flood_in_one_account_leaves_the_rows_of_another() {
+        let mut table = FailureTable::default();
+        let mut add = |account: &str, stream: String, seconds| {
+            let mut failure = Failure::new(FULL, "").of_stream(&stream, "");
+            failure.whom.account = account.to_owned();
+            table.add(failure, at(seconds));
+        };
+        for number in 0..300 {
+            add("flood", format!("F{number}"), number / 3);
+        }
+        for number in 0..100 {
+            add("A", format!("S{number}"), 100);
+            add("flood", format!("G{number}"), 100);
+        }
+        let all = rows(&table, 100);
+        let of_a = all.iter().filter(|row| row.failure.whom.account == "A");
+        assert!(of_a.clone().all(|row| !row.failure.whom.stream.is_empty()));
+        assert_eq!(of_a.count(), 100);
+        assert_eq!(all.len(), ROWS_MAX + 1);
+        assert_eq!(all.iter().map(|row| row.failure.count).sum::<u64>(), 500);
     }
 
     #[test]
