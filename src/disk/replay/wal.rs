@@ -18,7 +18,8 @@ impl Replay {
         if self.directory.is_original() {
             reader.set_page_cache(page_cache_of(store.path()));
         }
-        if has_direct_writes(&self.directory.path) {
+        let mut files = self.directory.files.iter().filter(|it| !it.is_early_log());
+        if files.all(|name| has_direct_writes(&self.directory.path.join(name.to_string()))) {
             reader.note_direct_writes();
         }
         for name in &self.directory.files {

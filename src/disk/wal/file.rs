@@ -55,6 +55,9 @@ impl WalFile {
             options.write(true).create(true).truncate(true).mode(0o600);
             let flags = if is_direct { libc::O_DIRECT } else { 0 };
             let filled = options.custom_flags(flags).open(&unfinished)?;
+            if is_direct && !honours_o_direct(&unfinished) {
+                return Err(ErrorKind::InvalidInput.into());
+            }
             if kind == Ok(BTRFS) {
                 // Otherwise each write gets new blocks and changes metadata. That is only slower.
                 let _ = ioctl_setflags(&filled, IFlags::NOCOW);
@@ -163,10 +166,18 @@ impl WalFile {
     }
 }
 
-/// Whether the WALs in this directory are written past the page cache.
-pub(crate) fn has_direct_writes(directory: &Path) -> bool {
-    let kind = rustix::fs::statfs(directory).map(|it| u32::try_from(it.f_type));
-    matches!(kind, Ok(Ok(kind)) if DIRECT_FILE_SYSTEMS.contains(&kind))
+/// Whether writes to this file of a WAL bypass the page cache.
+pub(crate) fn has_direct_writes(path: &Path) -> bool {
+    let kind = rustix::fs::statfs(path).map(|it| u32::try_from(it.f_type));
+    matches!(kind, Ok(Ok(kind)) if DIRECT_FILE_SYSTEMS.contains(&kind)) && honours_o_direct(path)
+}
+
+/// ext4 with `data=journal` accepts `O_DIRECT`, but uses the page cache. Linux reports that since
+/// 6.1. On older kernels, the type of the file system decides alone.
+fn honours_o_direct(path: &Path) -> bool {
+    statx(CWD, path, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|it| {
+        it.stx_mask & StatxFlags::DIOALIGN.bits() == 0 || it.stx_dio_offset_align > 0
+    })
 }
 
 /// Makes or replaces a file in one durable step.
@@ -211,4 +222,35 @@ fn write_blank(file: &File, bytes: u64) -> io::Result<()> {
         progress::advance();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod journal_tests {
+    use super::*;
+    use std::process::Command;
+
+    /// Runs itself again in a mount namespace of its own, in which the image is mounted.
+    #[test]
+    #[ignore = "needs root"]
+    fn ext4_with_journalled_data_has_no_direct_writes() {
+        const MOUNT_POINT: &str = "JOURNALLED_EXT4";
+        if let Some(directory) = std::env::var_os(MOUNT_POINT) {
+            let path = Path::new(&directory).join("wal");
+            let file = WalFile::make(&path, 1 << 20).expect("a file");
+            assert!(file.direct().is_none());
+            assert!(!has_direct_writes(&path));
+            return;
+        }
+        let directory = std::env::temp_dir().join(format!("journalled-{}", std::process::id()));
+        fs::create_dir(&directory).expect("a directory");
+        let script = r#"cd "$JOURNALLED_EXT4" && truncate -s 32M image && mkfs.ext4 -q image &&
+            mount -o loop,data=journal image . && exec "$0" --ignored ext4_with_journalled_data"#;
+        let status = Command::new("unshare")
+            .args(["--mount", "sh", "-c", script])
+            .arg(std::env::current_exe().expect("this program"))
+            .env(MOUNT_POINT, &directory)
+            .status();
+        fs::remove_dir_all(&directory).expect("the directory");
+        assert!(status.expect("unshare runs").success());
+    }
 }
