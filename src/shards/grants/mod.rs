@@ -160,7 +160,7 @@ impl<'a> Judge<'a> {
             None if subject.starts_with(b"$JS.") => self.response(subject)?,
             None if subject == SILENCE.as_bytes() => self.silence(subject, attempt.body)?,
             None => {
-                self.check_headers(attempt.headers)?;
+                self.check_headers(subject, attempt.headers)?;
                 self.publish(subject)?
             }
         };

@@ -2,7 +2,7 @@
 //! *Control path*, but for [`is_plain_envelope`].
 
 use super::{Judge, Judged, Outlet, Pass, Ruling, refuse};
-use trunkline_base::subject::{INBOX_PREFIX, covers, intersection, is_publishable};
+use trunkline_base::subject::{INBOX_PREFIX, Pattern, covers, intersection, is_publishable};
 use trunkline_configuration::model::{AssetKind, Right};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::grants::{
@@ -127,14 +127,27 @@ impl Judge<'_> {
         })
     }
 
+    /// A rollup removes the messages of all subjects that its wildcards match.
+    fn may_roll_up(&self, subject: &[u8]) -> bool {
+        let denied = &self.permissions.written().publish.deny;
+        let is_denied = |entry: &String| intersection(entry.as_bytes(), subject).is_some();
+        Pattern::new(subject).is_none_or(Pattern::is_literal)
+            || written_pattern(self.grants, subject).is_some() && !denied.iter().any(is_denied)
+    }
+
     /// Some headers reach beyond the subject of their message.
-    pub(super) fn check_headers(&self, block: &[u8]) -> Judged<()> {
+    pub(super) fn check_headers(&self, subject: &[u8], block: &[u8]) -> Judged<()> {
         for (name, value) in headers::iter(block).filter(|(_, value)| !value.is_empty()) {
             let text = || String::from_utf8_lossy(name);
             match name {
                 b"Nats-Rollup" | b"Nats-Schedule-Rollup" if !value.eq_ignore_ascii_case(b"sub") => {
                     return Err(refuse(
                         "with grants, a rollup can replace its own subject only",
+                    ));
+                }
+                b"Nats-Rollup" if !self.may_roll_up(subject) => {
+                    return Err(refuse(
+                        "with grants, a rollup with wildcards needs one grant for all that they match",
                     ));
                 }
                 b"Nats-Schedule-Source" => {

@@ -533,15 +533,22 @@ fn the_last_messages_of_subjects_count_while_they_are_sought() {
 }
 
 #[test]
-fn a_rollup_takes_wildcards_in_its_subject_as_they_are() {
+fn wildcards_match_in_a_rollup_but_not_in_a_marker() {
     let mut world = World::new(AccountLimits::default());
     world.create_stream(r#","allow_rollup_hdrs":true"#);
     world.ask("a.other", "");
-    let rollup = headers(&["Nats-Rollup: sub".to_owned()]);
+    let lines = ["Nats-Rollup: sub", "Nats-Marker-Reason: MaxAge"].map(str::to_owned);
     for subject in ["a.*", "a.>", "a.>.b"].repeat(2) {
-        world.send(subject, &rollup, "");
+        world.send(subject, &headers(&lines), "");
     }
     assert!(world.info().contains(r#""messages":4,"#));
+    for (subject, left) in [("a.>.b", 4), ("a.*", 2), ("a.>", 1)] {
+        world.send(subject, &headers(&lines[..1]), "");
+        assert!(
+            world.info().contains(&format!(r#""messages":{left},"#)),
+            "{subject}"
+        );
+    }
 }
 
 #[test]

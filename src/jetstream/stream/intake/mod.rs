@@ -330,7 +330,7 @@ impl Intake<'_> {
         }
         if let Some(rollup) = checked.rollup {
             let filter = match rollup {
-                Rollup::Subject => Filter::only(subject),
+                Rollup::Subject => subjects_rolled_up(checked, subject),
                 Rollup::All => Filter::all(),
             };
             let cause = self.admission.marker_cause.unwrap_or(Cause::Rollup);
@@ -375,4 +375,17 @@ fn pass_over(log: &mut Log, ledger: &mut Ledger, new: &NewMessage<'_>, has_id: b
     let sequence = log.append(new);
     log.remove(sequence, Removal::Plain);
     sequence
+}
+
+/// What `Nats-Rollup: sub` removes. As in nats-server, wildcards in the subject match, which
+/// clients use to purge many keys at once. The server adds that header itself to schedules and to
+/// delete markers, and those replace only their own subject.
+fn subjects_rolled_up(checked: &Checked<'_>, subject: &[u8]) -> Filter {
+    let mut headers = trunkline_protocols::protocol::headers::iter(checked.message().headers);
+    let is_of_server = checked.has_schedule
+        || headers.any(|(name, _)| matches!(name, b"Nats-Marker-Reason" | b"Nats-Scheduler"));
+    match trunkline_base::subject::Pattern::new(subject) {
+        Some(pattern) if !is_of_server => Filter::new([pattern]),
+        _ => Filter::only(subject),
+    }
 }
