@@ -70,35 +70,42 @@ fn an_account_limit_counts_each_replica(launch: Launch) {
 /// A cluster whose account has these tiers, and the login of a user.
 fn with_tiers(launch: Launch, tiers: serde_json::Value) -> (Cluster, serde_json::Value) {
     let operator = KeyPair::new_operator();
-    let [system, account] = [(); 2].map(|()| KeyPair::new_account());
+    let keys = [operator, KeyPair::new_account(), KeyPair::new_account()];
+    let (config, login) = tiered_accounts(&keys, tiers);
+    let cluster = Cluster::start_with(launch, 3, |_, member| member.accounts.clone_from(&config));
+    (cluster, login)
+}
+
+/// The configuration of an operator, its system account and an account with these tiers, and the
+/// login of a user.
+fn tiered_accounts(keys: &[KeyPair; 3], tiers: serde_json::Value) -> (String, serde_json::Value) {
+    let [operator, system, account] = keys;
     let mut limits = unlimited();
     let of_system = token(
-        &operator,
-        &system,
+        operator,
+        system,
         "account",
         json!({"limits": limits}),
         json!({}),
     );
     limits["tiered_limits"] = tiers;
     let of_account = token(
-        &operator,
-        &account,
+        operator,
+        account,
         "account",
         json!({"limits": limits}),
         json!({}),
     );
-    let root = token(&operator, &operator, "operator", json!({}), json!({}));
+    let root = token(operator, operator, "operator", json!({}), json!({}));
     let (system_key, account_key) = (system.public_key(), account.public_key());
-    let cluster = Cluster::start_with(launch, 3, |_, member| {
-        member.accounts = format!(
-            "operator: {root}\nsystem_account: {system_key}\nresolver: MEMORY\n\
-             resolver_preload {{\n{system_key}: {of_system}\n{account_key}: {of_account}\n}}"
-        );
-    });
+    let config = format!(
+        "operator: {root}\nsystem_account: {system_key}\nresolver: MEMORY\n\
+         resolver_preload {{\n{system_key}: {of_system}\n{account_key}: {of_account}\n}}"
+    );
     let mut claims = free();
     claims["bearer_token"] = json!(true);
-    let login = json!({"jwt": token(&account, &KeyPair::new_user(), "user", claims, json!({}))});
-    (cluster, login)
+    let login = json!({"jwt": token(account, &KeyPair::new_user(), "user", claims, json!({}))});
+    (config, login)
 }
 
 #[test]
@@ -137,6 +144,32 @@ fn a_consumer_without_a_tier_of_its_own_counts_in_that_of_its_stream() {
     assert_eq!(client.must("INFO", EMPTY)["tiers"]["R3"]["consumers"], 2);
     let page = cluster[0].page("/jsz?accounts=1");
     assert_eq!(page["account_details"][0]["reserved_storage"], 0, "{page}");
+}
+
+#[test]
+fn account_info_shows_a_used_tier_that_the_jwt_has_dropped() {
+    let operator = KeyPair::new_operator();
+    let keys = [operator, KeyPair::new_account(), KeyPair::new_account()];
+    let tier = json!({"disk_storage": 100_000, "streams": -1, "consumer": -1});
+    let (config, login) = tiered_accounts(&keys, json!({"R1": tier, "R3": tier}));
+    let mut cluster = Cluster::start_with(crate::trunkline(), 3, |_, member| {
+        member.accounts.clone_from(&config);
+    });
+    let mut client = cluster[0].login(login.clone());
+    client.add_stream("S", json!({}));
+    client.store("S.a", &[], "kept");
+
+    let _repeats = Repeats::allow();
+    cluster.stop_all("INT");
+    for member in &mut cluster.members {
+        member.accounts = tiered_accounts(&keys, json!({"R1": tier})).0;
+    }
+    cluster.start_all();
+    let info = cluster[0].login(login).until("INFO", EMPTY, |it| {
+        it["tiers"]["R3"]["storage"].as_u64() > Some(0)
+    });
+    assert_eq!(info["tiers"]["R3"]["streams"], 1);
+    assert_eq!(info["tiers"]["R3"]["limits"]["max_storage"], 0);
 }
 
 fn a_tier_counts_a_stream_once(launch: Launch) {

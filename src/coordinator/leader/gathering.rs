@@ -229,6 +229,11 @@ fn account_stats(asked: &ClientRequest, usage: &Usage, server: &Server) -> Optio
     for (replicas, of_tier) in sums.into_iter().flatten().enumerate() {
         let [in_memory, in_files] =
             [Storage::Memory, Storage::File].map(|it| of_tier[storage_index(it)]);
+        // Streams keep their tier when the account's JWT drops it.
+        if limits.is_tier && of_tier.iter().any(|it| it.streams + it.consumers > 0) {
+            let tier = tiers.entry(format!("R{replicas}"));
+            tier.or_insert_with(|| empty(AccountLimits::ZERO));
+        }
         for sum in tiers
             .get_mut(&format!("R{replicas}"))
             .into_iter()
