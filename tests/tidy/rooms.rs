@@ -59,7 +59,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "stream",
             "catalog",
             "restored",
-            "cluster",
+            "cluster recovery",
             "host",
         ],
     ),

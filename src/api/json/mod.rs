@@ -4,6 +4,7 @@
 //! The field lists of the types are serde's derived ones. `read` adds the rules of Go's decoder to
 //! them, [`write()`] those of its encoder.
 
+mod base64_bytes;
 mod read;
 mod stamp;
 mod values;
@@ -13,6 +14,7 @@ use serde_json::Value;
 use trunkline_base::go_text::escape_html;
 use trunkline_base::json_errors;
 
+pub use base64_bytes::Base64Bytes;
 pub use read::{UnknownFields, read};
 pub use stamp::write_time;
 pub use values::{Nanos, Time, WrittenTime, base64, is_default, read_time};

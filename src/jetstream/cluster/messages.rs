@@ -11,8 +11,8 @@ use crate::errors::ApiError;
 use crate::json::is_default;
 use crate::restored::Restored;
 use crate::stream::Publication;
-use serde::de::{DeserializeOwned, Error};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
@@ -21,9 +21,7 @@ use trunkline_consensus::{Members, Peer, Peers};
 use trunkline_log::StreamDirectory;
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// Any bytes, as Base64.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Base64Bytes(pub Vec<u8>);
+pub use crate::json::Base64Bytes;
 
 /// A client's request on its way through the cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -340,20 +338,4 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 /// Whether a message is JSON, and no frame of a group.
 pub fn is_control(bytes: &[u8]) -> bool {
     bytes.starts_with(b"{")
-}
-
-impl Serialize for Base64Bytes {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        crate::json::base64(&self.0, to)
-    }
-}
-
-impl<'de> Deserialize<'de> for Base64Bytes {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Base64Bytes, D::Error> {
-        let text = String::deserialize(from)?;
-        data_encoding::BASE64
-            .decode(text.as_bytes())
-            .map(Base64Bytes)
-            .map_err(D::Error::custom)
-    }
 }

@@ -5,8 +5,8 @@
 //! index that cannot be read: it is saved instead, and the next leader or start resumes it.
 
 use super::{Core, Purge};
-use crate::cluster::messages::Base64Bytes;
 use crate::config::Retention;
+use crate::json::Base64Bytes;
 use crate::stream::Rest;
 use crate::stream::consumers::Release;
 use crate::stream::saved::work;
