@@ -160,10 +160,12 @@ fn a_plan_obeys_placement_and_zones() {
 #[test]
 fn a_plan_leaves_room_for_what_streams_have_reserved() {
     let fields = json!({"max_bytes": 1_000_000});
-    let (mut cluster, _) = grown("", ["any"; 5], &fields);
-    cluster[4].jetstream = Some("max_file_store: 4000000".to_owned());
-    cluster[4].stop("INT");
-    cluster.start_all();
+    let tags = ["any", "any", "any", "any", "last"];
+    let (cluster, _) = grown("max_file_store: 30000000", tags, &fields);
+    // Rebalancing fills a server to 24 MB at most.
+    let pinned =
+        json!({"num_replicas": 1, "max_bytes": 20_500_000, "placement": {"tags": ["last"]}});
+    cluster.client().add_stream("PINNED", pinned);
     let is_for_it =
         |it: &&Value| it["kind"] == "replica" && it["to"] == "s4" && it["stream"] != "LEDGER";
     let count = |plan: &Value| list(&plan["moves"]).iter().filter(is_for_it).count();

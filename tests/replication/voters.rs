@@ -189,10 +189,9 @@ fn three_replicas_with_two_dead_ones_go_on_when_those_are_removed() {
     let config = stream_config("S", json!({"num_replicas": 1}));
     let answer = client.try_api("STREAM.UPDATE.S", &config, 4 * ATTEMPT);
     assert_eq!(answer.as_ref().map(code), Ok(10008), "{answer:?}");
-    client.must(
-        "STREAM.PEER.REMOVE.S",
-        json!({"peer": cluster[dead[0]].name}),
-    );
+    for index in dead {
+        client.must("STREAM.PEER.REMOVE.S", json!({"peer": cluster[index].name}));
+    }
     let _repeats = Repeats::allow();
     client.until("STREAM.INFO.S", EMPTY, |it| {
         it["config"]["num_replicas"] == 1
