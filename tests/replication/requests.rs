@@ -73,12 +73,25 @@ fn assert_r3_group(cluster: &Cluster, info: &Value, prefix: &str) {
 }
 
 /// Each request goes to another server than the one before, and sees what that one did.
+/// A response follows a stream's new subscriptions only on its way to the requester's server. The
+/// other servers may learn of them a moment later.
+fn await_subject(cluster: &Cluster, subject: &str) {
+    let _repeats = Repeats::allow();
+    for member in &cluster.members {
+        let rejected = member
+            .client()
+            .publish(subject, &["Nats-Expected-Stream: NONE"], "");
+        assert_eq!(rejected["error"]["err_code"], 10060, "{rejected}");
+    }
+}
+
 pub(super) fn any_server_answers_any_request(launch: Launch) {
     let cluster = Cluster::start(launch, 3);
     for (first, replicas) in [(0, 3), (1, 1), (2, 3)] {
         let mut servers = (0..3).cycle().skip(first);
         let mut next = || cluster[servers.next().expect("it cycles")].client();
         next().add_stream("S", json!({"num_replicas": replicas}));
+        await_subject(&cluster, "S.a");
         for sequence in 1..=4 {
             assert_eq!(next().store("S.a", &[], &format!("m{sequence}")), sequence);
         }
@@ -91,6 +104,7 @@ pub(super) fn any_server_answers_any_request(launch: Launch) {
         );
         next().refused("STREAM.INFO.T", EMPTY, 10059);
         next().update("S", json!({"subjects": ["S.>", "more"]}));
+        await_subject(&cluster, "more");
         assert_eq!(next().store("more", &[], "m5"), 5);
         let names = next().must("STREAM.NAMES", json!({"subject": "more"}));
         assert_eq!(names["streams"], json!(["S"]));

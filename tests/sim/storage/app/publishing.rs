@@ -306,6 +306,7 @@ impl App {
         rule: Option<Rule>,
     ) {
         let context = self.record(stream).context;
+        let is_unsent = self.plan.is_single() && !self.stage().cluster.servers[0].is_up();
         let got = self.get(stream, &get, way, client);
         let (app, stream) = (self.clone(), stream.to_owned());
         self.spawn(async move {
@@ -319,7 +320,8 @@ impl App {
                 "gets"
             });
             let record = app.record(&stream);
-            let is_lost = got == Got::Error && record.context.life.number > context.life.number;
+            let has_ended = is_unsent || record.context.life.number > context.life.number;
+            let is_lost = got == Got::Error && has_ended;
             match (rule, record.fault_of(&get, context.tick, got)) {
                 (Some(rule), Some(text)) if !is_lost => rule.broken(text),
                 _ => Ok(()),
