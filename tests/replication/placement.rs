@@ -1,6 +1,6 @@
 //! Which servers get the replicas of a stream, and how a stream moves to others.
 
-use super::client::{EMPTY, sequences, stream_config};
+use super::client::{ATTEMPT, EMPTY, code, sequences, stream_config};
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::Cluster;
@@ -198,4 +198,64 @@ fn an_operator_moves_a_stream_off_a_server(launch: Launch) {
     cluster.settled_where("S", |servers| servers == [home]);
     ledger.store(&cluster, 10);
     ledger.verify(&cluster, 1);
+}
+
+#[test]
+fn no_replica_goes_to_a_server_that_its_messages_would_overfill() {
+    let cluster = Cluster::start_with(crate::trunkline(), 3, |index, member| {
+        let (bytes, tag) = if index == 2 {
+            (50_000_000, "large")
+        } else {
+            (1_000_000, "small")
+        };
+        member.jetstream = Some(format!("max_file_store: {bytes}"));
+        member.lines = format!("server_tags: [{tag}]");
+    });
+    let mut client = cluster.client();
+    client.add_stream(
+        "S",
+        json!({"num_replicas": 1, "placement": {"tags": ["large"]}}),
+    );
+    client.update("S", json!({"placement": null}));
+    for _ in 0..3 {
+        client.store("S.a", &[], &"x".repeat(500_000));
+    }
+    client.until("INFO", EMPTY, |it| it["storage"].as_u64() > Some(1_500_000));
+
+    let scaled = client.changed("S", json!({"num_replicas": 3}));
+    client.refused("STREAM.UPDATE.S", scaled, 10005);
+    cluster
+        .admin()
+        .refused("SERVER.EVACUATE", json!({"peer": "s2"}), 10075);
+}
+
+#[test]
+fn a_move_is_cancelled_when_its_only_target_is_removed() {
+    let mut cluster = Cluster::start_with(crate::trunkline(), 3, |index, member| {
+        member.lines = format!("server_tags: [t{index}]");
+    });
+    let target = (cluster.catalog_leader() + 1) % 3;
+    let source = (target + 1) % 3;
+    let on =
+        |index: usize| json!({"num_replicas": 1, "placement": {"tags": [format!("t{index}")]}});
+    let mut client = cluster[source].client();
+    client.add_stream("S", on(source));
+    client.store("S.a", &[], "kept");
+
+    let _repeats = Repeats::allow();
+    let moved = client.changed("S", on(target));
+    cluster[target].signal("STOP");
+    let answer = client.try_api("STREAM.UPDATE.S", &moved, ATTEMPT);
+    if answer.as_ref().map(code) != Ok(0) {
+        // A slow machine has noticed the pause first, and rightly begun no move.
+        return cluster[target].stop("KILL");
+    }
+    cluster[target].stop("KILL");
+    cluster
+        .admin()
+        .insist("SERVER.REMOVE", json!({"peer": cluster[target].name}));
+    let info = client.until("STREAM.INFO.S", EMPTY, |it| {
+        it["config"]["placement"] == on(source)["placement"] && it["cluster"]["desired"].is_null()
+    });
+    assert_eq!(info["state"]["messages"], 1);
 }

@@ -123,6 +123,13 @@ impl Candidate<'_> {
         self.capacity[kind].saturating_sub(self.load.reserved[kind])
     }
 
+    /// Whether it has room for the stream's reservation, and for the messages that it has already.
+    fn has_room(&self, config: &StreamConfig, rules: &Rules<'_>) -> bool {
+        let kind = storage_index(config.storage);
+        self.free(config) >= reservation(config).max(1)
+            && self.capacity[kind].saturating_sub(self.claimed[kind]) >= rules.bytes
+    }
+
     /// How full it would be with the stream.
     fn fill_percent(&self, config: &StreamConfig, rules: &Rules<'_>) -> u64 {
         let kind = storage_index(config.storage);
@@ -251,7 +258,7 @@ fn choose_among<'a>(
         } else if it.lacks(config).next().is_some() {
             reasons.lacked.extend(it.lacks(config).take(1));
             continue;
-        } else if it.free(config) < reservation(config).max(1) && !may_be_full {
+        } else if !it.has_room(config, rules) && !may_be_full {
             (2, "insufficient storage")
         } else if is_crowded {
             (4, "miscellaneous issue")

@@ -392,6 +392,13 @@ impl Placer<'_> {
                     .filter(|it| *it != peer)
                     .collect();
                 new.move_to(kept, |peer| self.context.boot_of(peer));
+                if new.wanted.is_empty() && !stream.voters.contains(&peer) {
+                    // It was only the target of a move, which has nowhere else to go.
+                    return self
+                        .cancel_move(stream)
+                        .ok()
+                        .filter(|it| !it.wanted.contains(&peer));
+                }
                 (!new.wanted.is_empty()).then_some(new)
             })?;
         if is_gone {
