@@ -29,6 +29,7 @@ pub(super) struct Stale {
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
     /// Until when it tells its leader of its fork. `None` before it has begun to.
     fork_told_until: Option<Now>,
+    has_testified: bool,
     /// As a founder, it has read its messages before this one.
     pub(super) verified: Sequence,
     /// As a founder, it has given its segments their former lengths.
@@ -81,6 +82,7 @@ impl Stale {
             has_passed_hole: false,
             lost_in_holes: Vec::new(),
             fork_told_until: None,
+            has_testified: false,
             verified: 1,
             has_padded: false,
         })
@@ -170,6 +172,10 @@ impl Stale {
             && !gaps.is_empty()
         {
             joiner.send(leader, testimony.to_body());
+            // The joiner's unsent frames go with its files, so it waits for the next offer.
+            if !std::mem::replace(&mut self.has_testified, true) {
+                return false;
+            }
         }
         let applied = log.applied().index;
         let has_entries = self

@@ -1,6 +1,8 @@
 //! A group loses its majority, or a stream its only server.
 
-use super::operator::{alert, check_messages, servers_in, start, step_until, survey, wipe};
+use super::operator::{
+    alert, check_messages, servers_in, servers_of_stream, start, step_until, survey, wipe,
+};
 use super::{create, end, heal, info, keeps_its_rules_in, publish, settle};
 use crate::storage::app::App;
 use crate::storage::plan::Plan;
@@ -24,6 +26,11 @@ fn a_mirror_that_lost_its_server_reports_what_its_origin_has_dropped() {
 #[test]
 fn a_torn_write_costs_one_wait_and_its_report_is_withdrawn() {
     keeps_its_rules_in((6, 3), |_| {}, power_cut_tears_a_write);
+}
+
+#[test]
+fn a_replica_that_returns_after_a_restart_withdraws_the_loss() {
+    keeps_its_rules_in((2, 5), continues, witness_returns);
 }
 
 fn continues(plan: &mut Plan) {
@@ -126,5 +133,24 @@ async fn power_cut_tears_a_write(app: App) -> Checked {
     info(&app, |it| it["state"]["lost"].is_null()).await?;
     let alert = alert(&app, "messages_lost");
     Rule::LossIsReported.check(alert.is_none(), || format!("{alert:?}"))?;
+    check_messages(&app).await.map(drop)
+}
+
+/// One follower is wiped while the other is down, so the stream restarts from its leader.
+async fn witness_returns(app: App) -> Checked {
+    create(&app, json!({})).await?;
+    publish(&app).await?;
+    settle(&app).await?;
+    let servers = servers_of_stream(&app).await?;
+    end(&app, servers[2], End::Stopped);
+    wipe(&app, servers[1]);
+    app.stage().cluster.links.wiretap.has_fork = true;
+    app.stage().cluster.heal(Some(servers[2]));
+
+    app.stage().patience = ABSENT_WAIT + Duration::from_secs(15);
+    info(&app, |it| it["state"]["lost"].is_object()).await?;
+    heal(&app);
+    settle(&app).await?;
+    info(&app, |it| it["state"]["lost"].is_null()).await?;
     check_messages(&app).await.map(drop)
 }
