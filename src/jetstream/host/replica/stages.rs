@@ -269,6 +269,17 @@ impl StreamReplica {
                 // The catalog's leader may be of an earlier release.
                 cause = cause.or_else(|| stale.status.is_suspect.then_some(LostEnd::Unflushed));
                 lost = std::mem::take(&mut stale.lost_in_holes);
+                let last = stream.log().next_sequence() - 1;
+                if let Some(first) = stale.first_uncommitted.filter(|it| *it <= last)
+                    && cause == Some(LostEnd::Unknown)
+                {
+                    let what = format!(
+                        "keeps the messages {first} to {last}, which this replica did not know to \
+                         be committed. If the lost replicas had elected another leader, these \
+                         sequences may have named other messages"
+                    );
+                    view.context.responder.report(self.assignment.name(), &what);
+                }
             }
             if stream.log().applied().index == 0 {
                 view.context.restore_definitions(view.slot);

@@ -25,6 +25,8 @@ pub(super) struct Stale {
     has_applied_all: bool,
     /// It has passed a hole of the earlier member's log.
     has_passed_hole: bool,
+    /// The first sequence that the earlier member did not know to be committed.
+    pub(super) first_uncommitted: Option<Sequence>,
     /// The ranges of sequences that such holes have had.
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
     /// Until when it tells its leader of its fork. `None` before it has begun to.
@@ -80,6 +82,7 @@ impl Stale {
             earlier,
             has_applied_all: false,
             has_passed_hole: false,
+            first_uncommitted: None,
             lost_in_holes: Vec::new(),
             fork_told_until: None,
             has_testified: false,
@@ -129,6 +132,13 @@ impl Stale {
         }
         let earlier = self.earlier.as_mut().expect("it continues the log");
         let last = earlier.group.last().0;
+        if self.first_uncommitted.is_none() {
+            let committed = earlier.group.committed().min(last);
+            match earlier.apply_up_to(committed, stream) {
+                Rest::Idle => self.first_uncommitted = Some(stream.log().next_sequence()),
+                rest => return rest,
+            }
+        }
         let lost = &mut self.lost_in_holes;
         let rest = match self.has_passed_hole {
             true => earlier.apply_up_to(last, &mut BehindHole { stream, lost }),
