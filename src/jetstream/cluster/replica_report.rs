@@ -11,6 +11,9 @@ use trunkline_consensus::{Peer, Peers};
 /// A follower that lacks so many committed entries is current. Under load, some are always on
 /// their way.
 const LAG_MAX: u64 = 8;
+/// A follower that has been silent for longer is not current, even if its server is up. That server
+/// may have come back without the replica.
+const SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Makes the figures of a replica into the values of the API.
 #[derive(Debug)]
@@ -90,8 +93,8 @@ impl ReplicaView<'_> {
         };
         let has_answered =
             !group.is_leader() || progress.is_some_and(|own| own.matched > 0 && own.is_replicating);
-        let current =
-            is_up && is_voter && !is_joining && has_answered && lag <= LAG_MAX && has_leader;
+        let is_in_sync = has_answered && lag <= LAG_MAX && silence <= SILENCE_MAX;
+        let current = is_up && is_voter && !is_joining && is_in_sync && has_leader;
         PeerInfo {
             name: known_peers.name(peer),
             current,

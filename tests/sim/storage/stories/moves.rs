@@ -31,6 +31,11 @@ fn a_rolling_restart_without_volumes_waits_for_a_move() {
 }
 
 #[test]
+fn a_departing_replica_that_returns_empty_is_not_current() {
+    keeps_its_rules_in((2, 4), |_| {}, departing_server_is_wiped);
+}
+
+#[test]
 fn a_distant_server_becomes_a_voter_under_load() {
     keeps_its_rules_in((2, 4), |_| {}, target_is_distant);
 }
@@ -136,6 +141,21 @@ async fn servers_are_replaced(app: App) -> Checked {
     publish(&app).await?;
     settle(&app).await?;
     check_messages(&app).await.map(drop)
+}
+
+async fn departing_server_is_wiped(app: App) -> Checked {
+    let old = begin(&app).await?;
+    stall_copies(&app, &old, Duration::from_secs(30));
+    change_peer(&app, "EVACUATE", old[2]).await?;
+    await_target(&app, &old).await?;
+    app.sleep(Duration::from_secs(5)).await;
+    wipe(&app, old[2]);
+    start(&app, old[2]);
+    app.sleep(Duration::from_secs(10)).await;
+    let shown = info(&app, |_| true).await?["cluster"]["replicas"].take();
+    let mut replicas = shown.as_array().into_iter().flatten();
+    let is_current = replicas.any(|it| it["name"] == name(old[2]) && it["current"] == true);
+    Rule::Health.check(!is_current, || shown.to_string())
 }
 
 /// A round trip takes 150 ms, so the learner always lacks more entries than a fixed limit allows.
