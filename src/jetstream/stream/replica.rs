@@ -129,6 +129,7 @@ impl Stream {
             None,
         );
         // A log in memory has kept no state so far, and no log has those of consumers in memory.
+        self.admission.fast.mark_unsaved();
         self.note_positions();
         self.save(STREAM);
         self.save(POSITIONS);

@@ -201,6 +201,11 @@ impl FastBatches {
         }
     }
 
+    /// Lets the next [`FastBatches::save_changes`] write all open batches.
+    pub(in crate::stream) fn mark_unsaved(&mut self) {
+        self.unsaved.extend(self.open.keys().cloned());
+    }
+
     fn save(&mut self, id: &[u8], log: &mut Log) {
         let name = [work::BATCH_PREFIX, id].concat();
         let Some(it) = self.open.get_mut(id) else {

@@ -50,6 +50,32 @@ fn a_fast_batch_outlasts_stepdowns() {
 }
 
 #[test]
+fn a_fast_batch_outlasts_the_move_of_a_single_replica() {
+    let story = async |app: App| {
+        app.await_health().await?;
+        let config = json!({"name": "M", "subjects": ["M.*"], "allow_batched": true});
+        app.create_stream(config).await?;
+        perform(&app, "M", Batched(1, 0)).await;
+        let source = app.insist("STREAM.INFO.M", &Value::Null).await?["cluster"]["leader"].take();
+        app.insist("STREAM.PEER.EVACUATE.M", &json!({"peer": source}))
+            .await?;
+        let has_moved = |it: &Value| {
+            let cluster = &it["cluster"];
+            cluster["leader"].is_string()
+                && cluster["leader"] != source
+                && cluster["desired"].is_null()
+        };
+        app.call_until("STREAM.INFO.M", &Value::Null, has_moved)
+            .await?;
+        let answers = perform(&app, "M", Batched(2, 2)).await;
+        Rule::Changes.check(answers.to_string().contains(r#""count":2"#), || {
+            answers.to_string()
+        })
+    };
+    keeps_its_rules_in((2, 3), |plan| plan.replicas = 1, story);
+}
+
+#[test]
 fn duplicates_expectations_and_rollups_outlast_stepdowns() {
     let script = &[
         Publish("a", "Nats-Msg-Id: 1\r\n"),
