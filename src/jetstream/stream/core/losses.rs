@@ -126,6 +126,10 @@ impl Core {
                 first: self.log.next_sequence(),
                 is_power_cut: cause == LossCause::PowerCut,
             };
+            self.warnings.push(format!(
+                "may lack messages from {} on, and copies them from its origin again",
+                lost.first
+            ));
             return work::put(&mut self.log, work::MIRROR, &lost);
         }
         let state = self.state();
@@ -164,24 +168,39 @@ impl Core {
     #[cold]
     pub(in crate::stream) fn skip_in_mirror(&mut self, next: Sequence) {
         let from = self.log.next_sequence();
-        let lost = work::get::<LostCopies>(&self.log, work::MIRROR).filter(|it| it.first == from);
         let start = self.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
         let first = from.max(start);
+        let lost = work::get::<LostCopies>(&self.log, work::MIRROR);
         // The origin of a bucket has overwritten those values.
         if let Some(lost) = lost.filter(|_| first < next && self.config.max_msgs_per_subject <= 0) {
-            let last = next - 1;
-            self.warnings.push(format!(
-                "may have lost messages from {first} to {last}: its origin no longer has them"
-            ));
-            let cause = if lost.is_power_cut {
-                LossCause::PowerCut
-            } else {
-                LossCause::LostMajority
-            };
-            self.add_losses(cause, vec![first..=last]);
+            self.list_lost_copies(&lost, first..=next - 1);
         }
-        self.note_mirror_complete();
         self.log.skip_to(next);
+    }
+
+    /// Lists a gap of the origin. Later gaps of the same catch-up widen that one entry.
+    fn list_lost_copies(&mut self, lost: &LostCopies, gap: RangeInclusive<Sequence>) {
+        let mut losses = self.log.losses();
+        let is_of_catch_up =
+            |it: &Loss| it.cause.is_only_possible() && *it.sequences.start() >= lost.first;
+        if let Some(listed) = losses.all().iter().find(|it| is_of_catch_up(it)).cloned() {
+            losses.retain(|it| *it != listed);
+            losses.add(Loss {
+                sequences: *listed.sequences.start()..=*gap.end(),
+                ..listed
+            });
+            return self.log.put_state(LOSSES_STATE, &losses.to_state());
+        }
+        self.warnings.push(format!(
+            "may have lost messages from {} on: its origin no longer has them all",
+            gap.start()
+        ));
+        let cause = if lost.is_power_cut {
+            LossCause::PowerCut
+        } else {
+            LossCause::LostMajority
+        };
+        self.add_losses(cause, vec![gap]);
     }
 
     /// A mirror has copied again all that it can.

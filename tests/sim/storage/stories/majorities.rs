@@ -20,7 +20,7 @@ fn two_servers_without_a_link_do_not_both_rescue_the_meta_group() {
 
 #[test]
 fn a_mirror_that_lost_its_server_reports_what_its_origin_has_dropped() {
-    keeps_its_rules_in((4, 3), |_| {}, mirror_is_wiped);
+    keeps_its_rules_in((6, 3), |_| {}, mirror_is_wiped);
 }
 
 #[test]
@@ -89,8 +89,15 @@ async fn mirror_is_wiped(app: App) -> Checked {
     let server = servers_in(&mirror)[0];
     wipe(&app, server);
     let is_purged = app.chance(70);
-    if is_purged {
+    // The gaps are at the start of the origin, or behind its first message.
+    let first_lost = u64::from(app.range(1, 3));
+    if is_purged && first_lost == 1 {
         app.insist("STREAM.PURGE.S", &json!({"keep": 10})).await?;
+    } else if is_purged {
+        for sequence in (2..=42).filter(|it| *it != 20) {
+            app.insist("STREAM.MSG.DELETE.S", &json!({"seq": sequence}))
+                .await?;
+        }
     }
     start(&app, server);
 
@@ -99,7 +106,7 @@ async fn mirror_is_wiped(app: App) -> Checked {
         .call_until("STREAM.INFO.M", &Value::Null, has(left))
         .await?;
     let lost = &mirror["state"]["lost"]["msgs"];
-    let is_right = lost[0].as_u64() == is_purged.then_some(1);
+    let is_right = lost[0].as_u64() == is_purged.then_some(first_lost);
     Rule::LossIsReported.check(is_right, || mirror["state"].to_string())?;
     let alert = alert(&app, "messages_lost");
     Rule::LossIsReported.check(alert.is_some() == is_purged, || format!("{alert:?}"))
