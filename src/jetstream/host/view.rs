@@ -123,7 +123,7 @@ impl StreamView<'_> {
     pub(super) fn stop(&mut self) {
         self.end_background(false);
         if let Some(open) = self.slot.as_open_mut() {
-            open.stream.dispatcher().note_consumers();
+            open.stream.dispatcher().stop();
             open.stream.log_mut().upkeep().retry_removals();
             self.context.scheduler.changed.add(self.key);
         }

@@ -58,6 +58,8 @@ pub struct Consumers {
     pub(super) inactive: Vec<Arc<str>>,
     /// Whether one of them wants to deliver a message that is not durable yet.
     wants_durable: bool,
+    /// The server is stopping. Subscriptions of closed clients may still be in the index.
+    pub(super) is_stopped: bool,
     /// Where a replicated log has the last deliveries that have left without waiting for it.
     deliveries_noted_at: Position,
     /// What they have for their clients.
@@ -341,6 +343,7 @@ impl Consumers {
             filters: _,
             inactive: _,
             wants_durable: _,
+            is_stopped: _,
             deliveries_noted_at: _,
             outputs: _,
             events: _,

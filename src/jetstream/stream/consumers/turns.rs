@@ -122,7 +122,9 @@ impl Consumers {
         let consumer = &mut entry.consumer;
         entry.is_ready = false;
         let mut look_at = Now::NEVER;
-        if consumer.config().is_push() {
+        if self.is_stopped {
+            consumer.set_listening(false, time);
+        } else if consumer.config().is_push() {
             look_at = time.now.after(look_every(consumer.config()));
             let is_unheard = consumer.look_for_receiver(time, interest);
             let subject = consumer.config().deliver_subject.as_bytes();

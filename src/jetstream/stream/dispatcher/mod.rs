@@ -143,6 +143,13 @@ impl<'a> Dispatcher<'a> {
         self.core.consumers.note_all(&mut self.core.log);
     }
 
+    /// The server has closed its clients: push consumers deliver nothing more. A delivery that
+    /// finds no client is repeated at once, which would keep the shard from ending.
+    pub fn stop(&mut self) {
+        self.core.consumers.is_stopped = true;
+        self.note_consumers();
+    }
+
     /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
     pub fn shut_down(&mut self) {
         self.core
