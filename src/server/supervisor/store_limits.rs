@@ -24,6 +24,8 @@ const STORE: &str = "jetstream";
 pub(super) fn find(options: &mut Options) -> Result<(), String> {
     let budget = memory::budget(options.memory_limit);
     options.memory = budget;
+    // A restore holds a whole message in this budget, of which one account gets seven eighths.
+    let assets_min = u64::from(options.max_payload) * 3 / 2;
     let Some(jetstream) = &mut options.jetstream else {
         return Ok(());
     };
@@ -40,7 +42,7 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
         files: disk,
         cache: budget.part(Part::Cache),
         index: budget.part(Part::Index),
-        assets: budget.part(Part::Assets),
+        assets: budget.part(Part::Assets).max(assets_min),
     };
     if options.cluster.is_some() {
         // The accounts share the space of all servers.

@@ -213,6 +213,18 @@ fn a_wrong_chunk_is_refused_and_the_next_session_goes_on() {
 }
 
 #[test]
+fn a_record_must_fit_into_the_storage_that_is_left() {
+    let server = StoringServer::start_with(trunkline(), "max_file_store: 1MB");
+    let mut client = server.client();
+    client.must(
+        "STREAM.CREATE.S",
+        &config(Some("2020-02-02T02:02:02Z")).to_string(),
+    );
+    let head = [&20_000_000_u32.to_le_bytes()[..], &[1]].concat();
+    assert_eq!(fill(&mut client, &[(0, &head)])["error"]["err_code"], 10047);
+}
+
+#[test]
 fn unfinished_records_share_the_memory_of_assets() {
     let server = StoringServer::start_with(trunkline(), "max_asset_memory: 4MB");
     let mut client = server.client();

@@ -57,6 +57,9 @@ pub(in crate::stream) struct FillTarget<'a> {
 
 /// The largest message, and a client's window behind it.
 const RECORDS_BYTES_MAX: usize = 96 << 20;
+/// A larger record must fit into the account's storage, so that a small account cannot hold much
+/// memory. Removals and consumers still work in a full one.
+const RECORD_BYTES_WITHOUT_ROOM: u64 = 1 << 20;
 const OWED_MAX: usize = 4096;
 /// An idle session ends after this time.
 const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -207,6 +210,8 @@ impl Fill {
             let missing = length.map_or(0, |_| end.saturating_sub(self.records.len()));
             if missing as u64 > target.follower.core.allowance {
                 return Err(lack_of_memory());
+            } else if missing as u64 > room.max(RECORD_BYTES_WITHOUT_ROOM) {
+                return Err(lack_of_room(target.follower.core));
             }
             self.answer_chunks_before(end, room, target.follower.core);
             let Some(record) = self.records.get(self.done..end) else {
