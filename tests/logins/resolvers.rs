@@ -298,6 +298,33 @@ fn streams_wait_for_their_account(launch: Launch) {
     assert_eq!(member_of(&server, &account).ask("S", "")["seq"], 2);
 }
 
+#[test]
+fn streams_stay_readable_when_their_tier_is_dropped() {
+    let [folder, streams] = [(); 2].map(|()| Folder::create().expect("a folder"));
+    let (realm, account) = (Realm::new(), KeyPair::new_account());
+    let with_tier = |name: &str| {
+        let mut limits = unlimited();
+        limits["tiered_limits"] = json!({name: {"disk_storage": 100_000, "streams": -1}});
+        let claims = json!({"limits": limits});
+        token(&realm.operator, &account, "account", claims, json!({}))
+    };
+    store(&folder, &account, &with_tier("R1"));
+    let launch = Launch::trunkline(2).flags(["-js", "-sd", &streams.path().to_string_lossy()]);
+    let server = start_on_directory(launch, &realm, &folder, "type: full");
+    let mut client = member_of(&server, &account);
+    client.ask("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
+    assert_eq!(client.ask("S", "kept")["seq"], 1);
+
+    Admin::join(&server, &realm).update(&account, &with_tier("R3"));
+    let mut client = member_of(&server, &account);
+    let tier = client.ask("$JS.API.INFO", "")["tiers"]["R1"].take();
+    assert_eq!([&tier["streams"], &tier["limits"]["max_storage"]], [1, 0]);
+    let info = client.ask("$JS.API.STREAM.INFO.S", "");
+    assert_eq!(info["state"]["messages"], 1);
+    let second = client.ask("$JS.API.STREAM.CREATE.T", r#"{"name":"T"}"#);
+    assert_eq!(second["error"]["err_code"], 10120);
+}
+
 fn streams_have_the_limits_of_their_tier(launch: Launch) {
     let [folder, streams] = [(); 2].map(|()| Folder::create().expect("a folder"));
     let (realm, account, mut limits) = (Realm::new(), KeyPair::new_account(), unlimited());

@@ -202,6 +202,7 @@ impl Catalog {
             // The backup is from a cluster.
             config.num_replicas = 1;
         }
+        self.limits.of_replicas(1).ok_or(errors::NO_LIMITS)?;
         let others = self.streams.len() - usize::from(self.streams.contains_key(name));
         let max = StreamConfig::limit(self.limits.max_streams).filter(|max| *max > 0);
         if max.is_some_and(|max| others as u64 >= max) {

@@ -53,7 +53,7 @@ impl Maker<'_> {
             .filter(|_| !options.is_replicated());
         if !options.is_replicated() {
             let limits = &mut self.account().jetstream;
-            *limits = limits.and_then(|limits| limits.of_replicas(1));
+            *limits = limits.map(|limits| limits.of_replicas(1).unwrap_or(limits));
         }
         let wanted = self.account().jetstream;
         if let Err(why) = self.promised.change(had, wanted, server) {
