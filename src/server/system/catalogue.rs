@@ -150,7 +150,9 @@ pub(super) fn of_cluster(id: &str, name: &str) -> impl Iterator<Item = (String, 
 /// Whether other servers take a message to this subject for an event of a server. A reply that is
 /// sent there could announce a shutdown, for example.
 pub(super) fn is_peer_event(subject: &str) -> bool {
-    subject.starts_with("$SYS.SERVER.") || subject == super::trouble_notes::SUBJECT
+    subject.starts_with("$SYS.SERVER.")
+        || subject.starts_with("$SYS.ACCOUNT.")
+        || subject == super::trouble_notes::SUBJECT
 }
 
 const OF_SERVER: &[(&str, Service)] = &[
