@@ -239,7 +239,7 @@ impl Survey {
         for (number, objects) in &objects {
             all.extend(self.stream(reader, *number, objects, reads_points)?);
         }
-        Ok(self.settle(all))
+        self.settle(reader, all)
     }
 
     /// Looks at the streams for which `is_wanted` holds, given their account and name.
@@ -274,22 +274,37 @@ impl Survey {
         for number in numbers {
             all.extend(self.stream(reader, number, &deployment.objects_of(number)?, true)?);
         }
-        Ok(self.settle(all))
+        self.settle(reader, all)
     }
 
-    fn settle(&self, mut all: Vec<Finding>) -> Vec<Finding> {
+    fn settle(
+        &self,
+        reader: &mut Reader<'_>,
+        mut all: Vec<Finding>,
+    ) -> Result<Vec<Finding>, Error> {
         supersede(&mut all);
-        // A release without checkpoints has gone on with the archive, or they are lost.
-        let due = self.last_ones().map(|it| self.due_after(it)).max();
-        let latest = all.iter().filter_map(|it| Some(it.reached.as_ref()?.time));
-        if due.is_some() && latest.max() > due {
+        let times = all.iter().filter_map(|it| Some(it.reached.as_ref()?.time));
+        let latest = times.max().unwrap_or(0);
+        // Running servers write restore points while the bucket is listed, so their checkpoints
+        // are read again before they count as missing.
+        if self.lacks_checkpoint_for(latest)
+            && Survey::read(reader.deployment, self.at, &mut BTreeSet::new())?
+                .lacks_checkpoint_for(latest)
+        {
             for one in &mut all {
                 if let Standing::Whole(time) | Standing::Behind(time) = one.standing {
                     one.standing = Standing::Unknown(time);
                 }
             }
         }
-        all
+        Ok(all)
+    }
+
+    /// Whether a restore point of this time is much newer than all checkpoints. Then they are lost,
+    /// or a release without checkpoints has continued the archive.
+    fn lacks_checkpoint_for(&self, time: u64) -> bool {
+        let due = self.last_ones().map(|it| self.due_after(it)).max();
+        due.is_some_and(|due| time > due)
     }
 
     /// The time up to which a stream has surely equalled this point.

@@ -64,7 +64,8 @@ pub(super) fn report(
         }
         (None, _) => show_line(
             "UNKNOWN: the completeness is unknown, because the archive has no checkpoint of that time. \
-             Servers before 0.6 write none, so a stream or its last changes may be missing",
+             A stream or its last changes may be missing. The checkpoints are lost or older than \
+             the history, or a server before 0.6 wrote the archive",
         ),
         (Some(newest), None) => show_line(format_args!(
             "NOT WHOLE. Streams with a gap: {}, faults: {}. The last checkpoint is of {}",

@@ -1,9 +1,10 @@
 //! Buckets that stall or refuse, sources of credentials, and wrong configurations.
 
 use super::mock::Mock;
-use super::{Archive, KEY, await_point};
+use super::{Archive, KEY, await_checkpoint, await_point};
 use crate::support::cluster::{eventually, require};
 use crate::support::{Launch, http};
+use std::time::Duration;
 
 #[test]
 fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
@@ -137,4 +138,24 @@ fn a_wrong_block_is_refused_by_name() {
     archive.block += "\nkey: secret-of-the-store";
     archive.expect("-t", 1, "needs a `key` too");
     assert_eq!(mock.state().requests, [""; 0]);
+}
+
+#[test]
+fn a_slow_listing_of_a_running_archive_is_no_gap() {
+    let mock = Mock::start();
+    let archive = Archive::at(mock.address, "");
+    let server = archive.server();
+    let mut client = server.client();
+    client.add_stream("S", r#""subjects":["s"]"#);
+    await_checkpoint(&archive);
+    // The command lists the bundles after it has read the checkpoints.
+    mock.state().delay = Some(("bundles%2F&".to_owned(), Duration::from_secs(13)));
+    std::thread::scope(|scope| {
+        let verify = scope.spawn(|| archive.expect("archive verify", 0, "Every stream is whole"));
+        while !verify.is_finished() {
+            client.store("s", b"");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    });
+    assert!(mock.state().delay.is_none());
 }

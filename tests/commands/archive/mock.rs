@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
+use std::time::Duration;
 
 /// Short, so that lists have several pages.
 const PAGE: usize = 5;
@@ -37,6 +38,8 @@ pub(super) struct State {
     pub uploaded: usize,
     pub downloaded: usize,
     pub page: Option<usize>,
+    /// The next request whose first line has this text waits for so long.
+    pub delay: Option<(String, Duration)>,
 }
 
 impl Mock {
@@ -101,6 +104,9 @@ fn serve(
     let length = header("content-length: ").and_then(|it| it.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     socket.read_exact(&mut body).ok()?;
+    let is_delayed = |it: &mut (String, Duration)| head.contains(&it.0);
+    let delay = state.lock().ok()?.delay.take_if(is_delayed);
+    thread::sleep(delay.map_or(Duration::ZERO, |it| it.1));
     let (mut words, mut state) = (head.split(' '), state.lock().ok()?);
     let (method, target) = (words.next()?, words.next()?);
     (!is_cut.load(Ordering::SeqCst)).then_some(())?;
@@ -209,7 +215,7 @@ impl State {
 
 /// The id of the key names the service. They end in a minute, so each request renews them.
 fn credentials(target: &str) -> String {
-    let end = jiff::Timestamp::now() + std::time::Duration::from_secs(60);
+    let end = jiff::Timestamp::now() + Duration::from_secs(60);
     let json = |id| {
         format!(
             r#"{{"Code":"Success","AccessKeyId":"{id}","SecretAccessKey":"{SECRET}","Token":"token-of-{id}","Expiration":"{end:.0}"}}"#
