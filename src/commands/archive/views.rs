@@ -15,7 +15,7 @@ use trunkline_archive::reader::Reader;
 use trunkline_archive::survey::{Survey, whole_until};
 use trunkline_configuration::config::archive::Archive;
 use trunkline_configuration::model::Secret;
-use trunkline_server::archive::s3::{S3Bucket, View};
+use trunkline_server::archive::s3::{S3Bucket, Versioning, View};
 
 /// A request is tried for about half a minute.
 const ATTEMPTS: u32 = 9;
@@ -45,8 +45,19 @@ impl<'a> Source<'a> {
         let mut first = S3Bucket::new(options)?;
         let mut ids = Deployment::all(&first)?;
         let looks_behind = !matches!(arguments.command, Command::Verify | Command::Resolve);
-        let has_versions =
-            (looks_behind || arguments.bucket_at.is_some()) && first.shows_versions();
+        first.attempts = ATTEMPTS;
+        let versioning = if looks_behind || arguments.bucket_at.is_some() {
+            first.versioning()?
+        } else {
+            Versioning::Off
+        };
+        if versioning == Versioning::Denied {
+            show_line(
+                "These credentials may not list object versions. If the bucket has versioning, \
+                 deleted objects are not read",
+            );
+        }
+        let has_versions = versioning == Versioning::On;
         if arguments.bucket_at.is_some() && !has_versions {
             return Err(
                 "--bucket-at needs a bucket with versioning, and a login with \

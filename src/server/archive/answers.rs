@@ -109,6 +109,10 @@ impl Refusal {
         }
     }
 
+    pub(super) fn is_denial(&self) -> bool {
+        matches!(self.status, 401 | 403) && self.meaning() == Meaning::Lasting
+    }
+
     pub(super) fn meaning(&self) -> Meaning {
         match (self.status, &*self.code) {
             (_, "NoSuchKey" | "NoSuchVersion") => Meaning::Missing,

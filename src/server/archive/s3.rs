@@ -62,6 +62,15 @@ pub enum View {
     At(u64),
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Versioning {
+    On,
+    /// No object has a version, or the service has no such feature.
+    Off,
+    /// These credentials may not list versions.
+    Denied,
+}
+
 /// One request. `target` is the name of an object, perhaps with a query, or the query of a list.
 #[derive(Clone, Default)]
 struct Call<'a> {
@@ -111,17 +120,41 @@ impl S3Bucket {
         })
     }
 
-    /// Whether the bucket keeps versions of the archive's objects, and lets this login list them.
-    pub fn shows_versions(&self) -> bool {
-        let mut has_versions = false;
-        let listed = self.pages("", "versions=&max-keys=100", |page, _| {
-            has_versions = page.lines.iter().any(|it| match it {
-                Line::Version(it) => !["", "null"].contains(&&*it.version_id),
-                other => matches!(other, Line::DeleteMarker(_)),
-            });
-            false
-        });
-        listed.is_ok() && has_versions
+    /// Whether the bucket keeps versions of the archive's objects.
+    ///
+    /// # Errors
+    /// If the bucket is throttled or unreachable, which says nothing about its versions.
+    pub fn versioning(&self) -> Result<Versioning, Error> {
+        let query = format!("prefix={}&versions=&max-keys=1", escaped(&self.prefix));
+        let call = Call {
+            kind: "LIST",
+            target: &query,
+            ..Call::default()
+        };
+        match self.try_often(&call, self.attempts) {
+            Err(Failure::Refused(it)) if it.is_denial() => return Ok(Versioning::Denied),
+            Err(Failure::Refused(it)) if it.meaning() != Meaning::Passing => {
+                return Ok(Versioning::Off);
+            }
+            Err(failure) => return Err(self.error(&call, failure)),
+            Ok((_, answer)) if Page::read(&answer).is_none() => return Ok(Versioning::Off),
+            Ok(_) => {}
+        }
+        // Objects from before versioning was enabled have no version id, so any page may decide.
+        let mut versioning = Versioning::Off;
+        self.pages("", "versions=&max-keys=1000", |page, _| {
+            for line in &page.lines {
+                match line {
+                    Line::Version(it) if ["", "null"].contains(&&*it.version_id) => {}
+                    Line::Version(_) | Line::DeleteMarker(_) => versioning = Versioning::On,
+                    // The service has ignored the parameter, and lists plain objects.
+                    Line::Contents(_) => return false,
+                    _ => {}
+                }
+            }
+            versioning == Versioning::Off
+        })?;
+        Ok(versioning)
     }
 
     fn request(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Error> {

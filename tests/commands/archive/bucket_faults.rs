@@ -159,3 +159,32 @@ fn a_slow_listing_of_a_running_archive_is_no_gap() {
     });
     assert!(mock.state().delay.is_none());
 }
+
+#[test]
+fn objects_behind_delete_markers_are_found_despite_throttling_and_late_versioning() {
+    let mock = Mock::start();
+    let archive = Archive::at(mock.address, "");
+    let mut server = archive.server();
+    server.client().add_stream("S", r#""subjects":["s"]"#);
+    server.client().store("s", b"early");
+    server.stop("TERM");
+    let early = mock.state().objects.clone();
+    server.start_again();
+    server.client().store("s", b"late");
+    server.stop("TERM");
+    {
+        let mut state = mock.state();
+        state.hidden = std::mem::replace(&mut state.objects, early.clone());
+        state.hidden.retain(|name, _| !early.contains_key(name));
+        // The first page has no delete marker.
+        let others = (0..5).map(|it| (format!("nats/+{it}"), Vec::new()));
+        state.objects.extend(others);
+    }
+    for refusals in [0, 4] {
+        mock.refuse("versions=", (503, "SlowDown"), refusals);
+        let (restored, report) = archive.restored("", 0);
+        assert_eq!(restored.client().state("S")["messages"], 2, "{report}");
+    }
+    mock.refuse("versions=", (403, "AccessDenied"), 1);
+    archive.expect("archive list", 0, "may not list object versions");
+}

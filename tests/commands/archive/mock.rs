@@ -38,6 +38,9 @@ pub(super) struct State {
     pub uploaded: usize,
     pub downloaded: usize,
     pub page: Option<usize>,
+    /// The objects behind delete markers. With any, the bucket has versioning, which was enabled
+    /// after all objects were written.
+    pub hidden: BTreeMap<String, Vec<u8>>,
     /// The next request whose first line has this text waits for so long.
     pub delay: Option<(String, Duration)>,
 }
@@ -155,15 +158,27 @@ impl State {
         match (method, name.strip_prefix('?')) {
             ("PUT", _) => self.objects.insert(name.to_owned(), body),
             ("DELETE", _) => self.objects.remove(name),
-            (_, Some(query)) if query.contains("versions=") => return Err((501, "NotImplemented")),
-            (_, Some(query)) => return Ok((200, self.list(&query.replace("%2F", "/")).into())),
+            (_, Some(query)) if query.contains("versions=") && self.hidden.is_empty() => {
+                return Err((501, "NotImplemented"));
+            }
+            (_, Some(query)) => {
+                return Ok((
+                    200,
+                    self.list(&query.replace("%2F", "/").replace("%2B", "+"))
+                        .into(),
+                ));
+            }
             (_, None) => return self.get(name, range),
         };
         Ok((200, Vec::new()))
     }
 
     fn get(&mut self, name: &str, range: Option<&str>) -> Result<(u16, Vec<u8>), Refusal> {
-        let object = self.objects.get(name).ok_or((404, "NoSuchKey"))?;
+        let object = match name.split_once("?versionId=") {
+            Some((name, _)) => self.objects.get(name).or_else(|| self.hidden.get(name)),
+            None => self.objects.get(name),
+        };
+        let object = object.ok_or((404, "NoSuchKey"))?;
         let number = |text: &str| text.parse::<usize>().expect("a number");
         let (status, bytes) = match range.and_then(|it| it.split_once('-')) {
             Some((first, _)) if number(first) >= object.len() => return Err((416, "InvalidRange")),
@@ -182,11 +197,16 @@ impl State {
             .split('&')
             .filter_map(|it| it.split_once('='))
             .collect();
-        let (prefix, after) = (
-            query["prefix"],
-            query.get("continuation-token").unwrap_or(&""),
-        );
-        let names = self.objects.keys().filter_map(|name| {
+        let prefix = query["prefix"];
+        let has_versions = query.contains_key("versions");
+        let (marker, next_marker, object) = if has_versions {
+            ("key-marker", "NextKeyMarker", "Version")
+        } else {
+            ("continuation-token", "NextContinuationToken", "Contents")
+        };
+        let after = query.get(marker).unwrap_or(&"");
+        let hidden = self.hidden.keys().filter(|_| has_versions);
+        let names = self.objects.keys().chain(hidden).filter_map(|name| {
             let slash = name
                 .strip_prefix(prefix)?
                 .find('/')
@@ -203,12 +223,19 @@ impl State {
             names
                 .iter()
                 .nth(size - 1)
-                .map(|it| format!("<NextContinuationToken>{it}</NextContinuationToken>")),
+                .map(|it| format!("<{next_marker}>{it}</{next_marker}>")),
         );
-        page.extend(names.iter().take(size).map(|name| match name.ends_with('/') {
-            true => format!("<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>"),
-            false => format!("<Contents><Key>{name}</Key><LastModified>2027-01-01T00:00:00.000Z</LastModified></Contents>"),
-        }));
+        for name in names.into_iter().take(size) {
+            if name.ends_with('/') {
+                page += &format!("<CommonPrefixes><Prefix>{name}</Prefix></CommonPrefixes>");
+                continue;
+            }
+            let key = format!("<Key>{name}</Key><LastModified>2027-01-01T00:00:00Z</LastModified>");
+            if self.hidden.contains_key(name) {
+                page += &format!("<DeleteMarker>{key}<VersionId>1</VersionId></DeleteMarker>");
+            }
+            page += &format!("<{object}>{key}<VersionId>null</VersionId></{object}>");
+        }
         page + "</ListBucketResult>"
     }
 }
