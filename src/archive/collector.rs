@@ -7,6 +7,9 @@
 //! A stream that the deployment does not have gets no manifest from an uploader. The collector
 //! closes its last one, which would keep the bundles of its window for ever.
 //!
+//! The last point before a [loss](crate::losses) is kept beyond the history, with the checkpoints
+//! of its time.
+//!
 //! Invariants
 //! - An object is old only if the clocks of the server and of the bucket both say so.
 //! - Nothing is deleted during a fork, or from a stream whose base cannot be read.
@@ -18,7 +21,9 @@ use crate::deployment::{Deployment, StreamObjects, tolerate};
 use crate::format::names::{
     BUNDLES, BundleName, CLAIMS, CheckpointName, ManifestKind, ManifestName, checkpoints_of,
 };
+use crate::format::points::Place;
 use crate::host::Settings;
+use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
 use crate::upload::write_end;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +38,8 @@ pub struct Collection {
     /// The archived streams that are not deleted, and that the deployment does not have: number,
     /// account and name.
     pub absent: Vec<(u64, String, String)>,
+    /// The account and the name of each stream with a loss that is not dismissed.
+    pub with_losses: Vec<(String, String)>,
 }
 
 struct Collector<'a> {
@@ -42,6 +49,8 @@ struct Collector<'a> {
     horizon: u64,
     /// The ends of the windows of kept manifests, by their writers and first bundles.
     windows: BTreeMap<(u64, u64), u64>,
+    /// The times of the points that are kept for a loss.
+    kept_times: BTreeSet<u64>,
     report: Collection,
 }
 
@@ -66,14 +75,20 @@ pub(crate) fn collect(
         own,
         horizon,
         windows: BTreeMap::new(),
+        kept_times: BTreeSet::new(),
         report: Collection::default(),
     };
     for (stream, objects) in deployment.all_stream_objects()? {
         let manifests = &objects.manifests;
         collector.check_newest(&objects, streams.contains(&stream))?;
-        let result = collector.collect_stream(stream, &objects);
-        let kept_from = tolerate(result, &mut collector.report.faults)?.unwrap_or(0);
-        for (name, _) in &manifests[kept_from..] {
+        let pinned = collector.manifests_before_losses(&objects)?;
+        let mut kept_from = 0;
+        if let Some(pinned) = &pinned {
+            let result = collector.collect_stream(stream, &objects, pinned);
+            kept_from = tolerate(result, &mut collector.report.faults)?.unwrap_or(0);
+        }
+        let kept = manifests[kept_from..].iter().map(|it| &it.0);
+        for name in kept.chain(pinned.iter().flatten()) {
             collector
                 .windows
                 .insert((name.writer, name.window().start), name.window().end);
@@ -103,6 +118,42 @@ pub(crate) fn collect(
 }
 
 impl Collector<'_> {
+    /// The manifests that a stream's losses need. `None` if that is not known, because an object
+    /// cannot be read.
+    fn manifests_before_losses(
+        &mut self,
+        objects: &StreamObjects,
+    ) -> Result<Option<BTreeSet<ManifestName>>, Error> {
+        let manifests = objects.manifests.iter().map(|it| it.0);
+        let manifests: Vec<_> = manifests.filter(|it| self.counts(it)).collect();
+        let newest = manifests.iter().rfind(|it| it.kind != ManifestKind::End);
+        let Some(newest) = newest.filter(|_| manifests.len() > 1) else {
+            return Ok(Some(BTreeSet::new()));
+        };
+        // A loss is in a manifest within six hours, which is less than any history.
+        let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
+        let point = tolerate(self.deployment.manifest(newest), &mut reader.faults)?;
+        let mut found: Vec<ArchivedLoss> = Vec::new();
+        if let Some(mut point) = point {
+            point.place = Some(Place {
+                manifest: *newest,
+                deltas: 0,
+            });
+            found = losses::find(&mut reader, &manifests, &point)?;
+            if !found.is_empty() {
+                let names = (point.inventory.account, point.inventory.stream);
+                self.report.with_losses.push(names);
+            }
+        }
+        self.kept_times.extend(found.iter().map(|it| it.before));
+        let is_known = reader.faults.is_empty();
+        self.report.faults.append(&mut reader.faults);
+        let mut pinned: BTreeSet<_> = found.into_iter().flat_map(|it| it.manifests).collect();
+        // The search for a loss starts there, also in a deleted stream.
+        pinned.extend((!pinned.is_empty()).then_some(*newest));
+        Ok(is_known.then_some(pinned))
+    }
+
     /// Reports what the newest manifest lacks, and whether its stream is gone without an end.
     fn check_newest(&mut self, objects: &StreamObjects, exists: bool) -> Result<(), Error> {
         let mut all = objects.manifests.iter();
@@ -144,6 +195,7 @@ impl Collector<'_> {
             self.deployment.put(&closed.path(), &last.to_manifest())?;
         }
         self.report.faults.append(&mut reader.faults);
+        self.kept_times.insert(last.time);
         let own = last.inventory;
         self.report
             .absent
@@ -163,14 +215,26 @@ impl Collector<'_> {
             Some((last, _)) if old.len() < all.len() || store == self.own.store => last.base,
             _ => u64::MAX,
         };
-        for (name, _) in old.iter().filter(|it| it.0.number < kept_from) {
-            self.delete(&name.path())?;
+        let mut pinned = BTreeSet::new();
+        for time in &self.kept_times {
+            let last = all.iter().filter(counts).rfind(|it| it.0.time <= *time);
+            pinned.extend(last.into_iter().flat_map(|it| [it.0.number, it.0.base]));
+        }
+        for (name, _) in old {
+            if name.number < kept_from && !pinned.contains(&name.number) {
+                self.delete(&name.path())?;
+            }
         }
         Ok(())
     }
 
-    /// Returns the place of the first manifest that stays.
-    fn collect_stream(&mut self, stream: u64, objects: &StreamObjects) -> Result<usize, Error> {
+    /// Returns the index from which all manifests stay. The `pinned` ones before it stay too.
+    fn collect_stream(
+        &mut self,
+        stream: u64,
+        objects: &StreamObjects,
+        pinned: &BTreeSet<ManifestName>,
+    ) -> Result<usize, Error> {
         let manifests = &objects.manifests;
         let is_old =
             |(name, uploaded): &(ManifestName, u64)| name.time.max(*uploaded) < self.horizon;
@@ -187,8 +251,9 @@ impl Collector<'_> {
             kept_from = manifests.len() - 1;
         }
         let (stored, mut needed) = (&objects.segments, BTreeSet::new());
-        for (name, _) in &manifests[kept_from..] {
-            if name.generation == base.generation && name.kind != ManifestKind::End {
+        for (index, (name, _)) in manifests.iter().enumerate() {
+            let is_base = index >= kept_from && name.generation == base.generation;
+            if is_base && name.kind != ManifestKind::End || pinned.contains(name) {
                 needed.extend(
                     self.deployment
                         .manifest(name)?
@@ -200,7 +265,9 @@ impl Collector<'_> {
             }
         }
         for (name, _) in &manifests[..kept_from] {
-            self.delete(&name.path())?;
+            if !pinned.contains(name) {
+                self.delete(&name.path())?;
+            }
         }
         for name in stored
             .iter()
@@ -208,7 +275,7 @@ impl Collector<'_> {
         {
             self.delete(&name.path(stream))?;
         }
-        if has_ended {
+        if has_ended && pinned.is_empty() {
             self.delete(&base.path())?;
         }
         Ok(kept_from)

@@ -11,6 +11,7 @@
 //! | [`collector`] | deletes what no kept point needs |
 //! | [`survey`] | says by the checkpoints up to when each stream is whole |
 //! | [`verify`], [`reader`] | check all objects; find the point of a stream at some time |
+//! | [`losses`] | finds the last point before a stream lost messages |
 //! | [`claims`] | reveals two copies of one store |
 //! | [`deployment`] | reads and writes the objects of one server or cluster |
 //! | `format` | has the names and the contents of objects, and their encryption |
@@ -31,6 +32,7 @@ pub mod collector;
 pub mod deployment;
 pub mod format;
 mod host;
+pub mod losses;
 pub mod reader;
 pub mod survey;
 mod upload;

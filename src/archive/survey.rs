@@ -11,6 +11,7 @@ use crate::deployment::{Deployment, StreamObjects, tolerate};
 use crate::format::checkpoints::{Checkpoint, Record, Upload};
 use crate::format::names::{CheckpointName, ManifestKind, ManifestName, SegmentName};
 use crate::format::points::{Place, Point};
+use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +45,8 @@ pub struct Finding {
     /// For a stream that has ended, the last point before its end.
     pub reached: Option<Reached>,
     pub standing: Standing,
+    /// Messages that no user removed, and that only earlier points have.
+    pub losses: Vec<ArchivedLoss>,
 }
 
 /// The last point of a stream that can be reached.
@@ -100,8 +103,11 @@ impl Standing {
     }
 }
 
-/// The time up to which all these streams are whole. `None` if any of them has a gap.
+/// The time up to which all these streams are whole. `None` if any has a gap or a loss.
 pub fn whole_until(findings: &[Finding]) -> Option<u64> {
+    if findings.iter().any(|it| !it.losses.is_empty()) {
+        return None;
+    }
     findings
         .iter()
         .try_fold(u64::MAX, |until, it| match it.standing {
@@ -254,22 +260,26 @@ impl Survey {
             .map(|it| *it.0)
             .collect();
         let deployment = reader.deployment;
-        if numbers.is_empty() {
-            let mut others = deployment.all_stream_objects()?;
-            others.retain(|number, _| !self.expected.contains_key(number));
-            let newest = others.values().filter_map(|it| {
-                let mut all = it.manifests.iter().map(|it| it.0);
-                all.rfind(|it| it.kind != ManifestKind::End)
-            });
-            let newest: Vec<ManifestName> = newest.collect();
-            let fetch = |name: &ManifestName| deployment.manifest(name);
-            deployment.fetch_each(&newest, &fetch, &mut |place, point| {
-                let own = tolerate(point, &mut reader.faults)?.map(|it| it.inventory);
-                let is_it = own.is_some_and(|it| is_wanted(&it.account, &it.stream));
-                numbers.extend(is_it.then_some(newest[place].stream));
-                Ok(())
-            })?;
+        // A stream of that name that has vanished may have messages that its successor lacks.
+        let has_expected = !numbers.is_empty();
+        let mut newest = Vec::new();
+        for number in deployment.streams()? {
+            if self.expected.contains_key(&number) {
+                continue;
+            }
+            let manifests = deployment.manifests(number)?;
+            let has_ended = |it: &ManifestName| it.kind == ManifestKind::End;
+            if !has_expected || !manifests.last().is_some_and(has_ended) {
+                newest.extend(manifests.into_iter().rfind(|it| !has_ended(it)));
+            }
         }
+        let fetch = |name: &ManifestName| deployment.manifest(name);
+        deployment.fetch_each(&newest, &fetch, &mut |place, point| {
+            let own = tolerate(point, &mut reader.faults)?.map(|it| it.inventory);
+            let is_it = own.is_some_and(|it| is_wanted(&it.account, &it.stream));
+            numbers.extend(is_it.then_some(newest[place].stream));
+            Ok(())
+        })?;
         let mut all = Vec::new();
         for number in numbers {
             all.extend(self.stream(reader, number, &deployment.objects_of(number)?, true)?);
@@ -336,6 +346,7 @@ impl Survey {
             manifests,
             reached: None,
             standing: Standing::Excluded,
+            losses: Vec::new(),
         };
         let past = own.manifests.iter().rposition(|it| it.time <= self.at);
         let past = &own.manifests[..past.map_or(0, |it| it + 1)];
@@ -358,6 +369,7 @@ impl Survey {
                 .map_or(ends[0].time, |it| it.time);
             if let Some(point) = reader.point(last, at)? {
                 own.reached = Some(Reached::of_point(&point));
+                own.losses = losses::find(reader, points, &point)?;
                 (own.account, own.name) = (point.inventory.account, point.inventory.stream);
             }
             reader.faults = faults;
@@ -377,6 +389,7 @@ impl Survey {
             && let Some(point) = reader.point(points, self.at)?
         {
             own.reached = Some(Reached::of_point(&point));
+            own.losses = losses::find(reader, points, &point)?;
             (own.account, own.name) = (point.inventory.account, point.inventory.stream);
         }
         if let Some(reached) = &mut own.reached {
@@ -450,7 +463,9 @@ impl Survey {
         };
         let uploads = self.uploads(name.stream);
         let upload = uploads.filter(|it| it.manifest == *name && it.time <= self.at);
-        let Some(upload) = upload.max_by_key(|it| it.place()) else {
+        // The points of a stream with losses must be read, to find what those have cost.
+        let upload = upload.max_by_key(|it| it.place());
+        let Some(upload) = upload.filter(|it| it.losses == Some(0)) else {
             return Ok(None);
         };
         let there = reader.window(name, self.at)?;
@@ -557,7 +572,7 @@ fn follows(one: &ManifestName, other: &ManifestName) -> bool {
 }
 
 /// An account has each name once: an expected stream hides one that is gone, and a later one hides
-/// an earlier one.
+/// an earlier one. Unless a user deleted the hidden stream, its messages are a loss.
 fn supersede(all: &mut [Finding]) {
     let rank = |it: &Finding| {
         let is_gone = matches!(it.standing, Standing::Gone(_));
@@ -573,6 +588,16 @@ fn supersede(all: &mut [Finding]) {
     for one in all.iter_mut().filter(|it| it.standing.is_restored()) {
         if best[&(one.account.clone(), one.name.clone())] != rank(one) {
             one.standing = Standing::Superseded;
+            let is_deleted = (one.manifests.last()).is_some_and(|it| it.kind == ManifestKind::End);
+            let reached = one.reached.as_ref();
+            if let Some(reached) = reached.filter(|it| it.messages > 0 && !is_deleted) {
+                one.losses.push(ArchivedLoss {
+                    id: one.number,
+                    before: reached.time,
+                    messages: reached.messages,
+                    manifests: vec![reached.place.manifest],
+                });
+            }
         }
     }
 }

@@ -4,6 +4,7 @@ use crate::bucket::Error;
 use crate::deployment::{Deployment, tolerate};
 use crate::format::names::{BundleName, ManifestKind, ManifestName, manifests_of};
 use crate::format::points::{Delta, Point, encoded_messages};
+use crate::losses::ids_in;
 use crate::reader::Reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -43,8 +44,19 @@ pub fn verify(
         reader.window(name, u64::MAX)?;
     }
     let paths: Vec<String> = manifests.iter().map(ManifestName::path).collect();
+    // The collector leaves a hole behind the last manifest before a loss.
+    let mut holes = Vec::new();
+    let mut previous: Option<(ManifestName, BTreeSet<u64>)> = None;
     check(&paths, &mut |index, content| {
         let (name, point) = (&manifests[index], Point::of_manifest(0, content));
+        let losses = point.as_ref().map(|it| ids_in(name.stream, it));
+        let losses = losses.unwrap_or_default();
+        if let Some((earlier, earlier_losses)) = previous.replace((*name, losses.clone()))
+            && earlier.stream == name.stream
+            && !losses.is_subset(&earlier_losses)
+        {
+            holes.push((name.stream, earlier.generation..name.generation));
+        }
         let listed = point.iter().flat_map(|it| &it.inventory.segments);
         segments.extend(listed.map(|it| (it.name.path(name.stream), it.messages)));
         point.is_some() || name.kind == ManifestKind::End
@@ -85,7 +97,8 @@ pub fn verify(
         let is_lost = |all: &BTreeSet<u64>| {
             all.first().is_some_and(|it| *it < generation) && !all.contains(&generation)
         };
-        if generations.get(&stream).is_some_and(is_lost) {
+        let is_collected = || (holes.iter()).any(|it| it.0 == stream && it.1.contains(&generation));
+        if generations.get(&stream).is_some_and(is_lost) && !is_collected() {
             faults.insert(
                 deployment
                     .missing(&format!("{}{:016x}-*", manifests_of(stream), !generation))

@@ -100,7 +100,7 @@ pub use log::cursor::Cursor;
 pub use log::dropping::Forgotten;
 pub use log::rest::Rest;
 pub use log::rollback::Rollback;
-pub use losses::{LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses};
+pub use losses::{LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, RECOPY_STATE};
 pub use messages::Messages;
 pub use messages::content::Shortage;
 pub use messages::filter::Filter;

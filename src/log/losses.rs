@@ -22,6 +22,9 @@ pub const LOSSES_STATE: &[u8] = b".losses";
 /// [`LossCause::as_state`].
 pub const LOSS_STATE: &[u8] = b".loss";
 
+/// The name of a state that a mirror has while it copies lost messages from its origin again.
+pub const RECOPY_STATE: &[u8] = b".work.mirror";
+
 /// The list keeps the newest losses, and only counts the others.
 const LOSSES_MAX: usize = 256;
 

@@ -103,6 +103,8 @@ pub struct Cut {
     pub messages: u64,
     /// The content of [`ERASED_STATE`].
     pub erasures: Vec<Sequence>,
+    /// The number of entries in the stream's list of losses.
+    pub losses: u64,
 }
 
 /// How much of a stream can be restored. Times are nanoseconds since the Unix epoch.

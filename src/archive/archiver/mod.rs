@@ -452,6 +452,11 @@ impl Archiver {
                 report.deleted
             ),
         );
+        for (account, name) in report.with_losses {
+            self.log(Level::Warn, format!(
+                "keeps messages that stream {name:?} of account {account:?} has lost. Run `trunkline archive list` to restore or dismiss them"
+            ));
+        }
         for (number, account, name) in report.absent {
             self.log(Level::Warn, format!(
                 "keeps stream {name:?} of account {account:?}, which is gone without a deletion. If that is meant, run `trunkline archive resolve --forget {number:016x}`"

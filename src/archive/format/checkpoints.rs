@@ -7,6 +7,7 @@
 //! record:     account, name | created, is excluded | upload, if there is one
 //! upload:     the name of the manifest | time, messages, last, whole until, end of bundles
 //!             | bundles | the count of segments and one, or 0 if they are left out | segments
+//!             | the count of losses, from version 3 on
 //! ```
 //!
 //! In an upload, 0 stands for the time or the next bundle of the checkpoint. So the record of an
@@ -62,6 +63,8 @@ pub struct Upload {
     pub last: Sequence,
     /// The stream has equalled the point until this time.
     pub whole_until: u64,
+    /// The number of losses that the point lists. `None` if release 0.6 wrote the upload.
+    pub losses: Option<u64>,
 }
 
 /// The records of a checkpoint as they are written, by the numbers of their streams.
@@ -90,6 +93,7 @@ impl Upload {
         for name in segments.unwrap_or_default() {
             out.numbers(&[name.generation, name.random]);
         }
+        out.numbers(self.losses.as_slice());
     }
 
     fn read(stream: u64, head: &Checkpoint, mut rest: &[u8]) -> Option<Upload> {
@@ -112,6 +116,7 @@ impl Upload {
             messages,
             last,
             whole_until: or(whole_until, head.name.time),
+            losses: rest.number(),
         })
     }
 }

@@ -8,6 +8,7 @@
 //! claims/STORE-COUNT-TIME-WRITER
 //! keys/ID
 //! discarded/WRITER
+//! dismissed/LOSS
 //! ```
 //!
 //! A *writer* is one start of one server. No name has a text that a user has chosen.
@@ -20,6 +21,7 @@ pub(crate) const CHECKPOINTS: &str = "checkpoints/";
 pub(crate) const CLAIMS: &str = "claims/";
 pub(crate) const KEYS: &str = "keys/";
 pub(crate) const DISCARDED: &str = "discarded/";
+pub(crate) const DISMISSED: &str = "dismissed/";
 
 /// The deltas of a manifest are among so many bundles of its writer.
 const WINDOW: u64 = 2160;

@@ -12,7 +12,7 @@ use super::names::{ManifestName, SegmentName};
 use roaring::RoaringTreemap;
 use std::collections::BTreeMap;
 use trunkline_base::codec::{Put, Take};
-use trunkline_log::{Change, SavedState, Sequence};
+use trunkline_log::{Change, Losses, SavedState, Sequence};
 
 /// The part of a manifest that its successors build on.
 #[derive(Clone, Debug, Default)]
@@ -218,6 +218,11 @@ impl Point {
         }
         Change::SkipTo(self.next, self.last_time).write(&mut content);
         content
+    }
+
+    /// The losses that the stream had recorded at this point.
+    pub fn losses(&self) -> Losses {
+        Losses::among(&self.states)
     }
 
     /// The segments that have any of its messages.

@@ -80,7 +80,7 @@ impl<'a> Reader<'a> {
                 // A delta has whole messages and states, so it is of use without its manifest.
                 for later in unreadable.iter().rev() {
                     point.broken_after.get_or_insert(point.time);
-                    self.apply_deltas(&mut point, later, at, at)?;
+                    self.apply_deltas(&mut point, later, at, at, &mut |_| {})?;
                 }
                 return Ok(Some(point));
             } else {
@@ -208,6 +208,20 @@ impl<'a> Reader<'a> {
         Ok(lost + self.messages(own.stream, point, each)?)
     }
 
+    /// Calls `each` with a manifest's own point, and with that of each delta up to the time `at`.
+    pub fn each_point(
+        &mut self,
+        name: &ManifestName,
+        at: u64,
+        each: &mut dyn FnMut(&Point),
+    ) -> Result<(), Error> {
+        let Some(mut point) = tolerate(self.deployment.manifest(name), &mut self.faults)? else {
+            return Ok(());
+        };
+        each(&point);
+        self.apply_deltas(&mut point, name, at, at, each)
+    }
+
     /// A manifest with its deltas up to the time `at`, and their removals up to `removals_until`.
     fn follow(
         &mut self,
@@ -222,7 +236,7 @@ impl<'a> Reader<'a> {
             manifest: *name,
             deltas: 0,
         });
-        self.apply_deltas(&mut point, name, at, removals_until)?;
+        self.apply_deltas(&mut point, name, at, removals_until, &mut |_| {})?;
         Ok(Some(point))
     }
 
@@ -232,6 +246,7 @@ impl<'a> Reader<'a> {
         name: &ManifestName,
         at: u64,
         removals_until: u64,
+        each: &mut dyn FnMut(&Point),
     ) -> Result<(), Error> {
         let mut expected = 0;
         for delta in self.deltas.of(name, at, &mut self.faults)? {
@@ -251,6 +266,7 @@ impl<'a> Reader<'a> {
                 manifest: *name,
                 deltas: expected,
             });
+            each(point);
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 )]
 
 mod bucket;
+mod losses;
 mod store;
 mod world;
 

@@ -96,6 +96,7 @@ impl Bundle {
                 (own.bundles_end, own.time, own.whole_until) =
                     (name.number + 1, cut.time, cut.time);
                 (own.messages, own.last) = (cut.messages, cut.next - 1);
+                own.losses = Some(cut.losses);
                 draft.follower.note_stored(cut, 0, context);
             }
         }

@@ -258,6 +258,7 @@ impl Follower {
             messages: cut.messages,
             last: cut.next - 1,
             whole_until: cut.time,
+            losses: Some(cut.losses),
         });
         self.outdated.clear();
         let erasures = self

@@ -54,6 +54,7 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
             messages: point.inventory.alive.len(),
             last: point.next - 1,
             whole_until: point.time,
+            losses: Some(point.losses().all().len() as u64),
         })));
     }
     let mut own = Follower {

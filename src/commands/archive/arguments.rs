@@ -15,7 +15,7 @@ pub(super) struct Arguments {
     pub(super) has_latest_acks: bool,
     pub(super) deployment: Option<u64>,
     pub(super) discarded: Vec<u64>,
-    /// The numbers of streams whose deletion is to be recorded.
+    /// The ids of losses to dismiss, and of vanished streams whose deletion is to be recorded.
     pub(super) forgotten: Vec<u64>,
 }
 

@@ -7,7 +7,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     name: "archive",
     summary: "List, verify and restore the archive of streams in an S3 bucket",
     details: "It needs no server and no store. It exits with 0 if every stream is whole up to the time\n\
-              that it prints, with 1 if it names a gap or a fault, and with 2 if it could not do its work.",
+              that it prints, with 1 if it names a gap, a loss or a fault, and with 2 if it could not do its work.",
     forms: &["COMMAND -c FILE [options]"],
     examples: &[
         ("See what can be restored", "archive list -c nats.conf"),
@@ -31,7 +31,7 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "verify",
             summary: "Read and check all objects",
-            details: "It exits with 1 if a stream has a gap, if an object is missing or damaged, or if the\n\
+            details: "It exits with 1 if a stream has a gap or a loss, if an object is missing or damaged, or if the\n\
                       archive has a fork. With --at, each stream must reach that time.",
             forms: &["-c FILE [options]"],
             examples: &[("Check the whole archive", "archive verify -c nats.conf")],
@@ -85,8 +85,8 @@ pub(crate) const DESCRIPTION: Description = Description {
                 "archive resolve -c nats.conf --discard 5f0c2a9be1d34477",
             )],
             arguments: || {
-                let text = "Record the deletion of a stream that is gone without one";
-                let forget = option("forget", "STREAM_ID", text).action(ArgAction::Append);
+                let text = "Dismiss a loss, or a stream that is gone without a deletion";
+                let forget = option("forget", "ID", text).action(ArgAction::Append);
                 [common(), vec![forget]].concat()
             },
             commands: &[],

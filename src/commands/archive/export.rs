@@ -1,7 +1,7 @@
 //! `trunkline archive export`: writes one stream as the folder that `nats backup stream` makes.
 
 use super::progress::Progress;
-use super::{Views, plan, spool, verdict};
+use super::{Views, plan, quoted, spool, verdict};
 use crate::output::show_line;
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,7 +9,7 @@ use std::path::Path;
 use trunkline_archive::Error;
 use trunkline_archive::format::points::Point;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::Survey;
+use trunkline_archive::survey::{Survey, whole_until};
 use trunkline_disk::offline::copying::failure;
 use trunkline_disk::offline::staging::create_directories;
 use trunkline_jetstream::backup::Entry;
@@ -39,10 +39,10 @@ pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<
     let one = match &mut restored[..] {
         [only] => only,
         [] => {
-            let is_missing = findings.iter().any(|it| it.standing.is_gap());
+            let is_missing = whole_until(&findings).is_none();
             verdict::show_left_out(&findings);
             if is_missing || !reader.faults.is_empty() {
-                verdict::report(&views.current, &survey, &findings, &reader.faults)?;
+                verdict::report(views, &survey, &findings, &reader.faults)?;
             }
             return Err(format!(
                 "the archive has no point of a stream {wanted:?}. `archive list` shows the names and periods of the streams. A deleted one needs --at with a time in its period"
@@ -72,12 +72,10 @@ pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<
             to.display()
         ));
     }
-    verdict::report(
-        &views.current,
-        &survey,
-        std::slice::from_ref(one),
-        &reader.faults,
-    )
+    let account = one.account.clone();
+    findings
+        .retain(|it| it.account == account && (it.standing.is_restored() || !it.losses.is_empty()));
+    verdict::report(views, &survey, &findings, &reader.faults)
 }
 
 pub(super) fn is_named(wanted: &str, account: &str, name: &str) -> bool {
@@ -156,7 +154,6 @@ pub(super) fn write_definitions(
         "{} was in memory. These commands create it again, empty:",
         plan::title_of(point)
     ));
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let write = |kind: &str, file: &str, content: Vec<u8>| {
         let path = to.join(file);
         show_line(format_args!(

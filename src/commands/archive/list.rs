@@ -59,7 +59,7 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
                 .trim_end(),
         );
     }
-    verdict::report(&views.current, &survey, &findings, &reader.faults)
+    verdict::report(views, &survey, &findings, &reader.faults)
 }
 
 /// `claims` are those of the stores that were copied.

@@ -36,7 +36,7 @@ use trunkline_archive::deployment::Deployment;
 use trunkline_archive::format::keys::random;
 use trunkline_archive::reader::{Reader, Spool};
 use trunkline_archive::survey::Survey;
-use trunkline_archive::{claims, collector, verify};
+use trunkline_archive::{claims, collector, losses, verify};
 use trunkline_configuration::config::Identity;
 use trunkline_disk::offline::copying::failure;
 use views::{Source, Views};
@@ -88,7 +88,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
     };
     match &arguments.command {
         Command::List => list::show(&views, arguments.at),
-        Command::Verify => verify_all(&views.current, arguments.at),
+        Command::Verify => verify_all(&views, arguments.at),
         Command::Restore(to) => restore::restore(views, arguments, to, &jetstream.keys),
         Command::Export(stream, to) => export::export(&views, arguments.at, stream, to),
         Command::Resolve if arguments.forgotten.is_empty() => {
@@ -98,7 +98,8 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
     }
 }
 
-fn verify_all(deployment: &Deployment, at: u64) -> Result<bool, String> {
+fn verify_all(views: &Views, at: u64) -> Result<bool, String> {
+    let deployment = &views.current;
     let mut faults = BTreeSet::new();
     let survey = Survey::read(deployment, at, &mut faults)?;
     let mut reader = Reader::new(deployment, spool()?)?;
@@ -113,7 +114,7 @@ fn verify_all(deployment: &Deployment, at: u64) -> Result<bool, String> {
         progress.count,
         faults.len()
     ));
-    verdict::report(deployment, &survey, &findings, &faults)
+    verdict::report(views, &survey, &findings, &faults)
 }
 
 fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
@@ -133,29 +134,49 @@ fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
     Ok(true)
 }
 
-fn forget(deployment: &Deployment, streams: &[u64]) -> Result<bool, String> {
+/// `ids` are those of losses, or of streams that have vanished. Nothing is written unless all are.
+fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
     let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
     let archived = deployment.streams()?;
-    for stream in streams {
-        if let Some(record) = survey.expected.get(stream) {
+    let findings = survey.all_streams(&mut Reader::selective(deployment, spool()?), false)?;
+    let is_loss = |id: &u64| {
+        findings
+            .iter()
+            .flat_map(|it| &it.losses)
+            .any(|it| it.id == *id)
+    };
+    for id in ids {
+        if let Some(record) = survey.expected.get(id) {
             let (name, account) = (&record.name, &record.account);
             return Err(format!(
                 "the deployment still has stream {name:?} of account {account:?}"
             ));
-        } else if !archived.contains(stream) {
+        } else if !archived.contains(id) && !is_loss(id) {
             return Err(format!(
-                "the archive has no stream with the id {stream:016x}"
+                "the archive has no stream or open loss with the id {id:016x}"
             ));
         }
     }
     let now = u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0);
-    for stream in streams {
-        collector::forget(deployment, *stream, now)?;
-        show_line(format_args!(
-            "The stream {stream:016x} counts as deleted now. Its points stay for the history"
-        ));
+    for id in ids {
+        if archived.contains(id) {
+            collector::forget(deployment, *id, now)?;
+            show_line(format_args!(
+                "The stream {id:016x} counts as deleted now. Its points stay for the history"
+            ));
+        } else {
+            losses::dismiss(deployment, *id)?;
+            show_line(format_args!(
+                "The loss {id:016x} is dismissed. The point before it expires with the history"
+            ));
+        }
     }
     Ok(true)
+}
+
+/// Quotes a word for a shell.
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// A temporary file without a name.

@@ -92,7 +92,7 @@ fn write_store(
     if !findings.iter().any(|it| it.standing.is_restored()) {
         if !findings.is_empty() || !reader.faults.is_empty() {
             verdict::show_left_out(&findings);
-            verdict::report(&views.current, &survey, &findings, &reader.faults)?;
+            verdict::report(views, &survey, &findings, &reader.faults)?;
         }
         return Err(
             "the archive has no stream at that time. `archive list` shows their periods".to_owned(),
@@ -137,7 +137,7 @@ fn write_store(
         restorer.plan.show_acks(restorer.rewound);
     }
     verdict::show_left_out(&findings);
-    verdict::report(&views.current, &survey, &findings, &restorer.reader.faults)
+    verdict::report(views, &survey, &findings, &restorer.reader.faults)
 }
 
 impl Restorer<'_> {

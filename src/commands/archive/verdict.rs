@@ -3,11 +3,11 @@
 //!
 //! Invariant: a command exits with 0 only if this has printed that time.
 
-use super::{list, shown_time};
+use super::{Views, list, quoted, shown_time};
 use crate::output::show_line;
 use std::collections::BTreeSet;
 use trunkline_archive::claims;
-use trunkline_archive::deployment::Deployment;
+use trunkline_archive::losses::ArchivedLoss;
 use trunkline_archive::survey::{Finding, Standing, Survey, whole_until};
 
 /// Prints what a restore leaves out on purpose.
@@ -30,10 +30,10 @@ pub(super) fn show_left_out(findings: &[Finding]) {
     }
 }
 
-/// Prints the faults, the gaps, and a fork that no discarded writer explains. Returns whether there
-/// is none of these. `current` is the deployment without the bucket's earlier versions.
+/// Prints the faults, the gaps, the losses, and a fork that no discarded writer explains. Returns
+/// whether there is none of these.
 pub(super) fn report(
-    current: &Deployment,
+    views: &Views,
     survey: &Survey,
     findings: &[Finding],
     faults: &BTreeSet<String>,
@@ -43,6 +43,12 @@ pub(super) fn report(
         .for_each(|fault| show_line(format_args!("FAULT: {fault}")));
     let gaps: Vec<_> = findings.iter().filter_map(gap_of).collect();
     gaps.iter().for_each(show_line);
+    let mut losses = 0;
+    for one in findings {
+        losses += one.losses.len();
+        one.losses.iter().for_each(|it| show_loss(views, one, it));
+    }
+    let current = &views.current;
     let all = claims::list(current)?;
     let forked = claims::forked_stores(&all);
     let is_open =
@@ -68,13 +74,41 @@ pub(super) fn report(
              the history, or a server before 0.6 wrote the archive",
         ),
         (Some(newest), None) => show_line(format_args!(
-            "NOT WHOLE. Streams with a gap: {}, faults: {}. The last checkpoint is of {}",
+            "NOT WHOLE. Streams with a gap: {}, faults: {}, losses: {losses}. The last checkpoint is of {}",
             gaps.len(),
             faults.len() + usize::from(is_open),
             shown_time(newest)
         )),
     }
     Ok(false)
+}
+
+fn show_loss(views: &Views, one: &Finding, loss: &ArchivedLoss) {
+    let options = &views.options;
+    let time = shown_time(loss.before);
+    let what = if loss.id == one.number {
+        "vanished, and was created again without"
+    } else {
+        "has lost"
+    };
+    show_line(format_args!(
+        "LOSS: {} {what} {} messages that its restore point of {time} has",
+        title(one),
+        loss.messages,
+    ));
+    // A name can contain control characters, which must not reach the terminal.
+    let name = format!("{}/{}", one.account, one.name).replace(char::is_control, "?");
+    show_line(format_args!(
+        "  To get them back: trunkline archive export {options} --at {time} {} DIR",
+        quoted(&name)
+    ));
+    show_line(format_args!(
+        "  To restore all streams to that time: trunkline archive restore {options} --at {time} DIR"
+    ));
+    show_line(format_args!(
+        "  To dismiss the loss: trunkline archive resolve {options} --forget {:016x}",
+        loss.id
+    ));
 }
 
 fn gap_of(one: &Finding) -> Option<String> {

@@ -5,14 +5,14 @@
 
 use super::arguments::{Arguments, Command};
 use super::export::is_named;
-use super::spool;
+use super::{quoted, shown_time, spool};
 use crate::output::show_line;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_archive::Bucket;
 use trunkline_archive::deployment::Deployment;
 use trunkline_archive::reader::Reader;
-use trunkline_archive::survey::{Survey, whole_until};
+use trunkline_archive::survey::Survey;
 use trunkline_configuration::config::archive::Archive;
 use trunkline_configuration::model::Secret;
 use trunkline_server::archive::s3::{S3Bucket, Versioning, View};
@@ -35,6 +35,8 @@ pub(super) struct Source<'a> {
 pub(super) struct Views {
     pub(super) current: Deployment,
     pub(super) best: Deployment,
+    /// The options that select this deployment, for the commands that a report suggests.
+    pub(super) options: String,
 }
 
 impl<'a> Source<'a> {
@@ -103,7 +105,21 @@ impl<'a> Source<'a> {
                 best = undeleted;
             }
         }
-        Ok(Views { current, best })
+        let mut options = format!("-c {}", quoted(&self.arguments.config));
+        if self.ids.len() > 1 || self.arguments.deployment.is_some() {
+            options += &format!(" --deployment {id:016x}");
+        }
+        for writer in &self.arguments.discarded {
+            options += &format!(" --discard {writer:016x}");
+        }
+        if let Some(time) = self.arguments.bucket_at {
+            options += &format!(" --bucket-at {}", shown_time(time));
+        }
+        Ok(Views {
+            current,
+            best,
+            options,
+        })
     }
 
     fn deployment(&self, bucket: &Arc<dyn Bucket>, id: u64) -> Result<Deployment, String> {
@@ -125,7 +141,9 @@ impl<'a> Source<'a> {
             })?,
             _ => survey.all_streams(&mut reader, false)?,
         };
-        let is_whole = whole_until(&findings).is_some() && survey.newest().is_some();
+        // A view that hides a loss is no better for that.
+        let has_gap = findings.iter().any(|it| it.standing.is_gap());
+        let is_whole = !has_gap && survey.newest().is_some();
         let sound = findings
             .iter()
             .filter(|it| it.standing.is_restored() && !it.standing.is_gap());

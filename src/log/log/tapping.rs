@@ -228,6 +228,7 @@ impl Log {
             last_time,
             messages,
             erasures: self.erasures(),
+            losses: self.losses().all().len() as u64,
         }
     }
 

@@ -3,6 +3,7 @@
 mod bucket_faults;
 mod disasters;
 mod gaps;
+mod losses;
 mod mock;
 mod points;
 mod real_stores;

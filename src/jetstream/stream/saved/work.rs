@@ -20,7 +20,7 @@ pub(in crate::stream) const BATCH_PREFIX: &[u8] = b".work.batch.";
 pub(in crate::stream) const SCHEDULES: &[u8] = b".work.schedules";
 pub(in crate::stream) const REMOVALS: &[u8] = b".work.removals";
 pub(in crate::stream) const WITNESSES: &[u8] = b".work.witnesses";
-pub(in crate::stream) const MIRROR: &[u8] = b".work.mirror";
+pub(in crate::stream) const MIRROR: &[u8] = trunkline_log::RECOPY_STATE;
 
 pub(in crate::stream) fn get<T: DeserializeOwned>(log: &Log, name: &[u8]) -> Option<T> {
     serde_json::from_slice(&log.states().get(name)?.value).ok()

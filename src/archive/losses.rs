@@ -1,0 +1,200 @@
+//! Finds the messages that a stream has lost and that an earlier restore point still has.
+//!
+//! A stream that has lost messages goes on, and its later restore points lack them. Each point
+//! contains the stream's list of losses, so the point before a loss is the last one that does not
+//! list it. Nothing else is stored, so this also works on the archives of earlier releases.
+//!
+//! ```text
+//! manifest 7 ── delta ── delta    (the server is replaced)    manifest 8 ── delta
+//!                          │                                    │
+//!               has messages 1 to 1,000              is empty, and lists the loss
+//! ```
+//!
+//! A stream that loses everything loses its list too. So the search continues in each point that it
+//! finds.
+//!
+//! Invariant: the collector keeps that point, and each verdict names it, until an operator has
+//! dismissed the loss.
+
+use crate::bucket::Error;
+use crate::deployment::{Deployment, tolerate};
+use crate::format::names::{self, DISMISSED, ManifestKind, ManifestName};
+use crate::format::points::Point;
+use crate::reader::Reader;
+use std::collections::BTreeSet;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_log::{Loss, LossCause, RECOPY_STATE};
+
+/// Messages that only the restore points before a loss have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ArchivedLoss {
+    /// Identifies the loss to `archive resolve --forget`.
+    pub id: u64,
+    /// The time of the last restore point before the loss.
+    pub before: u64,
+    pub messages: u64,
+    /// The manifests that lead to that point: its own, and those before later losses.
+    pub manifests: Vec<ManifestName>,
+}
+
+/// Returns the losses up to `latest` that are not dismissed, and that earlier points can undo.
+/// `manifests` are those of its stream, the oldest first.
+pub fn find(
+    reader: &mut Reader<'_>,
+    manifests: &[ManifestName],
+    latest: &Point,
+) -> Result<Vec<ArchivedLoss>, Error> {
+    let mut search = Search {
+        reader,
+        manifests,
+        latest,
+        seen: BTreeSet::new(),
+        found: Vec::new(),
+    };
+    search.visit(latest, &[])?;
+    let mut found = search.found;
+    if !found.is_empty() {
+        let dismissed = reader.deployment.names(DISMISSED, names::number)?;
+        found.retain(|it| !dismissed.contains(&it.id));
+    }
+    Ok(found)
+}
+
+/// Lets the restore point before a loss expire with the history.
+pub fn dismiss(deployment: &Deployment, id: u64) -> Result<(), Error> {
+    deployment.put_name(&format!("{DISMISSED}{id:016x}"))
+}
+
+/// It is stored in the bucket, so it must never change. The end of a loss is left out, because a
+/// mirror extends it while it catches up.
+pub(crate) fn id_of(stream: u64, loss: &Loss) -> u64 {
+    let name = names::join(&[stream, *loss.sequences.start(), loss.found_at]);
+    fnv_1a_64(name.as_bytes())
+}
+
+/// The ids of the losses that a point of this stream lists.
+pub(crate) fn ids_in(stream: u64, point: &Point) -> BTreeSet<u64> {
+    let losses = point.losses();
+    losses.all().iter().map(|it| id_of(stream, it)).collect()
+}
+
+struct Search<'s, 'a> {
+    reader: &'s mut Reader<'a>,
+    manifests: &'s [ManifestName],
+    latest: &'s Point,
+    /// The ids of the losses that were examined.
+    seen: BTreeSet<u64>,
+    found: Vec<ArchivedLoss>,
+}
+
+impl Search<'_, '_> {
+    /// Examines the losses that `point` lists. `path` has the manifests that have led to it.
+    fn visit(&mut self, point: &Point, path: &[ManifestName]) -> Result<(), Error> {
+        let own = point.place.expect("a reader has found it").manifest;
+        let candidates = self.manifests.iter().copied();
+        let candidates: Vec<_> = candidates
+            .filter(|it| *it <= own && it.kind != ManifestKind::End)
+            .collect();
+        let losses = point.losses();
+        let new = losses.all().iter();
+        let new: Vec<_> = new
+            .filter(|it| self.seen.insert(id_of(own.stream, it)))
+            .collect();
+        for loss in new {
+            let Some(before) = self.point_before(&candidates, loss)? else {
+                continue;
+            };
+            let manifest = before.place.expect("a reader has found it").manifest;
+            let manifests = [path, &[manifest]].concat();
+            let messages = self.count_lost(&before, loss);
+            if messages > 0 {
+                self.found.push(ArchivedLoss {
+                    id: id_of(own.stream, loss),
+                    before: before.time,
+                    messages,
+                    manifests: manifests.clone(),
+                });
+            }
+            self.visit(&before, &manifests)?;
+        }
+        Ok(())
+    }
+
+    fn count_lost(&self, before: &Point, loss: &Loss) -> u64 {
+        let mut lost = &before.inventory.alive - &self.latest.inventory.erased;
+        // After a fork, the same sequences belong to other messages.
+        if loss.cause != LossCause::Fork {
+            lost -= &self.latest.inventory.alive;
+        }
+        lost.range_cardinality(loss.sequences.clone())
+    }
+
+    /// The last point that does not list `loss`. `None` if the archive no longer has one.
+    fn point_before(
+        &mut self,
+        manifests: &[ManifestName],
+        loss: &Loss,
+    ) -> Result<Option<Point>, Error> {
+        let count = self.count_manifests_before(manifests, loss)?;
+        for name in manifests[..count].iter().rev() {
+            let id = id_of(name.stream, loss);
+            let mut time = None;
+            self.reader.each_point(name, u64::MAX, &mut |point| {
+                // A mirror lists a loss only when it finds that its origin lacks the messages.
+                let is_recopying = point.states.contains_key(RECOPY_STATE)
+                    && point.next <= *loss.sequences.start();
+                if !is_recopying && !ids_in(name.stream, point).contains(&id) {
+                    time = Some(point.time);
+                }
+            })?;
+            if let Some(time) = time {
+                return self.reader.point(&[*name], time);
+            }
+        }
+        Ok(None)
+    }
+
+    /// A binary search for the first manifest that lists `loss`.
+    fn count_manifests_before(
+        &mut self,
+        manifests: &[ManifestName],
+        loss: &Loss,
+    ) -> Result<usize, Error> {
+        let mut range = 0..manifests.len();
+        // Most losses are older than the history, which the first manifest shows.
+        let mut middle = 0;
+        while !range.is_empty() {
+            let name = &manifests[middle];
+            let point = self.reader.deployment.manifest(name);
+            let point = tolerate(point, &mut self.reader.faults)?;
+            let id = id_of(name.stream, loss);
+            // The time stands in for a manifest that cannot be read.
+            let lists_it = point.map_or(name.time >= loss.found_at, |it| {
+                ids_in(name.stream, &it).contains(&id)
+            });
+            if lists_it {
+                range.end = middle;
+            } else {
+                range.start = middle + 1;
+            }
+            middle = range.start.midpoint(range.end);
+        }
+        Ok(range.start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_of_a_loss_never_changes() {
+        let loss = Loss {
+            cause: LossCause::LostMajority,
+            sequences: 1..=60_000_000,
+            found_at: 3,
+            last_time: 0,
+        };
+        assert_eq!(id_of(2, &loss), 0x47f2_5dc8_3a1d_ca45);
+    }
+}
