@@ -21,6 +21,8 @@ pub(super) struct Arguments {
 
 pub(super) enum Command {
     List,
+    /// The restore points of one stream.
+    Points(String),
     Verify,
     Restore(PathBuf),
     Export(String, PathBuf),
@@ -72,6 +74,7 @@ impl Arguments {
                 return Err("--forget is for resolve".to_owned());
             }
             ["list"] => Command::List,
+            ["list", stream] => Command::Points(stream.to_owned()),
             ["verify"] => Command::Verify,
             ["resolve"] => Command::Resolve,
             ["restore", to] if !to.is_empty() => Command::Restore(to.into()),

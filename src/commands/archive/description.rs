@@ -22,10 +22,20 @@ pub(crate) const DESCRIPTION: Description = Description {
             name: "list",
             summary: "Show the streams, and how far back each can be restored",
             details: "It compares the names in the bucket with the servers' checkpoints. It also shows the\n\
-                      ids of deployments, and the writers of a fork.",
-            forms: &["-c FILE [options]"],
-            examples: &[("See what can be restored", "archive list -c nats.conf")],
-            arguments: reading,
+                      ids of deployments, and the writers of a fork. With a stream, it shows that stream's\n\
+                      restore points, which helps to choose a time for --at.",
+            forms: &["-c FILE [options] [[ACCOUNT/]STREAM]"],
+            examples: &[
+                ("See what can be restored", "archive list -c nats.conf"),
+                (
+                    "Find the last restore point before a purge",
+                    "archive list -c nats.conf ORDERS",
+                ),
+            ],
+            arguments: || {
+                let stream = operand("stream", "STREAM", "The stream, as NAME or ACCOUNT/NAME");
+                [reading(), vec![stream]].concat()
+            },
             commands: &[],
         },
         Description {

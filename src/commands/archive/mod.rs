@@ -9,7 +9,7 @@
 //! | `restore`, `export` | write all streams as a store, or one of them as a snapshot |
 //! | `plan` | makes the streams of a restore fit each other |
 //! | `downloads` | lets a restore go on after a break |
-//! | `list` | shows what can be restored |
+//! | `list`, `points` | show what can be restored: all streams, or the points of one |
 //! | `verdict` | says up to when all is whole, or what is missing |
 //! | `progress` | shows that a long command goes on |
 
@@ -19,6 +19,7 @@ mod downloads;
 mod export;
 mod list;
 mod plan;
+mod points;
 mod progress;
 mod restore;
 mod verdict;
@@ -88,6 +89,7 @@ fn run_with(identity: &Identity, arguments: &Arguments) -> Result<bool, String> 
     };
     match &arguments.command {
         Command::List => list::show(&views, arguments.at),
+        Command::Points(stream) => points::show(&views, arguments.at, stream),
         Command::Verify => verify_all(&views, arguments.at),
         Command::Restore(to) => restore::restore(views, arguments, to, &jetstream.keys),
         Command::Export(stream, to) => export::export(&views, arguments.at, stream, to),

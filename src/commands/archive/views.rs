@@ -136,9 +136,10 @@ impl<'a> Source<'a> {
         let survey = Survey::read(deployment, self.arguments.at, &mut BTreeSet::new())?;
         let mut reader = Reader::selective(deployment, spool()?);
         let findings = match &self.arguments.command {
-            Command::Export(wanted, _) => survey.named_streams(&mut reader, &|account, name| {
-                is_named(wanted, account, name)
-            })?,
+            Command::Export(wanted, _) | Command::Points(wanted) => survey
+                .named_streams(&mut reader, &|account, name| {
+                    is_named(wanted, account, name)
+                })?,
             _ => survey.all_streams(&mut reader, false)?,
         };
         // A view that hides a loss is no better for that.

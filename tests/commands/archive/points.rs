@@ -263,3 +263,22 @@ fn an_excluded_stream_ends_and_its_erasures_still_count() {
         "messages: 5",
     );
 }
+
+#[test]
+fn the_list_of_a_stream_marks_the_point_before_a_purge() {
+    let archive = Archive::at(Mock::start().address, "");
+    let mut server = archive.server();
+    fill(&mut server.client());
+    server.client().must("STREAM.PURGE.S", "");
+    server.client().store("s.new", b"after the purge");
+    server.stop("TERM");
+    let list = archive.expect("archive list S", 0, "RESTORE POINT");
+    let row = list.lines().find(|it| it.ends_with("fewer after this"));
+    let time = &row.expect("a marked row")[..24];
+    archive.expect(
+        &format!("archive export --at {time} S out"),
+        0,
+        "messages: 6",
+    );
+    archive.expect("archive list NONE", 2, "no point of a stream");
+}
