@@ -62,7 +62,7 @@ pub(crate) const DESCRIPTION: Description = Description {
                 let directory = operand("directory", "DIR", "The store_dir of the new store");
                 let acks = switch(
                     "latest-acks",
-                    "Keep each stream's last acks, though jobs may then be missing",
+                    "Keep each stream's last acks and deletions, though jobs may then be missing",
                 );
                 [reading(), vec![acks, directory.required(true)]].concat()
             },

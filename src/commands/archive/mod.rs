@@ -8,12 +8,14 @@
 //! | `views` | finds the deployments, also behind delete markers |
 //! | `restore`, `export` | write all streams as a store, or one of them as a snapshot |
 //! | `plan` | makes the streams of a restore fit each other |
+//! | `deleted_keys` | brings back keys whose deletion is newer than other streams |
 //! | `downloads` | lets a restore go on after a break |
 //! | `list`, `points` | show what can be restored: all streams, or the points of one |
 //! | `verdict` | says up to when all is whole, or what is missing |
 //! | `progress` | shows that a long command goes on |
 
 mod arguments;
+mod deleted_keys;
 mod description;
 mod downloads;
 mod export;

@@ -6,11 +6,12 @@
 //! - The new store has no claim, so its server begins a new deployment in the bucket.
 
 use super::arguments::Arguments;
+use super::deleted_keys::DeletedKeys;
 use super::downloads::Downloads;
 use super::export::write_definitions;
 use super::plan::{self, Plan};
 use super::progress::Progress;
-use super::{Views, spool, verdict};
+use super::{Views, shown_time, spool, verdict};
 use crate::output::show_line;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -24,7 +25,7 @@ use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::offline::copying::Failure;
 use trunkline_disk::offline::staging::{Staging, check_empty};
 use trunkline_disk::offline::writer::StreamWriter;
-use trunkline_jetstream::config::{Retention, Storage};
+use trunkline_jetstream::config::{Retention, Storage, StreamConfig};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::stream::{make_room, rewind_consumers, rewind_sources, save_for_adoption};
 use trunkline_log::{NewMessage, StreamDirectory};
@@ -164,7 +165,6 @@ impl Restorer<'_> {
         };
         let mut writer = StreamWriter::new(&self.store, directory, &stream.config).map_err(text)?;
         let goes_back = plan.acks_at < point.time;
-        let has_jobs_back = goes_back && stream.config.retention != Retention::Limits;
         let earlier = match goes_back {
             true => reader.point_or_first(&one.manifests, plan.acks_at)?,
             false => None,
@@ -172,13 +172,30 @@ impl Restorer<'_> {
         let then = earlier.as_ref().filter(|it| it.time <= plan.acks_at);
         // A stream without a point of that moment may have had no message then.
         let last_then = then.map_or(0, |it| it.next - 1);
+        let period = (plan.acks_at, at);
+        let is_queue = is_emptied_by_clients(&stream.config);
+        let mut keys = DeletedKeys::default();
+        if goes_back && !is_queue && stream.config.max_msgs_per_subject > 0 {
+            keys = DeletedKeys::find(reader, &one.manifests, period, last_then)?;
+        }
+        let has_jobs_back = goes_back && (is_queue || !keys.is_empty());
+        let in_last_point = (!keys.is_empty()).then(|| point.inventory.alive.clone());
         let counts_subjects = has_jobs_back && stream.config.max_msgs_per_subject > 0;
         let (mut messages, mut later) = (0, 0);
         let mut by_subject: HashMap<Box<[u8]>, u64> = HashMap::new();
         let mut append = |sequence, message: &NewMessage<'_>| {
             self.progress.add(message.payload.len());
-            messages += 1;
             later += u64::from(sequence > last_then);
+            if let Some(alive) = &in_last_point
+                && !keys.keeps(
+                    sequence,
+                    message.subject.as_bytes(),
+                    alive.contains(sequence),
+                )
+            {
+                return Ok(());
+            }
+            messages += 1;
             if counts_subjects {
                 *by_subject
                     .entry(message.subject.as_bytes().into())
@@ -187,13 +204,20 @@ impl Restorer<'_> {
             let appended = writer.append(sequence, message);
             appended.map_err(|why| Error::Unavailable(text(why)))
         };
-        let lost = match has_jobs_back {
-            true => {
-                let period = (plan.acks_at, at);
-                reader.messages_since(&one.manifests, period, &mut point, &mut append)?
-            }
-            false => reader.messages(one.number, &point, &mut append)?,
+        let lost = if has_jobs_back {
+            reader.messages_since(&one.manifests, period, &mut point, &mut append)?
+        } else {
+            reader.messages(one.number, &point, &mut append)?
         };
+        if keys.restored() > 0 {
+            show_line(format_args!(
+                "{} gets {} keys back that were deleted after {}, because other streams may lack \
+                 the results of that work. --latest-acks leaves them deleted",
+                verdict::title(one),
+                keys.restored(),
+                shown_time(plan.acks_at)
+            ));
+        }
         if let Some(earlier) = &earlier {
             // The first point of a young stream has acks that are later than the moment.
             let is_young = then.is_none() && stream.created > Time::since_epoch(plan.began);
@@ -249,4 +273,17 @@ impl Restorer<'_> {
         plan::show_reached(one, &point, stream.consumers.len(), (messages, lost));
         Ok(())
     }
+}
+
+/// Whether any removal from the stream can mean that a job is finished. In a stream with limits,
+/// most removals only make room.
+fn is_emptied_by_clients(config: &StreamConfig) -> bool {
+    let limits = [
+        config.max_msgs,
+        config.max_bytes,
+        config.max_msgs_per_subject,
+        config.max_age.0,
+    ];
+    let has_limits = limits.iter().any(|it| *it > 0) || config.allow_msg_ttl || config.allow_rollup;
+    config.retention != Retention::Limits || !has_limits
 }

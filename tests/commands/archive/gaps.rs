@@ -288,6 +288,56 @@ fn jobs_come_back_whose_results_are_not_in_the_archive() {
 }
 
 #[test]
+fn jobs_come_back_that_were_keys_or_purged_subjects() {
+    let mock = Mock::start();
+    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    cluster.start_all();
+    let mut client = ApiClient::join(cluster[0].server(), "");
+    add_stream_on(&mut client, 2, "RESULTS", "");
+    add_stream_on(&mut client, 0, "PLAIN", "");
+    store(&mut client, "PLAIN", 3);
+    let bucket = r#""subjects":["k.*"],"max_msgs_per_subject":1,"allow_rollup_hdrs":true"#;
+    client.add_stream(
+        "KV_jobs",
+        &format!(r#"{bucket},"placement":{{"tags":["n0"]}}"#),
+    );
+    for key in ["k.earlier", "k.deleted", "k.purged", "k.updated"] {
+        client.store(key, b"old");
+    }
+    client.request("k.earlier", &["KV-Operation: DEL"], b"");
+    await_checkpoint(&archive);
+    gate.cut();
+    store(&mut client, "RESULTS", 5);
+    client.request("k.deleted", &["KV-Operation: DEL"], b"");
+    client.request(
+        "k.purged",
+        &["KV-Operation: PURGE", "Nats-Rollup: sub"],
+        b"",
+    );
+    client.store("k.updated", b"new");
+    client.must("STREAM.PURGE.PLAIN", "");
+    store(&mut client, "PLAIN", 1);
+    await_point(&mut client, "PLAIN");
+    await_point(&mut client, "KV_jobs");
+    archive.await_answer("archive list", 1, "GAP");
+    cluster.stop_all("KILL");
+
+    let (restored, report) = archive.restored("", 1);
+    assert!(report.contains("gets 2 keys back"), "{report}");
+    let mut client = restored.client();
+    let sequences = ["earlier", "deleted", "purged", "updated"].map(|key| {
+        let body = json!({"last_by_subj": format!("k.{key}")}).to_string();
+        client.must("STREAM.MSG.GET.KV_jobs", &body)["message"]["seq"].take()
+    });
+    assert_eq!(sequences, [5, 2, 3, 8]);
+    let info = client.must("STREAM.INFO.KV_jobs", "");
+    assert_eq!(info["config"]["max_msgs_per_subject"], 1);
+    assert_eq!(client.state("PLAIN")["messages"], 4);
+    let (restored, _) = archive.restored("--latest-acks", 1);
+    assert_eq!(restored.client().state("KV_jobs")["first_seq"], 5);
+}
+
+#[test]
 fn jobs_come_back_to_full_queues_new_consumers_and_deleted_queues() {
     let mock = Mock::start();
     let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));

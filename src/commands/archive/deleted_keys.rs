@@ -1,0 +1,91 @@
+//! Brings back the keys of a bucket that were deleted after the time that all streams have reached.
+//!
+//! A key can be a job, which a worker deletes after it has published the result. If that result is
+//! not in the archive, the job must run again. So the key gets its last value back, and its later
+//! delete markers are left out. A key that was only overwritten keeps its newest value.
+
+use std::collections::HashMap;
+use trunkline_archive::Error;
+use trunkline_archive::format::names::ManifestName;
+use trunkline_archive::format::points::Point;
+use trunkline_archive::reader::Reader;
+use trunkline_log::{NewMessage, Sequence};
+use trunkline_protocols::protocol::headers;
+
+#[derive(Default)]
+pub(super) struct DeletedKeys {
+    /// By subject: the sequence of the message that becomes its last one, if the archive has any.
+    last_values: HashMap<Box<[u8]>, Option<Sequence>>,
+}
+
+impl DeletedKeys {
+    /// Finds the keys that are deleted in the last point up to `at`, and were not at `since`. The
+    /// stream ended at `last_then` at that time.
+    pub(super) fn find(
+        reader: &mut Reader<'_>,
+        manifests: &[ManifestName],
+        (since, at): (u64, u64),
+        last_then: Sequence,
+    ) -> Result<DeletedKeys, Error> {
+        let is_late_marker = |message: &NewMessage<'_>| message.time > since && is_marker(message);
+        let mut last_values = HashMap::new();
+        let mut recent = last_point(reader, manifests, at)?;
+        recent.inventory.alive.remove_range(..=last_then);
+        reader.messages(manifests[0].stream, &recent, &mut |_, message| {
+            if is_late_marker(message) {
+                last_values.insert(message.subject.as_bytes().into(), None);
+            } else {
+                last_values.remove(message.subject.as_bytes());
+            }
+            Ok(())
+        })?;
+        if !last_values.is_empty() {
+            let mut point = last_point(reader, manifests, at)?;
+            reader.messages_since(
+                manifests,
+                (since, at),
+                &mut point,
+                &mut |sequence, message| {
+                    if let Some(last) = last_values.get_mut(message.subject.as_bytes())
+                        && !is_late_marker(message)
+                    {
+                        *last = Some(sequence);
+                    }
+                    Ok(())
+                },
+            )?;
+        }
+        Ok(DeletedKeys { last_values })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.last_values.is_empty()
+    }
+
+    /// The number of keys that come back.
+    pub(super) fn restored(&self) -> usize {
+        self.last_values.values().flatten().count()
+    }
+
+    /// Whether a message belongs in the restored stream.
+    pub(super) fn keeps(&self, sequence: Sequence, subject: &[u8], is_in_last_point: bool) -> bool {
+        match self.last_values.get(subject) {
+            Some(Some(last)) => sequence == *last || sequence < *last && is_in_last_point,
+            _ => is_in_last_point,
+        }
+    }
+}
+
+fn last_point(
+    reader: &mut Reader<'_>,
+    manifests: &[ManifestName],
+    at: u64,
+) -> Result<Point, Error> {
+    let point = reader.point_to_restore(manifests, at)?;
+    point.ok_or_else(|| Error::Unavailable("a manifest was deleted during the restore".to_owned()))
+}
+
+fn is_marker(message: &NewMessage<'_>) -> bool {
+    headers::iter(message.headers)
+        .any(|(name, value)| name == b"KV-Operation" && matches!(value, b"DEL" | b"PURGE"))
+}
