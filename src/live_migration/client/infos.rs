@@ -54,6 +54,7 @@ pub(crate) struct StreamState {
 #[serde(default)]
 pub(super) struct Cluster {
     pub(super) leader: String,
+    replicas: Vec<serde::de::IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -124,9 +125,13 @@ impl<'de, T: ReadConfig + Default> Deserialize<'de> for Config<T> {
 }
 
 impl StreamInfo {
-    /// The name of its leader. Empty on a single server.
+    /// The name of its leader, or an empty string if it has no other replica to differ from.
+    ///
+    /// A single nats-server names itself as the leader in `STREAM.INFO`, but not in `STREAM.LIST`.
     pub(crate) fn leader(&self) -> &str {
-        self.cluster.as_ref().map_or("", |it| &it.leader)
+        let is_replicated =
+            |it: &&Cluster| self.config.known.num_replicas > 1 || !it.replicas.is_empty();
+        (self.cluster.as_ref().filter(is_replicated)).map_or("", |it| &it.leader)
     }
 
     pub(crate) fn name(&self) -> &str {

@@ -77,7 +77,7 @@ pub(crate) struct StreamCopy {
     session: Option<Session>,
     reader: Reader,
     pub(crate) verified: Verified,
-    /// The old streams are fenced, so it does not read all again for another leader.
+    /// The workers are paused, so an election no longer makes it compare everything again.
     pub(crate) is_closing: bool,
     /// A proof has failed, so it reads only with gets, and infers no removal.
     is_careful: bool,

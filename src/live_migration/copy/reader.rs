@@ -396,6 +396,7 @@ impl Consumer {
             batch_max: created["config"]["max_batch"].as_u64().unwrap_or(u64::MAX),
             server: created["cluster"]["leader"]
                 .as_str()
+                .filter(|_| !original.leader().is_empty())
                 .unwrap_or_else(|| original.leader())
                 .to_owned(),
             used_at: Instant::now(),

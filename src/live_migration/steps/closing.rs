@@ -85,6 +85,9 @@ impl<'a> Closer<'a, '_> {
                 .map(|it| old_side::lease(&it.own.sides.old));
             sleep(2 * leases.max().unwrap_or_default()).await;
         }
+        for stream in &mut *self.streams {
+            stream.copy.is_closing = true;
+        }
         self.pause().await?;
         let catch_up = async |it: &mut Closing<'_>| {
             it.look().await?;
@@ -94,9 +97,6 @@ impl<'a> Closer<'a, '_> {
         self.for_each(None, catch_up).await?;
         self.report
             .tell("fencing", "Fencing the old streams", json!({}));
-        self.streams
-            .iter_mut()
-            .for_each(|it| it.copy.is_closing = true);
         let (fenced_at, mut finished) = (Instant::now(), BTreeMap::new());
         for group in &flows.upstream {
             self.for_each(Some(group), async |it| it.fence(hold).await)

@@ -2,6 +2,7 @@
 //! `scripts/soak/live-migration` does so under applications, with kills and a narrow link.
 
 mod bad_days;
+mod busy;
 mod consumers;
 mod contents;
 mod filling;
