@@ -49,6 +49,8 @@ pub(crate) struct Choices {
     pub(crate) max_repeats: Option<u64>,
     /// By `[ACCOUNT/]STREAM/ORIGIN`: the last sequence of the origin that the stream has taken.
     pub(crate) source_positions: BTreeMap<String, u64>,
+    /// The accounts that may change their names, as pairs of the old and the new one.
+    pub(crate) renames: Vec<(String, String)>,
     pub(crate) ack_wait: Duration,
     pub(crate) switch: Option<String>,
     pub(crate) watch: Duration,
@@ -132,7 +134,9 @@ impl Arguments {
         }
         let duration = |flag| *matches.get_one(flag).expect("it has a default");
         let positions = matches.get_many("source-position").into_iter().flatten();
+        let renames = matches.get_many("rename-account").into_iter().flatten();
         let choices = Choices {
+            renames: renames.cloned().collect(),
             mode,
             rate: matches.get_one("rate").copied(),
             max_repeats: matches.get_one("max-repeats").copied(),
@@ -258,6 +262,12 @@ pub fn flags() -> Vec<Arg> {
         let found = sequence.map(|it| (names.to_owned(), it));
         found.ok_or("give STREAM/ORIGIN=SEQUENCE")
     };
+    let rename = |text: &str| match text.split_once('=') {
+        Some((old, new)) if !old.is_empty() && !new.is_empty() => {
+            Ok((old.to_owned(), new.to_owned()))
+        }
+        _ => Err("give the two account names as OLD=NEW"),
+    };
     let mut flags = vec![
         option(
             "from",
@@ -285,6 +295,13 @@ pub fn flags() -> Vec<Arg> {
             "Move all accounts of this file together",
         )
         .conflicts_with_all(["stream", "skip"]),
+        option(
+            "rename-account",
+            "OLD=NEW",
+            "Allow an account to have another name on the new side",
+        )
+        .action(ArgAction::Append)
+        .value_parser(rename),
         option(
             "max-repeats",
             "COUNT",

@@ -3,6 +3,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `migration` | one account of a run, and what it listens to |
+//! | `identity` | checks that both logins lead to the same account |
 //! | `record` | what the new side remembers of a move, and who may decide it |
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
 //! | `follow` | copies, and keeps up with the old side |
@@ -21,6 +22,7 @@ mod dry_run;
 mod flows;
 mod follow;
 mod gate;
+mod identity;
 mod migration;
 mod old_side;
 mod origins;
@@ -103,6 +105,13 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         )
     };
     let accounts: Vec<Migration> = accounts.into_iter().map(migration).collect();
+    // An abort must be able to delete a copy that went to the wrong account.
+    if choices.mode != Mode::Abort {
+        let check = async |own| identity::check(own, accounts.len() > 1).await;
+        if for_accounts(&accounts, check).await?.contains(&false) {
+            return Ok(false);
+        }
+    }
     let outcome = match choices.mode {
         Mode::DryRun => dry_run::run(&accounts, report).await,
         Mode::Follow => follow::run(&accounts, report, &Interruption::listen()?).await,

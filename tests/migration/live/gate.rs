@@ -230,7 +230,8 @@ fn the_dry_run_knows_the_placements_and_limits_of_the_new_side() {
         "accounts { A { jetstream { max_ack_pending: 100 }, users: [{user: a, password: p}] } }";
     let limited = StoringServer::start(trunkline().config_line(account));
     let to = format!("nats://a:p@{}", limited.server().address());
-    let run = Run::begin(&old.server().url(), &to, &["--dry-run"]);
+    let words = ["--dry-run", "--rename-account", "$G=A"];
+    let run = Run::begin(&old.server().url(), &to, &words);
     run.end(1).assert_says("blocked", "100");
     let cluster = Cluster::start(trunkline(), 3);
     let run = Run::begin(

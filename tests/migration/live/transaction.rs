@@ -166,6 +166,30 @@ fn accounts_open_all_or_none() {
 }
 
 #[test]
+fn swapped_logins_move_nothing_unless_the_accounts_are_renamed() {
+    let folder = Folder::create().unwrap();
+    let (pair, file) = organisation(LATEST, &folder);
+    let login = |user| json!({"user": user, "password": "p"});
+    let both = |from, to| json!({"from": login(from), "to": login(to)});
+    std::fs::write(
+        &file,
+        json!({"A": both("a", "b"), "B": both("b", "a")}).to_string(),
+    )
+    .unwrap();
+    add(&mut pair.old.client_of("a"), "SECRETS", json!({}));
+    for step in ["--dry-run", "--no-placement", "--verify", "--cut-over"] {
+        let events = pair.begin(&[step, "--accounts", &file]).end(1);
+        events.assert_says("blocked", "--rename-account 'A=B'");
+    }
+    let mut other = pair.new.client_of("b");
+    assert_eq!(other.must("STREAM.NAMES", "")["total"], 0);
+    let renames = ["--rename-account", "A=B", "--rename-account", "B=A"];
+    pair.begin(&[&["--cut-over", "--accounts", &file][..], &renames].concat())
+        .end(0);
+    assert!(serves(&mut other, "SECRETS"));
+}
+
+#[test]
 fn a_queue_takes_each_message_of_another_account_once() {
     for (minor, left) in [(11, 0), (11, 1), (14, 0), (14, 1)] {
         let folder = Folder::create().unwrap();

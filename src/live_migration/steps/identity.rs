@@ -1,0 +1,62 @@
+//! Checks that the two logins of an account lead to the same account.
+//!
+//! With swapped logins, a migration would give one tenant's messages to another.
+
+use super::migration::Migration;
+use crate::client::Side;
+use crate::failure::{Failure, Result};
+use crate::tasks::persist;
+use serde_json::{Value, json};
+
+const USER_INFO: &str = "$SYS.REQ.USER.INFO";
+
+/// Reports a mismatch, and returns whether the account may move.
+pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<bool> {
+    let old = persist(async || account_of(&own.sides.old).await).await?;
+    let new = persist(async || account_of(&own.sides.new).await).await?;
+    let obstacle = match (&old, &new) {
+        (Some(old), Some(new)) => {
+            let mut renames = own.choices.renames.iter();
+            let expected = renames.find(|it| it.0 == *old).map_or(old, |it| &it.1);
+            if expected == new {
+                return Ok(true);
+            }
+            format!(
+                "The logins belong to the account {old} on the old side, but to {new} on the new \
+                 side. Check them. If that is intended, add --rename-account '{old}={new}'"
+            )
+        }
+        _ => {
+            let side = if old.is_none() { "old" } else { "new" };
+            let text = format!(
+                "The account on the {side} side is unknown, because its user gets no reply to \
+                 {USER_INFO}. Allow that user to publish there"
+            );
+            // The name in the file stands in for the unknown one.
+            let known = old.as_ref().or(new.as_ref());
+            if !has_other_accounts || known.map(String::as_str) == own.report.account() {
+                own.report.warn(text);
+                return Ok(true);
+            }
+            text
+        }
+    };
+    own.report.tell("blocked", obstacle, json!({}));
+    Ok(false)
+}
+
+/// `None` if the user may not ask, or if the server has no system account to answer.
+async fn account_of(side: &Side) -> Result<Option<String>> {
+    let connection = side.connection().await?;
+    match connection.request(USER_INFO, b"", b"").payload().await {
+        Ok(reply) => {
+            let reply: Value = serde_json::from_slice(&reply).map_err(Failure::lasting)?;
+            Ok(reply["data"]["account"].as_str().map(str::to_owned))
+        }
+        Err(_) => {
+            // A denied request must not count as the reason of a later failure.
+            connection.refusal.take();
+            connection.check().map(|()| None)
+        }
+    }
+}
