@@ -19,5 +19,5 @@ mod side;
 pub(crate) use connection::{Connection, Delivery, PendingReply, Subscription};
 pub(crate) use endpoint::{Endpoint, Settings, read_file};
 pub(crate) use handshake::is_at_least;
-pub(crate) use infos::{ConsumerInfo, SourceInfo, StoredMessage, StreamInfo};
+pub(crate) use infos::{ConsumerInfo, Sequences, SourceInfo, StoredMessage, StreamInfo};
 pub(crate) use side::{REQUESTS_MAX, Side, read_answer};

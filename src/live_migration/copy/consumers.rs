@@ -7,7 +7,7 @@
 
 use super::acks::{ConsumerAcks, StreamAcks};
 use super::session::Session;
-use super::{Sides, StreamCopy};
+use super::{Sides, StreamCopy, start};
 use crate::client::{ConsumerInfo, StreamInfo};
 use crate::failure::{Failure, Result};
 use crate::tasks::wall_nanos;
@@ -79,8 +79,10 @@ impl StreamCopy {
         ))));
         for consumer in consumers {
             let acks = acks.of(&consumer.name);
+            let start =
+                start::first_sequence(sides, &self.original, &mut session, consumer).await?;
             let (progress, mut differences) =
-                progress_of(&mut session, consumer, acks, clock).await?;
+                progress_of(&mut session, consumer, start, acks, clock).await?;
             differences.superseded = count_superseded(&mut session, consumer).await?;
             let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
             let mut config = Box::new(consumer.config.known.clone());
@@ -133,7 +135,12 @@ impl StreamCopy {
                 return Err(Failure::passing(text));
             }
             if !self.original.config.known.has_origins() && !is_feed(&old.config.known) {
-                moved.differences.fewer = old.num_pending.saturating_sub(new.num_pending);
+                let differences = &mut moved.differences;
+                differences.fewer = old.num_pending.saturating_sub(new.num_pending);
+                if !has_begun {
+                    let expected = old.num_pending + differences.superseded;
+                    differences.repeats += new.num_pending.saturating_sub(expected);
+                }
             }
         }
         Ok(())
@@ -148,12 +155,10 @@ impl StreamCopy {
     ) -> Result<Vec<u64>> {
         let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
         for consumer in consumers {
-            let own = progress_of(
-                &mut session,
-                consumer,
-                acks.of(&consumer.name),
-                NewClock::default(),
-            );
+            let start =
+                start::first_sequence(sides, &self.original, &mut session, consumer).await?;
+            let acks = acks.of(&consumer.name);
+            let own = progress_of(&mut session, consumer, start, acks, NewClock::default());
             all.push(own.await?.1.repeats);
         }
         self.commit(session).await.map(|()| all)
@@ -201,15 +206,16 @@ async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Res
     let search = Search {
         range: (consumer.delivered.stream_seq + 1, session.state.last_seq),
         filters: config.filters().map(str::to_owned).collect(),
-        skipped: 0,
         max: 0,
     };
     Ok((search.run(session, None).await?.1).saturating_sub(consumer.num_pending))
 }
 
+/// `start` is the first sequence that the consumer can have delivered, or 1.
 async fn progress_of(
     session: &mut Session,
     consumer: &ConsumerInfo,
+    start: u64,
     acks: Option<&ConsumerAcks>,
     clock: NewClock,
 ) -> Result<(PortableProgress, Differences)> {
@@ -223,7 +229,13 @@ async fn progress_of(
         floor: both,
         ..PortableProgress::default()
     };
-    if known == 0 || config.ack_policy == AckPolicy::None {
+    if delivered == SequencePair::default() {
+        let before_start = SequencePair {
+            consumer_sequence: 0,
+            stream_sequence: start - 1,
+        };
+        return Ok((at(before_start), Differences::default()));
+    } else if known == 0 || config.ack_policy == AckPolicy::None {
         return Ok((at(delivered), Differences::default()));
     } else if is_feed(config) {
         // A feed passes over what it has.
@@ -233,13 +245,15 @@ async fn progress_of(
     let mut search = Search {
         range: (floor.stream_sequence + 1, delivered.stream_sequence),
         filters: config.filters().map(str::to_owned).collect(),
-        skipped: 0,
         max: known.clamp(*PENDING_MAX.start(), *PENDING_MAX.end()),
     };
-    if floor.consumer_sequence == 0 && !starts_at_oldest(config.deliver_policy) {
-        // Before its first ack, the floor may lie before the consumer's start.
-        let (_, matches) = search.run(session, None).await?;
-        search.skipped = matches.saturating_sub(delivered.consumer_sequence);
+    if start > search.range.0 {
+        let from_floor = search.range.0;
+        search.range.0 = start;
+        if search.run(session, None).await?.1 < known {
+            // The clocks of the old servers differ, so the consumer has started earlier.
+            search.range.0 = from_floor;
+        }
     }
     let (mut pending, mut count) = search.run(session, acks).await?;
     let mut repeats = count.saturating_sub(known);
@@ -284,17 +298,10 @@ async fn progress_of(
     Ok((progress, differences))
 }
 
-fn starts_at_oldest(policy: DeliverPolicy) -> bool {
-    // The last messages of all subjects may lie anywhere.
-    matches!(policy, DeliverPolicy::All | DeliverPolicy::LastPerSubject)
-}
-
 /// For the messages of the copy that a consumer has delivered.
 struct Search {
     range: (u64, u64),
     filters: Vec<String>,
-    /// So many of the first matches do not count.
-    skipped: u64,
     max: u64,
 }
 
@@ -306,12 +313,12 @@ impl Search {
         acks: Option<&ConsumerAcks>,
     ) -> Result<(Vec<u64>, u64)> {
         let (mut next, last) = self.range;
-        let (mut open, mut count, mut seen) = (Vec::new(), 0, 0);
+        let mut open = Vec::new();
+        let mut count = 0;
         while next <= last {
             let found = session.find(next, last, &self.filters).await?;
             for sequence in found.ranges.iter().flat_map(|it| it.0..=it.1) {
-                seen += 1;
-                if seen > self.skipped && !acks.is_some_and(|it| it.is_done(sequence)) {
+                if !acks.is_some_and(|it| it.is_done(sequence)) {
                     count += 1;
                     open.extend((count <= self.max).then_some(sequence));
                 }

@@ -7,6 +7,7 @@
 //! | `content`, `sightings` | compares the messages of the two; notes where they come from |
 //! | `proof` | finds what the original has removed, and shows that the two are equal |
 //! | `acks`, `consumers` | the acks that were seen; the pending messages that follow from them |
+//! | `start` | where a consumer started, if its info does not show that |
 //!
 //! Invariant: up to its last sequence, the copy has each message that the original has. It removes
 //! only what the original is known to have removed.
@@ -19,6 +20,7 @@ mod proof;
 mod reader;
 mod session;
 mod sightings;
+mod start;
 
 use crate::client::{Side, StreamInfo};
 use crate::failure::{Failure, Result, unless_absent};

@@ -1,9 +1,10 @@
 //! A consumer goes on with its pending messages. It may repeat some if it says so, and skips none.
 
-use super::Pair;
+use super::super::{nats, trunkline};
+use super::{Pair, Run};
 use crate::jetstream::copies::{PATIENCE, add, await_count, store};
-use crate::support::cluster::{eventually, require};
-use crate::support::jetstream::ApiClient;
+use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::jetstream::{ApiClient, StoringServer};
 use serde_json::json;
 use std::time::Duration;
 
@@ -171,4 +172,21 @@ fn what_a_consumer_gets_differently_is_named() {
     let events = pair.cut_over();
     events.assert_says("note", "2 messages that the consumer C had pending");
     events.assert_says("note", "2 messages that the consumer LASTS gets too");
+}
+
+#[test]
+fn a_replicated_consumer_of_2_10_keeps_its_start_at_the_last_message() {
+    let cluster = Cluster::start(nats(10), 3);
+    let new = StoringServer::start(trunkline());
+    let mut old = ApiClient::join(cluster[0].server(), "");
+    add(&mut old, "S", json!({"num_replicas": 3}));
+    let leader = await_count(&mut old, "S", 0)["cluster"]["leader"].take();
+    let mut old = ApiClient::join(cluster[cluster.named(&leader).unwrap()].server(), "");
+    (1..=50).for_each(|it| store(&mut old, "S", &[], &it.to_string()));
+    old.add_consumer("S", "C", &format!(r#"{EXPLICIT},"deliver_policy":"last""#));
+    store(&mut old, "S", &[], "51");
+    let (from, to) = (cluster[0].server().url(), new.server().url());
+    let events = Run::begin(&from, &to, &["--cut-over"]).end(0);
+    assert!(events.named("repeats").is_empty());
+    assert_eq!(rest_of(&mut new.client()), [50, 51]);
 }

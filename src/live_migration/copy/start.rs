@@ -1,0 +1,92 @@
+//! Finds the sequence at which a consumer started, where its info does not show that.
+//!
+//! Before 2.15, nats-server reports an ack floor of 0 until the first ack. A replicated consumer of
+//! 2.10 with the policy `last` also reports 0 as its last delivery until it has made one. The start
+//! then follows from the consumer's policy and its creation time.
+//!
+//! Invariant: a count can reject such a start in favour of the stream's beginning, but it never
+//! chooses one. Counts are often wrong, and a start that is too late would skip messages.
+
+use super::Sides;
+use super::session::Session;
+use crate::client::{ConsumerInfo, Sequences, StreamInfo};
+use crate::failure::Result;
+use trunkline_api::consumer_config::DeliverPolicy;
+use trunkline_api::json::Time;
+
+/// Returns 1 if the consumer's info shows its position, or if it starts at the beginning.
+pub(super) async fn first_sequence(
+    sides: &Sides,
+    original: &StreamInfo,
+    session: &mut Session,
+    consumer: &ConsumerInfo,
+) -> Result<u64> {
+    let config = &consumer.config.known;
+    let is_unread = consumer.delivered == Sequences::default();
+    let lacks_floor = consumer.num_ack_pending > 0 && consumer.ack_floor == Sequences::default();
+    let filters: Vec<String> = config.filters().map(str::to_owned).collect();
+    let start = match (config.deliver_policy, config.opt_start_time) {
+        _ if !is_unread && !lacks_floor => 1,
+        (DeliverPolicy::New, _) => first_from(sides, original, consumer.created).await?,
+        (DeliverPolicy::Last, _) => {
+            let end = first_from(sides, original, consumer.created).await?;
+            let earlier = matches(session, 1, end - 1, &filters).await?;
+            earlier.last.unwrap_or(end)
+        }
+        // The new side finds these two starts itself for an unread consumer.
+        (DeliverPolicy::ByStartSequence, _) if !is_unread => config.opt_start_seq.max(1),
+        (DeliverPolicy::ByStartTime, Some(time)) if !is_unread => {
+            first_from(sides, original, time.time).await?
+        }
+        _ => 1,
+    };
+    if is_unread && start > 1 {
+        let last = session.state.last_seq;
+        if matches(session, start, last, &filters).await?.count < consumer.num_pending {
+            return Ok(1);
+        }
+    }
+    Ok(start)
+}
+
+/// A binary search for the sequence after the original's last message that is older than `time`.
+async fn first_from(sides: &Sides, original: &StreamInfo, time: Time) -> Result<u64> {
+    let mut range = 1..original.state.last_seq + 1;
+    while !range.is_empty() {
+        let middle = range.start.midpoint(range.end);
+        match sides
+            .old
+            .message(original.name(), middle, Some(">"))
+            .await?
+        {
+            Some(message) if message.time < time => range.start = message.seq + 1,
+            _ => range.end = middle,
+        }
+    }
+    Ok(range.start)
+}
+
+#[derive(Default)]
+struct Matches {
+    count: u64,
+    last: Option<u64>,
+}
+
+/// The messages of the copy from `first` to `last` that match the filters.
+async fn matches(
+    session: &mut Session,
+    mut first: u64,
+    last: u64,
+    filters: &[String],
+) -> Result<Matches> {
+    let mut all = Matches::default();
+    while first <= last {
+        let found = session.find(first, last, filters).await?;
+        for (from, to) in found.ranges {
+            all.count += to - from + 1;
+            all.last = Some(to);
+        }
+        first = found.next;
+    }
+    Ok(all)
+}
