@@ -17,6 +17,8 @@ pub(crate) struct Acks {
     streams: BTreeMap<String, StreamAcks>,
     /// Entries that were added since they were last counted, and that count.
     entries: usize,
+    /// From the pause on, it keeps each answer that must reach the new side as it is.
+    pub(crate) keeps_answers: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -31,6 +33,12 @@ pub(crate) struct ConsumerAcks {
     since: u64,
     /// The consumer's own sequence when it was last seen.
     deliveries: u64,
+    /// By sequence: the last termination, nak or progress report.
+    #[serde(skip)]
+    answers: BTreeMap<u64, Vec<u8>>,
+    /// The number of messages that this run has seen finished.
+    #[serde(skip)]
+    finished: u64,
 }
 
 /// A nak with a delay.
@@ -43,6 +51,8 @@ pub(super) struct Delay {
 
 /// Some 40 MiB. Further acks are forgotten.
 const ENTRIES_MAX: usize = 1 << 20;
+/// The reason of a termination is cut at this length.
+const ANSWER_BYTES_MAX: usize = 512;
 
 impl Acks {
     /// Notes the acks of this stream from now on.
@@ -73,11 +83,20 @@ impl Acks {
         }
         let own = stream.0.get_mut(name)?;
         let is_done = |word: &&[u8]| payload.starts_with(word);
+        if self.keeps_answers && !own.is_done(sequence) {
+            if [&b"+TERM"[..], b"-NAK", b"+WPI"].iter().any(is_done) {
+                let answer = payload[..payload.len().min(ANSWER_BYTES_MAX)].to_vec();
+                self.entries += usize::from(own.answers.insert(sequence, answer).is_none());
+            } else {
+                own.answers.remove(&sequence);
+            }
+        }
         if payload.is_empty()
             || [&b"+ACK"[..], b"+OK", b"+NXT", b"+TERM"]
                 .iter()
                 .any(is_done)
         {
+            own.finished += u64::from(!own.is_done(sequence));
             let word = own.done.entry(sequence / 64).or_default();
             self.entries += usize::from(*word == 0);
             *word |= 1 << (sequence % 64);
@@ -94,6 +113,16 @@ impl Acks {
             );
         }
         Some(())
+    }
+
+    /// Takes the answers of a consumer's workers that have come since the last call.
+    pub(crate) fn take_answers(&mut self, stream: &str, consumer: &str) -> BTreeMap<u64, Vec<u8>> {
+        let own = self.streams.get_mut(stream);
+        let own = own.and_then(|it| it.0.get_mut(consumer));
+        let answers = own.map(|it| std::mem::take(&mut it.answers));
+        let answers = answers.unwrap_or_default();
+        self.entries = self.entries.saturating_sub(answers.len());
+        answers
     }
 
     /// Forgets what lies below the ack floors, and the acks of consumers that are gone or reset.
@@ -142,6 +171,11 @@ impl StreamAcks {
         self.0.is_empty()
     }
 
+    /// The number of messages that this run has seen finished, by all consumers together.
+    pub(crate) fn finished(&self) -> u64 {
+        self.0.values().map(|it| it.finished).sum()
+    }
+
     pub(crate) fn of(&self, consumer: &str) -> Option<&ConsumerAcks> {
         self.0.get(consumer)
     }
@@ -172,7 +206,7 @@ impl ConsumerAcks {
     }
 
     fn entries(&self) -> usize {
-        8 + self.done.len() + self.delays.len()
+        8 + self.done.len() + self.delays.len() + self.answers.len()
     }
 }
 

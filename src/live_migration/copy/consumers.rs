@@ -12,6 +12,7 @@ use crate::client::{ConsumerInfo, StreamInfo};
 use crate::failure::{Failure, Result};
 use crate::tasks::wall_nanos;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use trunkline_api::config::Retention;
 use trunkline_api::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use trunkline_api::json::Time;
@@ -23,8 +24,11 @@ use trunkline_api::requests::{FillOrder, FillRecord};
 pub(crate) struct MovedConsumer {
     pub(crate) name: String,
     pub(crate) created: Time,
-    /// Its pending messages whose ack was not seen. An earlier ack may be of an earlier delivery.
-    pub(crate) pending: Vec<u64>,
+    /// Its pending messages whose ack was not seen, each with its delivery count in the copy. An
+    /// earlier ack may be of an earlier delivery.
+    pub(crate) pending: BTreeMap<u64, u32>,
+    /// Whether each message that it finishes has an ack of its own.
+    pub(crate) acks_each_message: bool,
     /// The last message that the original had delivered.
     pub(crate) delivered: u64,
     pub(crate) differences: Differences,
@@ -98,7 +102,11 @@ impl StreamCopy {
                 name: consumer.name.clone(),
                 created: consumer.created,
                 ack_pending: progress.pending.len() as u64,
-                pending: progress.pending.into_keys().filter(is_unseen).collect(),
+                pending: (progress.pending.into_iter())
+                    .filter(|it| is_unseen(&it.0))
+                    .map(|(sequence, it)| (sequence, it.deliveries))
+                    .collect(),
+                acks_each_message: consumer.config.known.ack_policy == AckPolicy::Explicit,
                 delivered: consumer.delivered.stream_seq,
                 differences,
             });

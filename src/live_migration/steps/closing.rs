@@ -35,6 +35,8 @@ pub(super) struct Closing<'a> {
     /// As last read.
     consumers: Vec<ConsumerInfo>,
     pub(super) moved: Vec<MovedConsumer>,
+    /// The [`StreamAcks::finished`] of the acks with which the consumers have moved.
+    pub(super) finished: u64,
 }
 
 /// All streams of a cut-over.
@@ -87,6 +89,7 @@ impl<'a> Closer<'a, '_> {
         }
         for stream in &mut *self.streams {
             stream.copy.is_closing = true;
+            stream.own.acks.borrow_mut().keeps_answers = true;
         }
         self.pause().await?;
         let catch_up = async |it: &mut Closing<'_>| {
@@ -230,6 +233,7 @@ impl<'a> Closing<'a> {
             outside: BTreeMap::new(),
             consumers: Vec::new(),
             moved: Vec::new(),
+            finished: 0,
         }
     }
 
@@ -359,6 +363,7 @@ impl<'a> Closing<'a> {
             }
         })?;
         self.copy.set_sources(sides, positions).await?;
+        self.finished = acks.finished();
         self.moved = self
             .copy
             .add_consumers(sides, &self.consumers, &acks)

@@ -105,8 +105,7 @@ pub(super) async fn run(
     let watches = followers.into_iter().map(|follower| {
         let own = follower.own;
         let moved = std::iter::from_fn(|| streams.next_if(|it| std::ptr::eq(it.own, own)));
-        let moved =
-            moved.map(|it| Watched::new(it.copy.original, it.copy.state.last_seq, Some(it.moved)));
+        let moved = moved.map(Watched::of_moved);
         Watch::new(
             own,
             hold.epoch,

@@ -8,7 +8,7 @@ use crate::failure::{Failure, Result};
 use crate::report::Report;
 use crate::tasks::{first, wall_nanos};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ pub(super) struct Migration {
     pub(super) verified: Rc<RefCell<BTreeMap<String, Verified>>>,
     /// Acks have a connection of their own, so that a flood of them does not hold up the copying.
     ack_listener: tokio::sync::Mutex<Option<crate::client::Subscription>>,
+    are_acks_denied: Cell<bool>,
 }
 
 /// The streams of all accounts that the run moves, each by its name and its time of creation.
@@ -53,12 +54,13 @@ impl Migration {
             verified: Rc::default(),
             acks: Rc::default(),
             ack_listener: tokio::sync::Mutex::default(),
+            are_acks_denied: Cell::new(false),
         }
     }
 
     /// Subscribes to the old side's acks unless it has, and takes in those that are on their way. A
-    /// failure costs no message, and is only reported.
-    pub(super) async fn hear_acks(&self) {
+    /// failure costs no message, and is only reported. Returns whether the acks are seen.
+    pub(super) async fn hear_acks(&self) -> bool {
         let heard = async {
             let connection = self.ack_connection().await?;
             connection.flush().await?;
@@ -67,10 +69,14 @@ impl Migration {
                 refusal => Err(Failure::lasting(refusal)),
             }
         };
-        if let Err(failure) = heard.await {
-            let text = "acks are not seen, so finished messages may come twice";
-            self.report.warn(failure.at(text));
-        }
+        let Err(failure) = heard.await else {
+            return !self.are_acks_denied.get();
+        };
+        self.are_acks_denied
+            .set(self.are_acks_denied.get() || !failure.is_passing);
+        let text = "acks are not seen, so finished messages may come twice";
+        self.report.warn(failure.at(text));
+        false
     }
 
     async fn ack_connection(&self) -> Result<Rc<Connection>> {

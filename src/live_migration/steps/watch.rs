@@ -2,14 +2,15 @@
 //!
 //! An application that declares its stream on the old side removes the fence, or makes a new
 //! stream. The watch fences both, and names each message that has come meanwhile. It also passes on
-//! the acks that workers still send to the old side, so that their messages do not come again.
+//! the acks, naks and terminations that workers still send to the old side.
 
+use super::closing::Closing;
 use super::migration::{Interruption, Migration};
 use super::origins::drained_origin;
 use super::survey::is_of_mqtt;
 use super::{old_side, switch};
 use crate::client::{StoredMessage, StreamInfo};
-use crate::copy::{MovedConsumer, configs};
+use crate::copy::{MovedConsumer, StreamAcks, configs};
 use crate::failure::Result;
 use crate::report::{Report, counted};
 use crate::tasks::{WIDTH, all, first, side_by_side, wall_nanos};
@@ -44,6 +45,17 @@ pub(super) struct Watched {
     has_moved: bool,
     /// It takes publishes, and the watch has said why it stays so.
     is_given_up: bool,
+    /// `None` unless it is a queue in which each finished message has an ack of its own.
+    queue: Option<QueueAccount>,
+}
+
+/// Tells the messages that workers have finished on the old side from those that were purged.
+struct QueueAccount {
+    /// The messages that the queue had when it moved, less the removals that were reported.
+    messages: u64,
+    /// The acks that had been seen by then.
+    finished: u64,
+    consumers: usize,
 }
 
 pub(super) struct Outcome {
@@ -223,12 +235,25 @@ pub(super) async fn run(
 }
 
 impl Watched {
+    pub(super) fn of_moved(stream: Closing<'_>) -> Watched {
+        let state = &stream.copy.original.state;
+        let is_countable = stream.copy.original.config.known.retention != Retention::Limits
+            && stream.moved.iter().all(|it| it.acks_each_message)
+            && state.consumer_count == stream.moved.len();
+        let queue = is_countable.then_some(QueueAccount {
+            messages: state.messages,
+            finished: stream.finished,
+            consumers: state.consumer_count,
+        });
+        let last = stream.copy.state.last_seq;
+        Watched {
+            queue,
+            ..Watched::new(stream.copy.original, last, Some(stream.moved))
+        }
+    }
+
     /// `consumers` are those that this run has moved.
-    pub(super) fn new(
-        original: StreamInfo,
-        moved_seq: u64,
-        consumers: Option<Vec<MovedConsumer>>,
-    ) -> Watched {
+    fn new(original: StreamInfo, moved_seq: u64, consumers: Option<Vec<MovedConsumer>>) -> Watched {
         let names =
             |all: &Vec<MovedConsumer>| all.iter().map(|it| (it.name.clone(), it.created)).collect();
         Watched {
@@ -239,6 +264,7 @@ impl Watched {
             consumers: consumers.unwrap_or_default(),
             has_moved: true,
             is_given_up: false,
+            queue: None,
         }
     }
 
@@ -274,9 +300,23 @@ impl Watched {
             .nanos()
             .saturating_add(config.max_age.0);
         let may_expire = config.max_age.0 > 0 && expiry <= now || config.allow_msg_ttl;
-        let removes_by_itself = config.retention != Retention::Limits || may_expire;
-        let removed = before.state.messages.saturating_sub(state.messages);
-        if removed > 0 && !removes_by_itself && state.last_seq == before.state.last_seq {
+        let mut removed = before.state.messages.saturating_sub(state.messages);
+        if config.retention != Retention::Limits {
+            // An interest stream also drops the messages of a consumer that is deleted.
+            self.queue
+                .take_if(|it| may_expire || it.consumers != state.consumer_count);
+            removed = match &mut self.queue {
+                Some(queue) if removed > 0 && own.hear_acks().await => {
+                    let finished = own.acks.borrow().of(name).map_or(0, StreamAcks::finished);
+                    let finished = finished.saturating_sub(queue.finished);
+                    let purged = queue.messages.saturating_sub(state.messages + finished);
+                    queue.messages -= purged;
+                    purged
+                }
+                _ => 0,
+            };
+        }
+        if removed > 0 && !may_expire && state.last_seq == before.state.last_seq {
             let text = format!(
                 "a client has removed {} only on the old side",
                 counted(removed, "message")
@@ -397,18 +437,25 @@ async fn pass_on(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsum
     if streams.values().any(has_pending)
         && let Ok(connection) = own.sides.new.connection().await
     {
-        let acks = own.acks.borrow();
+        let mut acks = own.acks.borrow_mut();
         for (stream, consumer) in streams
             .iter_mut()
             .flat_map(|(name, all)| all.iter_mut().map(move |it| (name, it)))
         {
-            let Some(seen) = acks.of(stream).and_then(|it| it.of(&consumer.name)) else {
+            let name = &consumer.name;
+            let answers = acks.take_answers(stream, name);
+            let Some(seen) = acks.of(stream).and_then(|it| it.of(name)) else {
                 continue;
             };
-            for sequence in consumer.pending.extract_if(.., |it| seen.is_done(*it)) {
-                let subject = format!("$JS.ACK.{stream}.{}.1.{sequence}.1.0.0", consumer.name);
-                connection.publish(&subject, "", b"", b"+ACK");
-            }
+            consumer.pending.retain(|sequence, deliveries| {
+                let is_done = seen.is_done(*sequence);
+                let answer = answers.get(sequence).map(Vec::as_slice);
+                if let Some(answer) = answer.or_else(|| is_done.then_some(b"+ACK")) {
+                    let subject = format!("$JS.ACK.{stream}.{name}.{deliveries}.{sequence}.1.0.0");
+                    connection.publish(&subject, "", b"", answer);
+                }
+                !is_done
+            });
         }
     }
 }

@@ -190,3 +190,34 @@ fn a_replicated_consumer_of_2_10_keeps_its_start_at_the_last_message() {
     assert!(events.named("repeats").is_empty());
     assert_eq!(rest_of(&mut new.client()), [50, 51]);
 }
+
+#[test]
+fn late_terminations_naks_and_progress_reports_are_passed_on_as_they_are() {
+    let (pair, mut old) = start("workqueue", EXPLICIT);
+    let jobs = old.fetch("S", "C", 4, PATIENCE);
+    let mut listener = pair.new.client();
+    listener.listen("$JS.ACK.>");
+    let mut run = pair.begin(&["--cut-over", "--ack-wait", "0s", "--watch", "5m"]);
+    run.await_event("watching");
+    for (job, answer) in jobs.iter().zip(["+TERM poison", "-NAK 1s", "+WPI", "+ACK"]) {
+        old.ack(job, answer);
+        assert_eq!(listener.next().payload(), answer.as_bytes());
+    }
+    let mut new = pair.new.client();
+    await_count(&mut new, "S", 18);
+    let rest = new.fetch("S", "C", 17, PATIENCE);
+    assert!(rest.iter().any(|it| it.payload() == b"2"));
+}
+
+#[test]
+fn the_watch_tells_a_purge_of_a_queue_from_its_acks() {
+    let (pair, mut old) = start("workqueue", EXPLICIT);
+    let jobs = old.fetch("S", "C", 2, PATIENCE);
+    let mut run = pair.begin(&["--cut-over", "--ack-wait", "0s", "--watch", "5m"]);
+    run.await_event("watching");
+    jobs.iter().for_each(|job| old.ack(job, "+ACK"));
+    await_count(&mut pair.new.client(), "S", 18);
+    old.must("STREAM.PURGE.S", "");
+    let text = run.await_event("changed")["text"].to_string();
+    assert!(text.contains("removed 18 messages"), "{text}");
+}
