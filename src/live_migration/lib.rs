@@ -19,7 +19,8 @@
 //! Invariants
 //! - How far a stream is, its two configurations say: the new one is marked as filling, and the old
 //!   one as fenced. So a run goes on where another ended.
-//! - One record on the new side decides whether a cut-over opens or is undone.
+//! - One record on the new side keeps the progress of all runs, and decides whether a cut-over
+//!   opens or is undone.
 //! - On the old side it changes only subjects and pauses, from the cut-over on.
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.

@@ -22,6 +22,7 @@ pub(crate) struct ServerInfo {
     /// The release of a Trunkline. Empty with `strict_compatibility`, which 0.5 does not have.
     pub(crate) trunkline: String,
     go: String,
+    server_id: String,
     pub(crate) cluster: String,
     pub(crate) max_payload: usize,
     pub(super) connect_urls: Vec<String>,
@@ -31,6 +32,14 @@ pub(crate) struct ServerInfo {
 }
 
 impl ServerInfo {
+    pub(super) fn identity(&self) -> String {
+        if self.cluster.is_empty() {
+            self.server_id.clone()
+        } else {
+            self.cluster.clone()
+        }
+    }
+
     pub(crate) fn is_trunkline(&self) -> bool {
         self.go == NO_GO_VERSION
     }

@@ -89,6 +89,19 @@ impl Side {
         dialled.map_err(|failure| failure.at(self.name))
     }
 
+    /// The name of its cluster, or else the id of its server, which changes with each restart.
+    ///
+    /// While it stays the same, a stream that disappears was deleted by a client, and not lost.
+    pub(crate) async fn identity(&self) -> Result<String> {
+        Ok(self.connection().await?.info.identity())
+    }
+
+    /// [`Side::identity`] without waiting for a connection.
+    pub(crate) fn identity_if_connected(&self) -> Option<String> {
+        let current = self.current.try_lock().ok()?;
+        current.check().is_ok().then(|| current.info.identity())
+    }
+
     pub(crate) fn api_subject(&self, request: &str) -> String {
         format!("{}.{request}", self.endpoint.api_prefix)
     }

@@ -33,6 +33,8 @@ pub(crate) struct ConsumerAcks {
     since: u64,
     /// The consumer's own sequence when it was last seen.
     deliveries: u64,
+    /// The time of day when it was last seen, or else [`ConsumerAcks::since`].
+    seen_at: u64,
     /// By sequence: the last termination, nak or progress report.
     #[serde(skip)]
     answers: BTreeMap<u64, Vec<u8>>,
@@ -78,7 +80,9 @@ impl Acks {
             numbers.stream_sequence,
         );
         if !stream.0.contains_key(name) {
-            stream.0.entry(name.to_owned()).or_default().since = now();
+            let own = stream.0.entry(name.to_owned()).or_default();
+            own.since = now();
+            own.seen_at = own.since;
             self.entries += 8;
         }
         let own = stream.0.get_mut(name)?;
@@ -143,26 +147,40 @@ impl Acks {
             // Two ages can be compared although the two clocks differ.
             let age = consumer.ts.nanos().saturating_sub(consumer.created.nanos());
             let age = u64::try_from(age).unwrap_or(0).saturating_add(ANSWER_NANOS);
-            own.deliveries >= before && now.saturating_sub(own.since) <= age
+            let unobserved = now.saturating_sub(std::mem::replace(&mut own.seen_at, now));
+            let is_same = own.deliveries == before
+                || own.deliveries > before && unobserved <= UNOBSERVED_NANOS_MAX;
+            is_same && now.saturating_sub(own.since) <= age
         });
         self.entries += stream.entries();
     }
 
-    /// Adds what another run has seen.
+    /// Adds what another run has seen. If the two have seen different consumers of one name, the
+    /// next [`Acks::prune`] drops the acks of both.
     pub(crate) fn merge(&mut self, stream: &str, other: StreamAcks) {
-        self.entries += other.entries();
-        let own = self.streams.entry(stream.to_owned()).or_default();
+        let all = self.streams.entry(stream.to_owned()).or_default();
+        self.entries = self.entries.saturating_sub(all.entries());
         for (name, mut older) in other.0 {
-            let newer = own.0.remove(&name).unwrap_or_default();
-            for (place, word) in newer.done {
-                *older.done.entry(place).or_default() |= word;
+            let Some(own) = all.0.get_mut(&name) else {
+                all.0.insert(name, older);
+                continue;
+            };
+            for (place, word) in older.done {
+                *own.done.entry(place).or_default() |= word;
             }
-            older.delays.extend(newer.delays);
-            own.0.insert(name, older);
+            older.delays.append(&mut own.delays);
+            own.delays = older.delays;
+            own.since = own.since.min(older.since);
+            own.seen_at = own.seen_at.min(older.seen_at);
+            own.deliveries = own.deliveries.max(older.deliveries);
         }
+        self.entries += all.entries();
     }
 }
 
+/// A consumer that was reset looks as before once it has made as many deliveries again. So saved
+/// acks are dropped if it has delivered anything and no run has seen it for this time.
+const UNOBSERVED_NANOS_MAX: u64 = 3600 * 1_000_000_000;
 /// The time between a server's answer and its use here, at most.
 const ANSWER_NANOS: u64 = 100_000_000;
 
@@ -278,6 +296,16 @@ mod tests {
         let mut acks = seen(&[(200, "")]);
         acks.prune("S", &consumer(5, 9, 0), 110 * SECOND);
         assert_eq!(done(&acks), [0; 0], "it is younger than the ack");
+    }
+
+    #[test]
+    fn saved_acks_are_forgotten_if_their_consumer_went_on_unobserved() {
+        let mut acks = seen(&[(200, "")]);
+        acks.prune("S", &consumer(20, 9, 0), 110 * SECOND);
+        acks.prune("S", &consumer(9000, 9, 0), 5000 * SECOND);
+        assert_eq!(done(&acks), [200]);
+        acks.prune("S", &consumer(20_000, 10, 0), 9000 * SECOND);
+        assert_eq!(done(&acks), [0; 0]);
     }
 
     #[test]

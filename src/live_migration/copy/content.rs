@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use trunkline_api::json::Time;
 use trunkline_api::requests::{DigestRequest, DigestShown, MessageDigest};
 
-/// How far a copy was compared. A run hands it to the next one.
+/// How far a copy was compared. The record keeps it for later runs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Verified {
     pub(super) created: Time,

@@ -7,8 +7,8 @@ use super::for_accounts;
 use super::migration::Migration;
 use super::old_side::{Original, PutBack, put_back};
 use super::record::{Hold, Phase};
+use super::runs;
 use super::survey::unfinished_copies;
-use super::takeover::take_over;
 use crate::arguments::Selection;
 use crate::client::Side;
 use crate::copy::configs;
@@ -38,8 +38,7 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     let Some(found) = find_all().await? else {
         return Ok(false);
     };
-    let pairs = || accounts.iter().zip(&found);
-    all(pairs().map(|(own, it)| take_over(own, it.copies.iter().map(String::as_str)))).await?;
+    for_accounts(accounts, async |own| runs::claim(own, &[], &[]).await).await?;
     let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
     // Without a record, no cut-over is under way.
     let hold = Hold::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;

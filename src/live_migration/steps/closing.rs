@@ -237,6 +237,12 @@ impl<'a> Closing<'a> {
         }
     }
 
+    /// Lets the next save include what the cut-over has verified.
+    pub(super) fn note_progress(&self) {
+        let mut all = self.own.verified.borrow_mut();
+        all.insert(self.copy.name().to_owned(), self.copy.verified.clone());
+    }
+
     pub(super) fn placed(&self, failure: Failure) -> Failure {
         self.own.report.placed(failure.at(self.copy.name()))
     }

@@ -13,7 +13,7 @@ use super::old_side::{self, Original};
 use super::record::{Hold, Phase};
 use super::survey::{Survey, is_of_mqtt};
 use super::watch::{self, Watch, Watched};
-use super::{for_accounts, gate, switch};
+use super::{for_accounts, gate, runs, switch};
 use crate::client::REQUESTS_MAX;
 use crate::copy::configs;
 use crate::failure::{Failure, Result};
@@ -37,15 +37,41 @@ pub(super) async fn run(
 ) -> Result<bool> {
     let choices = &accounts[0].choices;
     choices.switch.as_deref().map(switch::check).transpose()?;
+    let opening = close_and_open(accounts, report, interruption);
+    let opened = first(opening, runs::keep_saving(accounts)).await;
+    let Ok(Some((hold, watches))) = opened else {
+        runs::end(accounts).await;
+        return opened.map(|_| false);
+    };
+    let noted = async {
+        if let Err(failure) = hold.note_open().await {
+            report.warn(failure);
+        }
+        std::future::pending().await
+    };
+    let outcome = first(watch::run(watches, report, interruption), noted).await;
+    if !outcome.is_switched {
+        runs::end(accounts).await;
+    } else if let Err(failure) = hold.end(true).await {
+        report.warn(failure.at("the record of the move stays"));
+    }
+    Ok(outcome.is_switched && outcome.is_complete)
+}
+
+/// Does all steps until the new side serves. `None` if a stream stands in the way.
+async fn close_and_open<'a>(
+    accounts: &'a [Migration],
+    report: &Report,
+    interruption: &Interruption,
+) -> Result<Option<(Hold<'a>, Vec<Watch<'a>>)>> {
     let prepared = interruption.unless(prepare(accounts, report)).await;
     interruption.check()?;
     let Some((mut followers, surveys)) = prepared.transpose()?.flatten() else {
-        return Ok(false);
+        return Ok(None);
     };
     accounts[0].sides.load.rate.set(None);
     let mut streams = Vec::new();
     for follower in &mut followers {
-        follower.listener.is_cutting_over.set(true);
         let copies = std::mem::take(&mut follower.copies).into_values();
         streams.extend(copies.map(|it| Closing::new(follower.own, it)));
     }
@@ -82,6 +108,7 @@ pub(super) async fn run(
     let fenced_at = match decided {
         Ok(fenced_at) => fenced_at,
         Err(failure) => {
+            streams.iter().for_each(Closing::note_progress);
             let undone = match followers.iter().all(|it| it.moved.is_empty()) {
                 true => "the cut-over is undone, and the old side serves again",
                 false => {
@@ -112,19 +139,8 @@ pub(super) async fn run(
             moved.chain(follower.moved.into_iter().map(Watched::of_earlier_run)),
         )
     });
-    let noted = async {
-        if let Err(failure) = hold.note_open().await {
-            report.warn(failure);
-        }
-        std::future::pending().await
-    };
-    let outcome = first(watch::run(watches.collect(), report, interruption), noted).await;
-    if outcome.is_switched
-        && let Err(failure) = hold.end(true).await
-    {
-        report.warn(failure.at("the record of the move stays"));
-    }
-    Ok(outcome.is_switched && outcome.is_complete)
+    let watches = watches.collect();
+    Ok(Some((hold, watches)))
 }
 
 /// Follows until the lag is small and each copy was compared. `None` if a stream stands in the way.
@@ -195,10 +211,10 @@ async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
     }
     // Streams and consumers may have come or gone while it was copying.
     let survey = Survey::take(own).await?;
-    match follower.listener.taken.borrow().first() {
-        Some(name) => Err(Failure::lasting("another run has taken over").at(name)),
-        None => Ok(survey),
+    if own.run.has_successor() {
+        return Err(Failure::lasting("another run has taken over"));
     }
+    Ok(survey)
 }
 
 async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {

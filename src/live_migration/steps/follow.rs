@@ -5,8 +5,7 @@
 
 use super::migration::{Interruption, Migration};
 use super::survey::{Standing, Survey, is_of_mqtt, standing_of};
-use super::takeover::{Listener, take_over};
-use super::{for_accounts, gate, record};
+use super::{for_accounts, gate, record, runs};
 use crate::client::StreamInfo;
 use crate::copy::StreamCopy;
 use crate::failure::{Failure, Result};
@@ -25,8 +24,7 @@ pub(super) struct Follower<'a> {
     pub(super) copies: BTreeMap<String, StreamCopy>,
     /// The originals whose copies an earlier run has opened.
     pub(super) moved: Vec<StreamInfo>,
-    pub(super) listener: Listener,
-    /// These cannot move, or are not this run's any more.
+    /// These cannot move, or have moved.
     ignored: BTreeSet<String>,
     pruned_at: Instant,
     /// By stream and consumer: the repeats that it has announced. And when it has counted them.
@@ -55,20 +53,20 @@ pub(super) async fn run(
         if blocked.count() > 0 {
             return Ok(false);
         }
-        let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
-            let begun = async {
-                record::remember(own, &survey.kinds(own)).await?;
-                Follower::begin(own, survey).await
-            };
-            begun.await.map_err(|it| own.report.placed(it))
-        });
-        let mut followers = all(each).await?;
-        if followers.iter().all(|it| it.copies.is_empty())
-            && followers.iter().any(|it| !it.moved.is_empty())
+        if surveys.iter().all(|it| it.movable.is_empty())
+            && surveys.iter().any(|it| !it.moved.is_empty())
         {
             report.tell("done", "The streams have moved already", json!({}));
             return Ok(true);
         }
+        let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
+            let begun = async {
+                let follower = Follower::begin(own, survey).await?;
+                record::remember(own).await.map(|()| follower)
+            };
+            begun.await.map_err(|it| own.report.placed(it))
+        });
+        let mut followers = all(each).await?;
         let behind = Cell::new(followers.len());
         let note_level = || {
             if behind.replace(behind.get() - 1) == 1 {
@@ -77,25 +75,15 @@ pub(super) async fn run(
                 report.tell("following", text, json!({}));
             }
         };
-        // An account without streams has nothing that a later run could take over.
-        let (with, without): (Vec<_>, Vec<_>) =
-            followers.iter_mut().partition(|it| !it.copies.is_empty());
-        let (with, without) = if with.is_empty() {
-            (without, with)
-        } else {
-            (with, without)
-        };
-        let [with, without] = [with, without]
-            .map(|all| try_join_all(all.into_iter().map(|it| it.follow(&note_level))));
-        let beside = async {
-            without.await?;
-            std::future::pending().await
-        };
-        first(with, beside).await?;
+        try_join_all(followers.iter_mut().map(|it| it.follow(&note_level))).await?;
         report.tell("done", "Another run has taken over", json!({}));
         Ok(true)
     };
-    interruption.unless(follow).await.unwrap_or_else(|| {
+    let outcome = interruption
+        .unless(first(follow, runs::keep_saving(accounts)))
+        .await;
+    runs::end(accounts).await;
+    outcome.unwrap_or_else(|| {
         report.tell(
             "done",
             "Stopped. The same command goes on from here",
@@ -107,12 +95,13 @@ pub(super) async fn run(
 
 impl<'a> Follower<'a> {
     pub(super) async fn begin(own: &'a Migration, survey: Survey) -> Result<Follower<'a>> {
+        let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
+        runs::claim(own, &survey.kinds(own), &names).await?;
         let mut follower = Follower {
             own,
             copies: BTreeMap::new(),
             ignored: survey.moved.iter().map(|it| it.name().to_owned()).collect(),
             moved: survey.moved,
-            listener: Listener::default(),
             pruned_at: Instant::now(),
             repeats: BTreeMap::new(),
             counted_at: None,
@@ -120,9 +109,6 @@ impl<'a> Follower<'a> {
         for stream in survey.movable {
             follower.adopt(stream.original);
         }
-        // From now on both runs hear the acks, so none falls between them.
-        own.hear_acks().await;
-        take_over(own, follower.copies.keys().map(String::as_str)).await?;
         for (name, copy) in &mut follower.copies {
             let known = own.verified.borrow().get(name).cloned();
             if let Some(known) = known.filter(|it| it.holds_for(&copy.original)) {
@@ -197,8 +183,8 @@ impl<'a> Follower<'a> {
 
     /// Whether later runs have taken all its streams.
     pub(super) fn is_relieved(&self) -> bool {
-        let taken = self.listener.taken.borrow();
-        !taken.is_empty() && self.copies.keys().all(|name| taken.contains(name))
+        let run = &self.own.run;
+        run.has_successor() && self.copies.keys().all(|name| run.has_lost(name))
     }
 
     /// Does a round, and waits out its passing failures. Returns whether all copies have caught up.
@@ -241,9 +227,10 @@ impl<'a> Follower<'a> {
 
     /// Gives each copy a turn.
     async fn round(&mut self) -> Result<bool> {
-        let (own, taken, failure) = (self.own, &self.listener.taken, &Cell::new(None));
+        let own = self.own;
+        let failure = &Cell::new(None);
         let turns = self.copies.iter_mut().map(async |(name, copy)| {
-            if taken.borrow().contains(name) {
+            if own.run.has_lost(name) {
                 return true;
             }
             let followed = copy.follow(&own.sides).await;
@@ -252,7 +239,7 @@ impl<'a> Follower<'a> {
                 .insert(name.clone(), copy.verified.clone());
             match followed {
                 Ok(is_level) => return is_level,
-                Err(_) if taken.borrow().contains(name) => {}
+                Err(_) if own.run.has_lost(name) => {}
                 Err(it) if it.is_passing && copy.is_void.is_some() => own.report.warn(it.at(name)),
                 // The next round notices a stream that was deleted or created anew.
                 Err(it) if !it.is_passing && has_changed(own, copy).await => {}
@@ -271,11 +258,7 @@ impl<'a> Follower<'a> {
     /// Learns which streams the old side has now, and how far they are.
     pub(super) async fn refresh(&mut self) -> Result<()> {
         let own = self.own;
-        for name in self.listener.taken.borrow().iter() {
-            self.copies.remove(name);
-            self.ignored.insert(name.clone());
-        }
-        self.listener.listen(own, self.copies.keys()).await?;
+        self.copies.retain(|name, _| !own.run.has_lost(name));
         own.hear_acks().await;
         let mut unseen: BTreeSet<String> = self.copies.keys().cloned().collect();
         let listed = match own.selection.streams.is_empty() {
@@ -315,7 +298,8 @@ impl<'a> Follower<'a> {
     /// Takes in a stream that the old side has got meanwhile.
     async fn consider(&mut self, name: &str) -> Result<()> {
         let is_known = self.copies.contains_key(name) || self.ignored.contains(name);
-        if is_known || !self.own.selection.selects(name) || is_of_mqtt(name) {
+        let is_own = self.own.selection.selects(name) && !self.own.run.has_lost(name);
+        if is_known || !is_own || is_of_mqtt(name) {
             return Ok(());
         }
         match standing_of(self.own, name).await? {

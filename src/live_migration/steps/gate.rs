@@ -7,8 +7,8 @@ use super::flows::republishes_into;
 use super::for_accounts;
 use super::migration::Migration;
 use super::origins::{self, drained_origin};
+use super::runs;
 use super::survey::{Movable, Survey, tell_of_clocks};
-use super::takeover::ask_followers;
 use crate::client::{ConsumerInfo, StreamInfo};
 use crate::copy::{StreamCopy, configs, repeats_without_acks};
 use crate::failure::{Failure, Result};
@@ -67,8 +67,8 @@ async fn check(
 ) -> Result<bool> {
     let limit = accounts[0].choices.max_repeats;
     let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
-        let names = survey.movable.iter().map(|it| it.original.name());
-        ask_followers(own, names)
+        let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
+        runs::load(own, &names)
             .await
             .map_err(|it| own.report.placed(it))?;
         let is_clear = tell_of_obstacles(own, survey, true)

@@ -1,6 +1,7 @@
 //! What the steps share of one account: its two sides, the user's choices, and the acks that it
 //! sees.
 
+use super::runs::OwnRun;
 use crate::arguments::{Choices, Selection};
 use crate::client::{Connection, Delivery};
 use crate::copy::{Acks, Sides, Verified};
@@ -25,7 +26,8 @@ pub(super) struct Migration {
     pub(super) moving: Rc<Moving>,
     pub(super) acks: Rc<RefCell<Acks>>,
     /// By stream: how far this run, or an earlier one, has compared its copy.
-    pub(super) verified: Rc<RefCell<BTreeMap<String, Verified>>>,
+    pub(super) verified: RefCell<BTreeMap<String, Verified>>,
+    pub(super) run: OwnRun,
     /// Acks have a connection of their own, so that a flood of them does not hold up the copying.
     ack_listener: tokio::sync::Mutex<Option<crate::client::Subscription>>,
     are_acks_denied: Cell<bool>,
@@ -51,7 +53,8 @@ impl Migration {
             selection,
             report,
             moving,
-            verified: Rc::default(),
+            verified: RefCell::default(),
+            run: OwnRun::default(),
             acks: Rc::default(),
             ack_listener: tokio::sync::Mutex::default(),
             are_acks_denied: Cell::new(false),

@@ -5,6 +5,7 @@
 //! | `migration` | one account of a run, and what it listens to |
 //! | `identity` | checks that both logins lead to the same account |
 //! | `record` | what the new side remembers of a move, and who may decide it |
+//! | `runs` | the progress that each run saves there, and which run has a stream |
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
 //! | `follow` | copies, and keeps up with the old side |
 //! | `gate` | what must hold before a cut-over begins, and `--verify` |
@@ -12,7 +13,6 @@
 //! | `closing`, `old_side` | pauses, fences and finishes the streams; the requests for that |
 //! | `flows`, `origins` | the order of the streams; what mirrors and sources need |
 //! | `switch`, `watch` | the user's command; what reaches the old side afterwards |
-//! | `takeover` | a later run takes streams over from an earlier one |
 //! | `abort` | gives the old side back |
 
 mod abort;
@@ -27,9 +27,9 @@ mod migration;
 mod old_side;
 mod origins;
 mod record;
+mod runs;
 mod survey;
 mod switch;
-mod takeover;
 mod watch;
 
 use crate::arguments::{Account, Arguments, Mode, Selection};

@@ -1,5 +1,6 @@
-//! The record of a move: one message in a stream of the new side. It remembers which streams were
-//! chosen, and decides whether a cut-over opens or is undone.
+//! The record of a migration: one message in a stream of the new side. It remembers which streams
+//! were chosen and which [runs](super::runs) have them, and decides whether a cut-over opens or is
+//! undone. The stream's other messages hold the progress of each copy.
 //!
 //! ```text
 //! Closing ──► Opening ──► Open        a later run takes any of them over, with a higher epoch
@@ -15,8 +16,9 @@
 
 use super::for_accounts;
 use super::migration::Migration;
+use super::runs::{self, Run};
 use crate::arguments::Selection;
-use crate::client::Side;
+use crate::client::{Side, StoredMessage};
 use crate::copy::{Session, own_config};
 use crate::failure::{Failure, Result, unless_absent};
 use crate::report::Report;
@@ -35,10 +37,12 @@ use trunkline_log::{Change, NewMessage};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Record {
+pub(super) struct Record {
     /// Those of the runs that follow only some streams, or drop placements.
     followed: Vec<Selection>,
     cut_overs: Vec<CutOver>,
+    /// The oldest first.
+    pub(super) runs: Vec<Run>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +112,7 @@ pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Repor
 }
 
 /// Remembers the choice of a run that follows, in place of the earlier ones that it overlaps.
-pub(super) async fn remember(own: &Migration, kinds: &Kinds) -> Result<()> {
+pub(super) async fn remember(own: &Migration) -> Result<()> {
     let selection = &own.selection;
     let is_usual = *selection == Selection::default();
     let remember = |record: &mut Record| {
@@ -118,8 +122,7 @@ pub(super) async fn remember(own: &Migration, kinds: &Kinds) -> Result<()> {
             .extend((!is_usual).then(|| selection.clone()));
         Ok(())
     };
-    let kinds = if is_usual { &[] } else { kinds };
-    persist(async || change(&own.sides.new, kinds, remember).await).await
+    persist(async || change(own, &[], remember).await).await
 }
 
 impl<'a> Hold<'a> {
@@ -143,6 +146,9 @@ impl<'a> Hold<'a> {
         let decider = accounts[0].report.account().map(str::to_owned);
         let (earlier, first) = (Cell::new(None), &accounts[0]);
         let take = |own: &Migration, record: &mut Record| {
+            if phase == Phase::Closing {
+                runs::begin_cut_over(own, record)?;
+            }
             let mut phase = phase;
             for other in record
                 .cut_overs
@@ -177,8 +183,7 @@ impl<'a> Hold<'a> {
         for group in [&accounts[..1], &accounts[1..]] {
             let each = for_accounts(group, async |own| {
                 let kinds = kinds(own);
-                let write =
-                    async || change(&own.sides.new, &kinds, |record| take(own, record)).await;
+                let write = async || change(own, &kinds, |record| take(own, record)).await;
                 persist_aloud(&own.report, "waiting", write).await
             });
             each.await?;
@@ -220,8 +225,7 @@ impl<'a> Hold<'a> {
             own.ok_or_else(|| Failure::lasting(TAKEN_OVER))?.phase = Phase::Opening;
             Ok(())
         };
-        let new = &self.accounts[0].sides.new;
-        change(new, &[], decide).await
+        change(&self.accounts[0], &[], decide).await
     }
 
     /// Returns the phase of the cut-over that forbids an undo: its own, or that of another run.
@@ -243,12 +247,13 @@ impl<'a> Hold<'a> {
                 },
             )
         };
-        change(&first.sides.new, &[], decide).await
+        change(first, &[], decide).await
     }
 
     /// All copies are open.
     pub(super) async fn note_open(&self) -> Result<()> {
-        self.change_all(|_, record| {
+        self.change_all(|own, record| {
+            runs::note_end(own, record);
             self.own_in(record)
                 .into_iter()
                 .for_each(|it| it.phase = Phase::Open);
@@ -258,6 +263,9 @@ impl<'a> Hold<'a> {
 
     /// Removes the cut-over from the records. With `is_over`, no run follows its streams any more.
     pub(super) async fn end(&self, is_over: bool) -> Result<()> {
+        if is_over {
+            for_accounts(self.accounts, runs::finish).await?;
+        }
         self.change_all(|own, record| {
             record.cut_overs.retain(|it| it.epoch != self.epoch);
             record
@@ -275,7 +283,7 @@ impl<'a> Hold<'a> {
                     step(own, record);
                     Ok(())
                 };
-                persist(async || change(&own.sides.new, &[], step).await).await
+                persist(async || change(own, &[], step).await).await
             });
             each.await?;
         }
@@ -310,45 +318,84 @@ impl CutOver {
     }
 }
 
-async fn read(new: &Side) -> Result<Record> {
-    let last = new
-        .message_by(RECORD_NAME, &json!({ "last_by_subj": RECORD_NAME }))
-        .await;
-    let Some(message) = unless_absent(last, &STREAM_NOT_FOUND)?.flatten() else {
-        return Ok(Record::default());
+pub(super) async fn read(new: &Side) -> Result<Record> {
+    Ok(read_with_sequence(new).await?.0)
+}
+
+/// The sequence is 0 if there is no record.
+async fn read_with_sequence(new: &Side) -> Result<(Record, u64)> {
+    let Some(message) = last_message(new, RECORD_NAME).await? else {
+        return Ok(Default::default());
     };
-    serde_json::from_slice(&message.data)
-        .map_err(|_| Failure::lasting(format!("the new side's stream {RECORD_NAME} is no record")))
+    let invalid = |_| Failure::lasting(format!("the new side's stream {RECORD_NAME} is no record"));
+    let record = serde_json::from_slice(&message.data).map_err(invalid)?;
+    Ok((record, message.seq))
+}
+
+pub(super) async fn last_message(new: &Side, subject: &str) -> Result<Option<StoredMessage>> {
+    let body = json!({ "last_by_subj": subject });
+    let last = new.message_by(RECORD_NAME, &body).await;
+    Ok(unless_absent(last, &STREAM_NOT_FOUND)?.flatten())
 }
 
 /// Reads the record and writes what `step` makes of it, unless another run writes in between. That
 /// is a passing failure, and so `step` must bear a repeat. An empty record has no stream.
-async fn change<T>(
-    new: &Side,
+pub(super) async fn change<T>(
+    own: &Migration,
     kinds: &Kinds,
     step: impl Fn(&mut Record) -> Result<T>,
 ) -> Result<T> {
+    change_with(own, kinds, |record| Ok((step(record)?, Vec::new()))).await
+}
+
+/// A message of the record's stream. It replaces the previous one with its subject.
+pub(super) struct RecordMessage {
+    pub(super) subject: String,
+    pub(super) payload: String,
+}
+
+/// Like [`change`], but `step` also returns further messages to write before the record.
+pub(super) async fn change_with<T>(
+    own: &Migration,
+    kinds: &Kinds,
+    step: impl Fn(&mut Record) -> Result<(T, Vec<RecordMessage>)>,
+) -> Result<T> {
+    // Two sessions of this run would end each other.
+    let _turn = own.run.record_turn.lock().await;
+    let new = &own.sides.new;
     let begun = unless_absent(Session::begin(new, RECORD_NAME).await, &STREAM_NOT_FOUND)?;
     let mut session = match begun {
         Some(session) => session,
-        None if kinds.is_empty() => return step(&mut Record::default()),
+        None if kinds.is_empty() => return Ok(step(&mut Record::default())?.0),
         None => {
             create(new, kinds).await?;
             let begun = unless_absent(Session::begin(new, RECORD_NAME).await, &STREAM_NOT_FOUND)?;
             begun.ok_or_else(|| Failure::passing("another run has deleted the record"))?
         }
     };
-    let mut record = read(new).await?;
-    let result = step(&mut record)?;
-    let (last, payload) = (session.state.last_seq, json!(record).to_string());
-    let message = NewMessage {
-        subject: Subject::new(RECORD_NAME.as_bytes()).expect("it is one"),
-        headers: b"",
-        payload: payload.as_bytes(),
-        time: wall_nanos(),
+    let (mut record, previous) = read_with_sequence(new).await?;
+    let (result, entries) = step(&mut record)?;
+    let mut sequence = session.state.last_seq;
+    let mut write = |subject: &str, payload: &str, replaces: bool| {
+        sequence += 1;
+        let message = NewMessage {
+            subject: Subject::new(subject.as_bytes()).expect("a stream's name is a token"),
+            headers: b"",
+            payload: payload.as_bytes(),
+            time: wall_nanos(),
+        };
+        session.write(&if replaces {
+            FillRecord::Replacement(sequence, message)
+        } else {
+            FillRecord::Change(Change::Append(sequence, message))
+        });
     };
-    session.write(&FillRecord::Change(Change::Append(last + 1, message)));
-    session.write(&FillRecord::Change(Change::Remove(0, last)));
+    for entry in &entries {
+        write(&entry.subject, &entry.payload, true);
+    }
+    // The previous record goes only after the new one is there, in case that finds no room.
+    write(RECORD_NAME, &json!(record).to_string(), false);
+    session.write(&FillRecord::Change(Change::Remove(previous, previous)));
     // A session that another one has ended takes no chunk.
     session.finish().await?;
     if record == Record::default() {

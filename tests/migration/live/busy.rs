@@ -1,11 +1,12 @@
 //! A cut-over from a system whose applications keep working.
 
-use super::Pair;
-use crate::jetstream::copies::add;
+use super::{Pair, flood};
+use crate::jetstream::copies::{PATIENCE, add};
 use crate::support::http;
 use crate::support::jetstream::ApiClient;
 use serde_json::json;
 
+const EXPLICIT: &str = r#""ack_policy":"explicit","ack_wait":3600000000000"#;
 const LARGE_BYTES: u64 = 8 << 20;
 
 /// The bytes that the old server has sent to all clients.
@@ -27,4 +28,62 @@ fn a_cut_over_from_a_single_server_reads_nothing_again() {
     let before = bytes_sent(&pair);
     pair.cut_over();
     assert!(bytes_sent(&pair) - before < LARGE_BYTES / 8);
+}
+
+#[test]
+fn a_later_run_has_the_progress_of_an_interrupted_one() {
+    let (pair, mut old) = Pair::start();
+    add_large_stream(&mut old);
+    add(&mut old, "S", json!({}));
+    old.add_consumer("S", "C", EXPLICIT);
+    flood(&mut old, 501, |_| "S".to_owned());
+    let follower = pair.follow();
+    let jobs = old.fetch("S", "C", 501, PATIENCE);
+    jobs[1..].iter().for_each(|it| old.ack(it, "+ACK"));
+    let before = bytes_sent(&pair);
+
+    let mut undone = pair.begin(&["--cut-over", "--ack-wait", "2s"]);
+    undone.await_event("pausing");
+    undone.signal("-INT");
+    undone.end(2).assert_says("error", "the cut-over is undone");
+    follower.end(0);
+    let follower = pair.follow();
+    follower.signal("-INT");
+    follower.end(0);
+
+    assert!(pair.cut_over().named("repeats").is_empty());
+    assert_eq!(pair.new.client().consumer("S", "C")["num_ack_pending"], 1);
+    assert!(bytes_sent(&pair) - before < LARGE_BYTES / 8);
+    assert_eq!(pair.new.client().must("STREAM.NAMES", "")["total"], 2);
+}
+
+#[test]
+fn a_follower_lets_go_of_only_the_streams_that_move() {
+    let (pair, mut old) = Pair::start();
+    for name in ["FIRST", "SECOND"] {
+        add(&mut old, name, json!({}));
+    }
+    let follower = pair.follow();
+    pair.begin(&["--cut-over", "--stream", "FIRST"]).end(0);
+    old.store("SECOND", b"later");
+    let verified = pair.begin(&["--verify", "--stream", "SECOND"]).end(0);
+    verified.assert_says("verified", "up to sequence 1");
+    pair.begin(&["--cut-over", "--stream", "SECOND"]).end(0);
+    follower.end(0).assert_says("done", "taken over");
+    assert_eq!(pair.new.client().must("STREAM.NAMES", "")["total"], 2);
+}
+
+#[test]
+fn no_run_takes_the_streams_of_a_cut_over_that_is_under_way() {
+    let (pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({}));
+    old.add_consumer("S", "C", EXPLICIT);
+    old.store("S", b"job");
+    let job = old.fetch("S", "C", 1, PATIENCE).remove(0);
+    let mut cut_over = pair.begin(&["--cut-over", "--ack-wait", "5m"]);
+    cut_over.await_event("pausing");
+    let events = pair.begin(&[]).end(2);
+    events.assert_says("error", "in the midst of its cut-over");
+    old.ack(&job, "+ACK");
+    cut_over.end(0);
 }
