@@ -154,7 +154,8 @@ impl StreamCopy {
         Ok(())
     }
 
-    /// For each of these consumers, how many finished messages would come again after a cut-over.
+    /// For each of these consumers, how many finished messages have no ack among `acks`. Those may
+    /// be newer than the consumers, so a message that these count as pending may have one.
     pub(crate) async fn count_repeats(
         &mut self,
         sides: &Sides,
@@ -165,9 +166,14 @@ impl StreamCopy {
         for consumer in consumers {
             let start =
                 start::first_sequence(sides, &self.original, &mut session, consumer).await?;
-            let acks = acks.of(&consumer.name);
-            let own = progress_of(&mut session, consumer, start, acks, NewClock::default());
-            all.push(own.await?.1.repeats);
+            let first = start.max(consumer.ack_floor.stream_seq + 1);
+            let search = Search {
+                range: (first, consumer.delivered.stream_seq),
+                filters: consumer.config.known.filters().map(str::to_owned).collect(),
+                max: 0,
+            };
+            let (_, without_ack) = search.run(&mut session, acks.of(&consumer.name)).await?;
+            all.push(without_ack.saturating_sub(consumer.num_ack_pending));
         }
         self.commit(session).await.map(|()| all)
     }

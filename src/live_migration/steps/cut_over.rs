@@ -13,7 +13,7 @@ use super::old_side::{self, Original};
 use super::record::{Hold, Phase};
 use super::survey::{Survey, is_of_mqtt};
 use super::watch::{self, Watch, Watched};
-use super::{for_accounts, gate, runs, switch};
+use super::{for_accounts, gate, repeats, runs, switch};
 use crate::client::REQUESTS_MAX;
 use crate::copy::configs;
 use crate::failure::{Failure, Result};
@@ -148,9 +148,10 @@ async fn prepare<'a>(
     accounts: &'a [Migration],
     report: &Report,
 ) -> Result<Option<(Vec<Follower<'a>>, Vec<Survey>)>> {
-    let Some(surveys) = gate::pass(accounts, report).await? else {
+    let (surveys, is_clear) = gate::check(accounts, report).await?;
+    if !is_clear {
         return Ok(None);
-    };
+    }
     let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
         Follower::begin(own, survey)
             .await
@@ -186,7 +187,7 @@ async fn prepare<'a>(
             let each = accounts
                 .iter()
                 .zip(&surveys)
-                .map(|(own, it)| gate::tell_of_obstacles(own, it, true));
+                .map(|(own, it)| gate::tell_of_obstacles(own, it));
             let is_clear = !all(each).await?.contains(&false);
             return Ok(is_clear.then_some((followers, surveys)));
         }
@@ -264,12 +265,12 @@ async fn check_gate(
             .flat_map(|stream| stream.moved.iter().map(move |it| (stream, it)))
     };
     let repeats = consumers().map(|it| it.1.differences.repeats).sum();
-    let is_allowed = gate::allows_repeats(accounts[0].choices.max_repeats, repeats, report);
+    let is_allowed = repeats::are_allowed(accounts[0].choices.max_repeats, repeats, report);
     for (stream, consumer) in consumers().filter(|it| it.1.differences.repeats > 0) {
         let tell = if is_allowed {
             watch::tell_of_repeats
         } else {
-            gate::tell_of_repeats_ahead
+            repeats::tell_ahead
         };
         tell(
             stream.own,

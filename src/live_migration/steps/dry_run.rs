@@ -1,20 +1,20 @@
 //! Says what would move, what stands in the way, what will differ, and how long the copying takes.
 
+use super::gate;
 use super::migration::Migration;
 use super::old_side::can_pause;
-use super::survey::{Movable, Survey, tell_of_clocks};
-use super::{for_accounts, gate};
+use super::survey::{Movable, Survey};
 use crate::client::{Connection, ConsumerInfo, Delivery};
-use crate::copy::{bytes_a_second, configs, is_feed, own_config, probe, uses_consumer};
+use crate::copy::{bytes_a_second, configs, is_feed, uses_consumer};
 use crate::failure::Result;
 use crate::report::{Report, bytes, counted};
 use crate::tasks::{all, persist};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_api::config::{PersistMode, Storage, StreamConfig, overlap};
+use trunkline_api::config::{PersistMode, overlap};
 use trunkline_configuration::config::duration::GoDuration;
 
 /// How long it listens for publishers that want no acknowledgement.
@@ -23,19 +23,12 @@ const SAMPLE_TIME: Duration = Duration::from_secs(2);
 const SAMPLE_MAX: u64 = 100;
 
 pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
-    let mut surveys = for_accounts(accounts, Survey::take).await?;
-    let each = accounts
-        .iter()
-        .zip(&mut surveys)
-        .map(async |(own, survey)| {
-            examine(own, survey)
-                .await
-                .map_err(|it| own.report.placed(it))
-        });
-    let (are_clear, repeats): (Vec<bool>, Vec<u64>) = all(each).await?.into_iter().unzip();
-    let limit = accounts[0].choices.max_repeats;
-    let is_clear = gate::allows_repeats(limit, repeats.into_iter().sum(), report)
-        & !are_clear.contains(&false);
+    let (surveys, is_clear) = gate::check(accounts, report).await?;
+    let each = accounts.iter().zip(&surveys).map(async |(own, survey)| {
+        let described = describe(own, survey).await;
+        described.map_err(|it| own.report.placed(it))
+    });
+    all(each).await?;
     let seconds = estimate_seconds(accounts, &surveys).await?;
     let streams: usize = surveys.iter().map(|it| it.movable.len()).sum();
     let verdict = match is_clear {
@@ -52,11 +45,9 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     Ok(is_clear)
 }
 
-/// Returns whether nothing stands in the way of an account, and how many messages would come again.
-async fn examine(own: &Migration, survey: &mut Survey) -> Result<(bool, u64)> {
+/// Lists the streams of an account, with what will differ on the new side.
+async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
     let unacknowledged = find_core_publishers(own, &survey.movable).await?;
-    find_overlaps(own, survey).await?;
-    check_placements(own, survey).await;
     for stream in &survey.movable {
         let (name, state) = (stream.original.name(), &stream.original.state);
         let consumers = stream.consumers.iter().filter(|it| it.moves()).count();
@@ -78,11 +69,6 @@ async fn examine(own: &Migration, survey: &mut Survey) -> Result<(bool, u64)> {
         own.report
             .tell_of("note", original.name(), "has moved already");
     }
-    let mut is_clear = gate::tell_of_obstacles(own, survey, false).await?;
-    let mut repeats = 0;
-    for stream in &survey.movable {
-        repeats += gate::announce_most_repeats(own, stream);
-    }
     if !can_pause(&own.sides.old)
         && survey
             .movable
@@ -100,39 +86,7 @@ async fn examine(own: &Migration, survey: &mut Survey) -> Result<(bool, u64)> {
             format!("The new side has a max_payload of {new}, and the old side one of {old}");
         own.report.tell("note", text, json!({}));
     }
-    for storage in [Storage::File, Storage::Memory] {
-        is_clear &= check_room(own, &survey.movable, storage).await?;
-    }
-    is_clear &= check_clocks(own, &survey.movable).await?;
-    Ok((is_clear, repeats))
-}
-
-/// Blocks the streams whose placement no servers of the new side match.
-async fn check_placements(own: &Migration, survey: &mut Survey) {
-    let mut tried = BTreeMap::new();
-    for stream in std::mem::take(&mut survey.movable) {
-        let wanted = configs::of_copy(&stream.original, &own.sides);
-        let kind = json!([wanted.placement, wanted.storage, wanted.num_replicas]).to_string();
-        let has_placement = wanted
-            .placement
-            .as_ref()
-            .is_some_and(|it| *it != Default::default());
-        if has_placement && stream.copy.is_none() && !tried.contains_key(&kind) {
-            let probed = persist(async || probe(&own.sides.new, &wanted).await).await;
-            tried.insert(kind.clone(), probed.err());
-        }
-        match tried.get(&kind).and_then(Option::as_ref) {
-            Some(failure) => {
-                let why = format!(
-                    "the new side does not match its placement ({failure}). --no-placement drops that"
-                );
-                survey
-                    .blocked
-                    .push((stream.original.name().to_owned(), why));
-            }
-            None => survey.movable.push(stream),
-        }
-    }
+    Ok(())
 }
 
 /// What a user must know about a stream that moves.
@@ -247,122 +201,6 @@ async fn find_core_publishers(
         ));
     }
     Ok(found.take())
-}
-
-/// Blocks the streams whose subjects another stream of the new side has.
-async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
-    let others = persist(async || own.sides.new.streams().await).await?;
-    for stream in std::mem::take(&mut survey.movable) {
-        let (name, subjects) = (
-            stream.original.name(),
-            configs::own_subjects(&stream.original),
-        );
-        let shares = |other: &&StreamConfig| {
-            let mut theirs = other.subjects.iter().filter(|_| other.name != name);
-            theirs.any(|theirs| subjects.iter().any(|it| overlap(it, theirs)))
-        };
-        match others.iter().map(|it| &it.config.known).find(shares) {
-            Some(other) => {
-                let why = format!("its subjects overlap with {} on the new side", other.name);
-                survey.blocked.push((name.to_owned(), why));
-            }
-            None => survey.movable.push(stream),
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether the new side can have these streams, as far as a client can tell.
-async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
-    let uncopied = streams.iter().filter(|it| it.copy.is_none()).count();
-    let streams: Vec<_> = streams
-        .iter()
-        .filter(|it| it.original.config.known.storage == storage)
-        .collect();
-    let replicas_of = |it: &Movable| {
-        configs::of_copy(&it.original, &own.sides)
-            .num_replicas
-            .max(1)
-    };
-    let Some(replicas) = streams.iter().map(|it| replicas_of(it)).max() else {
-        return Ok(true);
-    };
-    let kind = if storage == Storage::File {
-        "file"
-    } else {
-        "memory"
-    };
-    let block = |why: String| {
-        own.report.tell(
-            "blocked",
-            format!("The new side {why}"),
-            json!({ "storage": kind }),
-        );
-        Ok(false)
-    };
-    let like = own_config("", storage, replicas);
-    let room = match persist(async || probe(&own.sides.new, &like).await).await {
-        Ok(probe) => probe.room,
-        Err(failure) => {
-            let replicas = counted(replicas, "replica");
-            return block(format!(
-                "takes no stream with {kind} storage and {replicas} ({failure})"
-            ));
-        }
-    };
-    // A stream reserves its `max_bytes`.
-    let need = |it: &&Movable| {
-        let limit = StreamConfig::limit(it.original.config.known.max_bytes).unwrap_or(0);
-        let copied = it.copy.as_ref().map_or(0, |it| it.state.bytes);
-        it.original.state.bytes.max(limit).saturating_sub(copied)
-    };
-    let needs = || streams.iter().map(need);
-    let (all, largest) = (
-        needs().fold(0, u64::saturating_add),
-        needs().max().unwrap_or(0),
-    );
-    let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
-    // The record of the cut-over is a stream too.
-    let new = uncopied as u64 + 1;
-    let streams_max = account["limits"]["max_streams"]
-        .as_u64()
-        .filter(|max| *max > 0);
-    let sizes = format!(
-        "room for {} of {kind} storage, and the streams need {}",
-        bytes(room),
-        bytes(all)
-    );
-    if let Some(max) =
-        streams_max.filter(|max| account["streams"].as_u64().unwrap_or(0) + new > *max)
-    {
-        return block(format!(
-            "allows the account {}, and the move needs one for its record",
-            counted(max, "stream")
-        ));
-    } else if largest > room || all > room && own.sides.new.server.cluster.is_empty() {
-        return block(format!("has {sizes}"));
-    } else if all > room {
-        let text = format!("One server of the new side has {sizes}. They fit only if they spread");
-        own.report.tell("note", text, json!({ "storage": kind }));
-    }
-    Ok(true)
-}
-
-/// Returns whether the clocks allow a cut-over.
-async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
-    let Some(first) = streams.first().map(|it| &it.original) else {
-        return Ok(true);
-    };
-    let wanted = configs::of_copy(first, &own.sides);
-    // `check_room` has said why the new side takes no stream.
-    let Ok(probe) = probe(&own.sides.new, &wanted).await else {
-        return Ok(true);
-    };
-    let original = persist(async || own.sides.old.stream(first.name()).await).await?;
-    Ok(tell_of_clocks(
-        own,
-        original.iter().map(|it| (&probe.stream, it)),
-    ))
 }
 
 /// From a short reading of the largest stream, for each of the two ways to read.

@@ -5,7 +5,7 @@
 
 use super::migration::{Interruption, Migration};
 use super::survey::{Standing, Survey, is_of_mqtt, standing_of};
-use super::{for_accounts, gate, record, runs};
+use super::{for_accounts, record, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::StreamCopy;
 use crate::failure::{Failure, Result};
@@ -163,7 +163,7 @@ impl<'a> Follower<'a> {
             .filter(|it| it.original.state.consumer_count > 0);
         let each = copies.map(async |copy| {
             let consumers = own.sides.old.consumers(copy.name()).await.ok()?;
-            let repeats = gate::count_repeats(own, copy, &consumers).await.ok()?;
+            let repeats = repeats::count_with_acks(own, copy, &consumers).await.ok()?;
             Some((copy.name().to_owned(), repeats))
         });
         for (stream, repeats) in side_by_side(WIDTH, each).await.into_iter().flatten() {
@@ -173,7 +173,7 @@ impl<'a> Follower<'a> {
                     .entry((stream.clone(), consumer.clone()))
                     .or_default();
                 if !(told.div_ceil(2)..=*told * 2).contains(&count) {
-                    gate::tell_of_repeats_ahead(own, &stream, &consumer, count);
+                    repeats::tell_ahead(own, &stream, &consumer, count);
                     *told = count;
                 }
             }

@@ -1,19 +1,19 @@
 //! What must hold before a cut-over begins, and `--verify`, which also compares the contents.
 //!
-//! Invariant: it takes no stream from a run that follows, so a refusal loses none of the acks which
-//! that has seen.
+//! Invariants
+//! - The dry run, `--verify` and the cut-over all get their verdict from [`check`].
+//! - It takes no stream from a run that follows.
 
 use super::flows::republishes_into;
-use super::for_accounts;
 use super::migration::Migration;
 use super::origins::{self, drained_origin};
-use super::runs;
 use super::survey::{Movable, Survey, tell_of_clocks};
-use crate::client::{ConsumerInfo, StreamInfo};
-use crate::copy::{StreamCopy, configs, repeats_without_acks};
+use super::{for_accounts, new_side, repeats, runs};
+use crate::client::StreamInfo;
+use crate::copy::{StreamCopy, configs};
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
-use crate::tasks::{WIDTH, all, persist, side_by_side, wall_nanos};
+use crate::tasks::{WIDTH, persist, side_by_side};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -23,16 +23,8 @@ const FOLLOWED_WITHIN: Duration = Duration::from_secs(5);
 /// Each of these streams may hold a whole read in memory.
 const COMPARED_AT_ONCE: usize = 4;
 
-/// Surveys all accounts, and names all that stands in the way. `None` if anything does.
-pub(super) async fn pass(accounts: &[Migration], report: &Report) -> Result<Option<Vec<Survey>>> {
-    let surveys = for_accounts(accounts, Survey::take).await?;
-    let is_clear = check(accounts, &surveys, report, false).await?;
-    Ok(is_clear.then_some(surveys))
-}
-
 pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bool> {
-    let surveys = for_accounts(accounts, Survey::take).await?;
-    let mut is_clear = check(accounts, &surveys, report, true).await?;
+    let (surveys, mut is_clear) = check(accounts, report).await?;
     let streams = accounts.iter().zip(&surveys);
     let streams = streams.flat_map(|(own, it)| it.movable.iter().map(move |it| (own, it)));
     let each = streams.map(async |(own, stream)| {
@@ -59,43 +51,26 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     Ok(is_clear)
 }
 
-async fn check(
-    accounts: &[Migration],
-    surveys: &[Survey],
-    report: &Report,
-    counts: bool,
-) -> Result<bool> {
-    let limit = accounts[0].choices.max_repeats;
-    let each = accounts.iter().zip(surveys).map(async |(own, survey)| {
+/// Surveys all accounts, and reports each obstacle. Also returns whether there is none.
+pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Vec<Survey>, bool)> {
+    let results = for_accounts(accounts, async |own| {
+        let mut survey = Survey::take(own).await?;
+        let has_room = new_side::check(own, &mut survey).await?;
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
-        runs::load(own, &names)
-            .await
-            .map_err(|it| own.report.placed(it))?;
-        let is_clear = tell_of_obstacles(own, survey, true)
-            .await
-            .map_err(|it| own.report.placed(it))?;
-        let streams = survey.movable.iter().filter(|_| counts || limit.is_some());
-        let repeats =
-            all(streams.map(|it| persist(async move || announce_repeats(own, it).await))).await;
-        Ok((
-            is_clear,
-            repeats
-                .map_err(|it| own.report.placed(it))?
-                .into_iter()
-                .sum::<u64>(),
-        ))
+        runs::load(own, &names).await?;
+        let is_clear = has_room & tell_of_obstacles(own, &survey).await?;
+        let repeats = repeats::announce(own, &survey.movable).await?;
+        Ok((survey, is_clear, repeats))
     });
-    let (are_clear, repeats): (Vec<bool>, Vec<u64>) = all(each).await?.into_iter().unzip();
-    Ok(allows_repeats(limit, repeats.into_iter().sum(), report) & !are_clear.contains(&false))
+    let results = results.await?;
+    let repeats = results.iter().map(|it| it.2).sum();
+    let is_clear = repeats::are_allowed(accounts[0].choices.max_repeats, repeats, report)
+        & results.iter().all(|it| it.1);
+    Ok((results.into_iter().map(|it| it.0).collect(), is_clear))
 }
 
-/// Names what stands in the way of an account. Returns whether nothing does. Unless it `knows` what
-/// the copies have, it only warns of a position that they may tell.
-pub(super) async fn tell_of_obstacles(
-    own: &Migration,
-    survey: &Survey,
-    knows: bool,
-) -> Result<bool> {
+/// Reports the obstacles that changes on the old side can bring. Returns whether there is none.
+pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Result<bool> {
     let answers = survey
         .movable
         .iter()
@@ -126,7 +101,7 @@ pub(super) async fn tell_of_obstacles(
         for source in origins::unshown(own, original, sightings) {
             if origins::look_up(own, source).await.is_none() {
                 let text = origins::unknown_position(own, name, &source.name);
-                match knows && sightings.is_some() {
+                match sightings.is_some() {
                     true => all.push(text),
                     false => own.report.tell_of("note", name, format!("the cut-over may stop, if {text}")),
                 }
@@ -138,92 +113,6 @@ pub(super) async fn tell_of_obstacles(
         all.is_empty()
     });
     Ok(is_clear & !side_by_side(WIDTH, each).await.contains(&false))
-}
-
-/// Says so if more finished messages would come again than the user allows.
-pub(super) fn allows_repeats(limit: Option<u64>, repeats: u64, report: &Report) -> bool {
-    let Some(limit) = limit.filter(|it| repeats > *it) else {
-        return true;
-    };
-    let text = format!(
-        "Up to {} would come again, and --max-repeats allows {}. Let the command follow until the \
-         consumers have finished their oldest messages",
-        counted(repeats, "finished message"),
-        count(limit)
-    );
-    report.tell("blocked", text, json!({ "messages": repeats }));
-    false
-}
-
-/// For each consumer that moves, its name and how many finished messages would come to it again.
-pub(super) async fn count_repeats(
-    own: &Migration,
-    copy: &mut StreamCopy,
-    consumers: &[ConsumerInfo],
-) -> Result<Vec<(String, u64)>> {
-    own.hear_acks().await;
-    own.acks
-        .borrow_mut()
-        .prune(copy.name(), consumers, wall_nanos());
-    let acks = own
-        .acks
-        .borrow()
-        .of(copy.name())
-        .cloned()
-        .unwrap_or_default();
-    let all = consumers.iter().filter(|it| it.moves()).cloned();
-    let (open, exact): (Vec<_>, Vec<_>) =
-        all.partition(|it| repeats_without_acks(&copy.original, it) > 0);
-    let counts = match open.is_empty() {
-        true => Vec::new(),
-        false => copy.count_repeats(&own.sides, &open, &acks).await?,
-    };
-    let names = |all: Vec<ConsumerInfo>| all.into_iter().map(|it| it.name);
-    Ok(names(open)
-        .zip(counts)
-        .chain(names(exact).map(|it| (it, 0)))
-        .collect())
-}
-
-/// Names the consumers of a stream that would get finished messages again. Returns their sum.
-async fn announce_repeats(own: &Migration, stream: &Movable) -> Result<u64> {
-    if !own.verified.borrow().contains_key(stream.original.name()) || stream.copy.is_none() {
-        return Ok(announce_most_repeats(own, stream));
-    }
-    let mut copy = StreamCopy::new(stream.original.clone());
-    let all = count_repeats(own, &mut copy, &stream.consumers).await?;
-    Ok(announce(own, stream, all.iter().map(|it| (&*it.0, it.1))))
-}
-
-/// The same without a copy, and without the acks that a run has seen.
-pub(super) fn announce_most_repeats(own: &Migration, stream: &Movable) -> u64 {
-    let all = stream.consumers.iter().filter(|it| it.moves());
-    announce(
-        own,
-        stream,
-        all.map(|it| (&*it.name, repeats_without_acks(&stream.original, it))),
-    )
-}
-
-fn announce<'a>(
-    own: &Migration,
-    stream: &Movable,
-    all: impl Iterator<Item = (&'a str, u64)>,
-) -> u64 {
-    let tell = |(consumer, count)| {
-        tell_of_repeats_ahead(own, stream.original.name(), consumer, count);
-        count
-    };
-    all.filter(|it| it.1 > 0).map(tell).sum()
-}
-
-pub(super) fn tell_of_repeats_ahead(own: &Migration, stream: &str, consumer: &str, count: u64) {
-    let messages = counted(count, "finished message");
-    let text = format!(
-        "{stream}: after a cut-over now, up to {messages} would come again to the consumer {consumer}"
-    );
-    let fields = json!({ "stream": stream, "consumer": consumer, "messages": count });
-    own.report.tell("repeats_ahead", text, fields);
 }
 
 /// Returns whether the copy has each message that the original has had at the survey.

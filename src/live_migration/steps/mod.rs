@@ -8,7 +8,8 @@
 //! | `runs` | the progress that each run saves there, and which run has a stream |
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
 //! | `follow` | copies, and keeps up with the old side |
-//! | `gate` | what must hold before a cut-over begins, and `--verify` |
+//! | `gate` | the check that the dry run, `--verify` and the cut-over share; `--verify` itself |
+//! | `new_side`, `repeats` | parts of it: room, placements and clocks; messages that would come again |
 //! | `cut_over` | closes the old streams, decides, and opens the copies or undoes all |
 //! | `closing`, `old_side` | pauses, fences and finishes the streams; the requests for that |
 //! | `flows`, `origins` | the order of the streams; what mirrors and sources need |
@@ -24,9 +25,11 @@ mod follow;
 mod gate;
 mod identity;
 mod migration;
+mod new_side;
 mod old_side;
 mod origins;
 mod record;
+mod repeats;
 mod runs;
 mod survey;
 mod switch;

@@ -5,6 +5,8 @@ use crate::jetstream::copies::{PATIENCE, add};
 use crate::support::http;
 use crate::support::jetstream::ApiClient;
 use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 const EXPLICIT: &str = r#""ack_policy":"explicit","ack_wait":3600000000000"#;
 const LARGE_BYTES: u64 = 8 << 20;
@@ -86,4 +88,54 @@ fn no_run_takes_the_streams_of_a_cut_over_that_is_under_way() {
     events.assert_says("error", "in the midst of its cut-over");
     old.ack(&job, "+ACK");
     cut_over.end(0);
+}
+
+/// Runs `steps` while `workers` threads each repeat `work` with a client of the old side.
+fn while_working(
+    pair: &Pair,
+    workers: usize,
+    work: impl Fn(&mut ApiClient, usize) + Sync,
+    steps: impl FnOnce(),
+) {
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Relaxed);
+        }
+    }
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = Stop(&is_over);
+        for _ in 0..workers {
+            let mut client = pair.old.client();
+            let (work, is_over) = (&work, &is_over);
+            scope.spawn(move || {
+                for round in (0..).take_while(|_| !is_over.load(Relaxed)) {
+                    work(&mut client, round);
+                }
+            });
+        }
+        steps();
+    });
+}
+
+#[test]
+fn batch_workers_repeat_nothing_and_block_nothing() {
+    let (pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({}));
+    old.add_consumer("S", "C", EXPLICIT);
+    flood(&mut old, 60_000, |_| "S".to_owned());
+    let _follower = pair.follow();
+    let work = |client: &mut ApiClient, _| {
+        for job in client.fetch("S", "C", 20, Duration::from_millis(200)) {
+            std::thread::sleep(Duration::from_millis(2));
+            client.ack(&job, "+ACK");
+        }
+    };
+    while_working(&pair, 4, work, || {
+        for step in ["--dry-run", "--verify", "--cut-over"] {
+            let events = pair.begin(&[step, "--max-repeats", "0"]).end(0);
+            assert!(events.named("repeats_ahead").is_empty() && events.named("repeats").is_empty());
+        }
+    });
 }

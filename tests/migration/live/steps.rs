@@ -207,9 +207,10 @@ fn a_full_new_side_is_named_and_nothing_is_fenced() {
     let (pair, mut old) = Pair::start_with(super::LATEST, "max_memory_store: 100KB");
     add(&mut old, "S", json!({"storage": "memory"}));
     flood(&mut old, 20_000, |_| "S".to_owned());
-    pair.begin(&["--cut-over"])
-        .end(2)
-        .assert_says("error", "insufficient memory");
+    for step in ["--dry-run", "--verify", "--cut-over"] {
+        let events = pair.begin(&[step]).end(1);
+        events.assert_says("blocked", "of memory storage, and the streams need");
+    }
     assert_eq!(old.store("S", b"")["seq"], 20_001);
 }
 

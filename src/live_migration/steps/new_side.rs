@@ -1,0 +1,188 @@
+//! Checks whether the new side can take the streams: their subjects, placements and sizes, and
+//! whether its clock is right.
+
+use super::migration::Migration;
+use super::survey::{Movable, Survey, tell_of_clocks};
+use crate::copy::{configs, own_config, probe};
+use crate::failure::Result;
+use crate::report::{bytes, counted};
+use crate::tasks::persist;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use trunkline_api::config::filling::RECORD_NAME;
+use trunkline_api::config::{Storage, StreamConfig, overlap};
+
+/// Moves the streams that cannot be created to [`Survey::blocked`]. Reports the obstacles that
+/// concern all streams, and returns whether there is none.
+pub(super) async fn check(own: &Migration, survey: &mut Survey) -> Result<bool> {
+    find_overlaps(own, survey).await?;
+    check_placements(own, survey).await;
+    let mut is_clear = true;
+    for storage in [Storage::File, Storage::Memory] {
+        is_clear &= check_room(own, &survey.movable, storage).await?;
+    }
+    Ok(is_clear & check_clocks(own, &survey.movable).await?)
+}
+
+/// Blocks the streams whose placement no servers of the new side match.
+async fn check_placements(own: &Migration, survey: &mut Survey) {
+    let mut tried = BTreeMap::new();
+    for stream in std::mem::take(&mut survey.movable) {
+        let wanted = configs::of_copy(&stream.original, &own.sides);
+        let kind = json!([wanted.placement, wanted.storage, wanted.num_replicas]).to_string();
+        let has_placement = wanted
+            .placement
+            .as_ref()
+            .is_some_and(|it| *it != Default::default());
+        if has_placement && stream.copy.is_none() && !tried.contains_key(&kind) {
+            let probed = persist(async || probe(&own.sides.new, &wanted).await).await;
+            tried.insert(kind.clone(), probed.err());
+        }
+        match tried.get(&kind).and_then(Option::as_ref) {
+            Some(failure) => {
+                let why = format!(
+                    "the new side does not match its placement ({failure}). --no-placement drops that"
+                );
+                survey
+                    .blocked
+                    .push((stream.original.name().to_owned(), why));
+            }
+            None => survey.movable.push(stream),
+        }
+    }
+}
+
+/// Blocks the streams whose subjects another stream of the new side has.
+async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
+    let others = persist(async || own.sides.new.streams().await).await?;
+    for stream in std::mem::take(&mut survey.movable) {
+        let (name, subjects) = (
+            stream.original.name(),
+            configs::own_subjects(&stream.original),
+        );
+        let shares = |other: &&StreamConfig| {
+            let mut theirs = other.subjects.iter().filter(|_| other.name != name);
+            theirs.any(|theirs| subjects.iter().any(|it| overlap(it, theirs)))
+        };
+        match others.iter().map(|it| &it.config.known).find(shares) {
+            Some(other) => {
+                let why = format!("its subjects overlap with {} on the new side", other.name);
+                survey.blocked.push((name.to_owned(), why));
+            }
+            None => survey.movable.push(stream),
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the new side can have these streams, as far as a client can tell.
+async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
+    let uncopied = streams.iter().filter(|it| it.copy.is_none()).count();
+    let streams: Vec<_> = streams
+        .iter()
+        .filter(|it| it.original.config.known.storage == storage)
+        .collect();
+    let replicas_of = |it: &Movable| {
+        configs::of_copy(&it.original, &own.sides)
+            .num_replicas
+            .max(1)
+    };
+    let Some(replicas) = streams.iter().map(|it| replicas_of(it)).max() else {
+        return Ok(true);
+    };
+    let kind = if storage == Storage::File {
+        "file"
+    } else {
+        "memory"
+    };
+    let block = |why: String| {
+        own.report.tell(
+            "blocked",
+            format!("The new side {why}"),
+            json!({ "storage": kind }),
+        );
+        Ok(false)
+    };
+    let like = own_config("", storage, replicas);
+    let has_all_copies = streams.iter().all(|it| it.copy.is_some());
+    let probed = if has_all_copies {
+        probe(&own.sides.new, &like).await
+    } else {
+        persist(async || probe(&own.sides.new, &like).await).await
+    };
+    let room = match probed {
+        Ok(probe) => probe.room,
+        // The account may allow no further stream, and needs none.
+        Err(_) if has_all_copies => return Ok(true),
+        Err(failure) => {
+            let replicas = counted(replicas, "replica");
+            return block(format!(
+                "takes no stream with {kind} storage and {replicas} ({failure})"
+            ));
+        }
+    };
+    let need = |it: &&Movable| {
+        let bytes = it.original.state.bytes;
+        // A stream reserves its `max_bytes` when it is created.
+        match (
+            &it.copy,
+            StreamConfig::limit(it.original.config.known.max_bytes),
+        ) {
+            (None, limit) => bytes.max(limit.unwrap_or(0)),
+            (Some(copy), None) => bytes.saturating_sub(copy.state.bytes),
+            (Some(_), Some(_)) => 0,
+        }
+    };
+    let needs = || streams.iter().map(need);
+    let (all, largest) = (
+        needs().fold(0, u64::saturating_add),
+        needs().max().unwrap_or(0),
+    );
+    let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
+    // The record of the cut-over is a stream too.
+    let record = persist(async || own.sides.new.stream(RECORD_NAME).await).await?;
+    let new = uncopied as u64 + u64::from(record.is_none());
+    let streams_max = account["limits"]["max_streams"]
+        .as_u64()
+        .filter(|max| *max > 0);
+    let sizes = format!(
+        "room for {} of {kind} storage, and the streams need {}",
+        bytes(room),
+        bytes(all)
+    );
+    if let Some(max) =
+        streams_max.filter(|max| account["streams"].as_u64().unwrap_or(0) + new > *max)
+    {
+        return block(format!(
+            "allows the account {}, and the move needs one for its record",
+            counted(max, "stream")
+        ));
+    } else if largest > room || all > room && own.sides.new.server.cluster.is_empty() {
+        return block(format!("has {sizes}"));
+    } else if all > room {
+        let text = format!("One server of the new side has {sizes}. They fit only if they spread");
+        own.report.tell("note", text, json!({ "storage": kind }));
+    }
+    Ok(true)
+}
+
+/// Returns whether the clocks allow a cut-over.
+async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
+    // The copies show the new side's time, which `gate` compares.
+    let first = streams
+        .first()
+        .filter(|_| streams.iter().all(|it| it.copy.is_none()));
+    let Some(first) = first.map(|it| &it.original) else {
+        return Ok(true);
+    };
+    let wanted = configs::of_copy(first, &own.sides);
+    // `check_room` has said why the new side takes no stream.
+    let Ok(probe) = probe(&own.sides.new, &wanted).await else {
+        return Ok(true);
+    };
+    let original = persist(async || own.sides.old.stream(first.name()).await).await?;
+    Ok(tell_of_clocks(
+        own,
+        original.iter().map(|it| (&probe.stream, it)),
+    ))
+}
