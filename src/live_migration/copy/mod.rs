@@ -89,6 +89,8 @@ pub(crate) struct StreamCopy {
     doubted_since: Option<Instant>,
     /// It must be deleted and made again, for this reason.
     pub(crate) is_void: Option<&'static str>,
+    /// The reason is that the old side has another stream of this name now.
+    pub(crate) is_replaced: bool,
     compared_at: Instant,
 }
 
@@ -177,6 +179,7 @@ impl StreamCopy {
             is_careful: false,
             doubted_since: None,
             is_void: None,
+            is_replaced: false,
             compared_at: Instant::now(),
         }
     }
@@ -196,12 +199,17 @@ impl StreamCopy {
     /// Takes newer facts about the original.
     pub(crate) fn observe(&mut self, original: StreamInfo) {
         if configs::created(&original) != configs::created(&self.original) {
-            self.is_void = Some("the stream was created anew");
+            self.note_replacement();
         }
         if !self.verified.holds_for(&original) && !self.is_closing {
             (self.verified, self.has_differed) = (Verified::of(&original), false);
         }
         self.original = original;
+    }
+
+    pub(crate) fn note_replacement(&mut self) {
+        self.is_void = Some("the stream was created anew");
+        self.is_replaced = true;
     }
 
     /// Does one turn of following. Returns whether it has all that the original had when last seen.
@@ -210,6 +218,7 @@ impl StreamCopy {
             (self.session, self.applied) = (None, None);
             sides.delete_copy(self.name()).await?;
             (self.is_void, self.doubted_since) = (None, None);
+            self.is_replaced = false;
             self.verified = Verified::of(&self.original);
         }
         let last = self.original.state.last_seq;

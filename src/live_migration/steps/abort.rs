@@ -138,6 +138,7 @@ async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) 
             old,
             name,
             turn: unchosen.remove(name.as_str()).map_or(0, configs::turn_of),
+            may_be_gone: false,
             report,
         });
         let originals: Vec<_> = originals.collect();

@@ -4,6 +4,7 @@
 //! - It succeeds only if each copy is proven equal to its fenced original, with its consumers.
 //! - Consumers are read before messages. A job that is finished in between is then gone from the
 //!   copy, and not left in it for ever.
+//! - A stream that a client deletes meanwhile is left out. A lost one is a failure.
 //! - It takes the fence of another cut-over only while the record is its own.
 
 use super::flows::Flows;
@@ -11,6 +12,7 @@ use super::migration::{Interruption, Migration};
 use super::old_side;
 use super::origins::{self, Ends, OriginId};
 use super::record::Hold;
+use super::survey::is_gone;
 use crate::client::{ConsumerInfo, REQUESTS_MAX, StreamInfo};
 use crate::copy::{MovedConsumer, Proof, StreamAcks, StreamCopy, configs, is_feed};
 use crate::failure::{Failure, Result};
@@ -37,6 +39,10 @@ pub(super) struct Closing<'a> {
     pub(super) moved: Vec<MovedConsumer>,
     /// The [`StreamAcks::finished`] of the acks with which the consumers have moved.
     pub(super) finished: u64,
+    /// A client has deleted the original during the cut-over.
+    pub(super) is_deleted: bool,
+    /// The [identity](crate::client::Side::identity) of the old side before the cut-over.
+    old_side: Option<String>,
 }
 
 /// All streams of a cut-over.
@@ -87,19 +93,29 @@ impl<'a> Closer<'a, '_> {
                 .map(|it| old_side::lease(&it.own.sides.old));
             sleep(2 * leases.max().unwrap_or_default()).await;
         }
-        for stream in &mut *self.streams {
-            stream.copy.is_closing = true;
-            stream.own.acks.borrow_mut().keeps_answers = true;
-        }
+        let text = "Pausing the consumers of the old side";
+        self.report.tell("pausing", text, json!({}));
         self.pause().await?;
-        let catch_up = async |it: &mut Closing<'_>| {
-            it.look().await?;
-            let last = it.copy.original.state.last_seq;
-            it.copy.copy_to(&it.own.sides, last, None).await
-        };
-        self.for_each(None, catch_up).await?;
         self.report
             .tell("fencing", "Fencing the old streams", json!({}));
+        self.fence_and_finish(flows).await
+    }
+
+    /// Closes streams that were created after the others were surveyed.
+    pub(super) async fn close_late(&mut self, flows: &Flows) -> Result<()> {
+        self.pause().await?;
+        self.fence_and_finish(flows).await.map(drop)
+    }
+
+    /// Moves the consumers of the streams at these ascending places again.
+    pub(super) async fn finish_again(&mut self, places: &[usize]) -> Result<()> {
+        let ends = self.streams.iter().map(|it| it.copy.state.last_seq);
+        self.finish(places, &mut ends.enumerate().collect()).await
+    }
+
+    /// Returns the time of the first fence.
+    async fn fence_and_finish(&mut self, flows: &Flows) -> Result<Instant> {
+        let hold = self.hold;
         let (fenced_at, mut finished) = (Instant::now(), BTreeMap::new());
         for group in &flows.upstream {
             self.for_each(Some(group), async |it| it.fence(hold).await)
@@ -132,9 +148,12 @@ impl<'a> Closer<'a, '_> {
         Ok(fenced_at)
     }
 
+    /// Pauses the consumers, and copies what has come meanwhile.
     async fn pause(&mut self) -> Result<()> {
-        let text = "Pausing the consumers of the old side";
-        self.report.tell("pausing", text, json!({}));
+        for stream in &mut *self.streams {
+            stream.copy.is_closing = true;
+            stream.own.acks.borrow_mut().keeps_answers = true;
+        }
         let began = Instant::now();
         // First all are paused. Then they wait for their acks together.
         for waits in [false, true] {
@@ -148,7 +167,12 @@ impl<'a> Closer<'a, '_> {
             };
             self.for_each(None, pause).await?;
         }
-        Ok(())
+        let catch_up = async |it: &mut Closing<'_>| {
+            it.look().await?;
+            let last = it.copy.original.state.last_seq;
+            it.copy.copy_to(&it.own.sides, last, None).await
+        };
+        self.for_each(None, catch_up).await
     }
 
     async fn finish(&mut self, group: &[usize], finished: &mut BTreeMap<usize, u64>) -> Result<()> {
@@ -194,7 +218,7 @@ impl<'a> Closer<'a, '_> {
     }
 
     /// Persists in a step for each stream at these ascending places, or for all.
-    async fn for_each(
+    pub(super) async fn for_each(
         &mut self,
         places: Option<&[usize]>,
         step: impl AsyncFn(&mut Closing<'a>) -> Result<()>,
@@ -210,11 +234,15 @@ impl<'a> Closer<'a, '_> {
             let state = "the cut-over waits, and Ctrl-C undoes it";
             let result = persist_aloud(&stream.own.report, state, async || {
                 interruption.check()?;
-                match stream.copy.is_void {
-                    _ if has_failed.get() => Ok(()),
+                let result = match stream.copy.is_void {
+                    _ if has_failed.get() || stream.is_deleted => Ok(()),
                     Some(why) => Err(Failure::lasting(why)),
                     None => step(stream).await,
+                };
+                if result.is_err() && stream.check_deletion().await {
+                    return Ok(());
                 }
+                result
             });
             let result = result.await.inspect_err(|_| has_failed.set(true));
             result.map_err(|it| stream.placed(it))
@@ -234,7 +262,18 @@ impl<'a> Closing<'a> {
             consumers: Vec::new(),
             moved: Vec::new(),
             finished: 0,
+            is_deleted: false,
+            old_side: own.sides.old.identity_if_connected(),
         }
+    }
+
+    /// Finds out whether a client has deleted the original, and returns that.
+    async fn check_deletion(&mut self) -> bool {
+        let identity = self.own.sides.old.identity().await.ok();
+        self.is_deleted = identity.is_some()
+            && identity == self.old_side
+            && (self.copy.is_replaced || is_gone(self.own, &self.copy.original).await);
+        self.is_deleted
     }
 
     /// Lets the next save include what the cut-over has verified.
@@ -307,7 +346,13 @@ impl<'a> Closing<'a> {
         }
         if is_foreign || configs::takes_publishes(&copy.original) {
             let note = configs::FenceNote::Turn(self.turn);
-            copy.observe(old_side::fence(old, &copy.original, hold.epoch, note).await?);
+            let fenced = old_side::fence(old, &copy.original, hold.epoch, note).await?;
+            // The fence has the creation time of the stream that was last seen under this name.
+            if !is_foreign && fenced.created != copy.original.created {
+                copy.note_replacement();
+                return Err(Failure::passing("the stream was created again"));
+            }
+            copy.observe(fenced);
         }
         if configs::fence_of(&copy.original).is_none() {
             return Ok(());

@@ -8,19 +8,19 @@
 use super::closing::{Closer, Closing};
 use super::flows::Flows;
 use super::follow::Follower;
+use super::late_changes::{LATE_BYTES_MAX, LateChanges};
 use super::migration::{Interruption, Migration};
 use super::old_side::{self, Original};
 use super::record::{Hold, Phase};
-use super::survey::{Survey, is_of_mqtt};
+use super::survey::{Movable, Survey, is_gone};
 use super::watch::{self, Watch, Watched};
-use super::{for_accounts, gate, repeats, runs, switch};
+use super::{gate, repeats, runs, switch};
 use crate::client::REQUESTS_MAX;
 use crate::copy::configs;
 use crate::failure::{Failure, Result};
 use crate::report::{Report, count, counted};
 use crate::tasks::{all, first, persist, persist_aloud, side_by_side};
-use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -76,6 +76,7 @@ async fn close_and_open<'a>(
         streams.extend(copies.map(|it| Closing::new(follower.own, it)));
     }
     let flows = Flows::find(&mut streams).await;
+    let surveyed = streams.len();
     let fences = streams
         .iter()
         .filter_map(|it| configs::fence_of(&it.copy.original));
@@ -95,7 +96,15 @@ async fn close_and_open<'a>(
             interruption,
         };
         let fenced_at = closer.close(&flows).await?;
-        check_gate(accounts, &surveys, &streams, report).await?;
+        let late_changes = LateChanges {
+            accounts,
+            surveys: &surveys,
+            hold: &hold,
+            report,
+            interruption,
+        };
+        late_changes.take_in(&mut streams).await?;
+        check_repeats(&streams, accounts[0].choices.max_repeats, report)?;
         interruption.check()?;
         is_alone = false;
         persist_aloud(report, "the decision waits", async || {
@@ -119,7 +128,13 @@ async fn close_and_open<'a>(
             return Err(undo(&hold, &streams, is_alone, (failure, undone), report).await);
         }
     };
-    for group in &flows.opening {
+    let mut opening = flows.opening;
+    if streams.len() > surveyed || streams.iter().any(|it| it.is_deleted) {
+        streams.retain(|it| !it.is_deleted);
+        streams.sort_by_key(|it| std::ptr::from_ref(it.own));
+        opening = Flows::find(&mut streams).await.opening;
+    }
+    for group in &opening {
         let each = group.iter().map(|place| open(&streams[*place]));
         let opened: Result<()> = side_by_side(REQUESTS_MAX, each).await.into_iter().collect();
         opened.map_err(|it| it.at("the old side stays fenced; run --cut-over again"))?;
@@ -177,11 +192,10 @@ async fn prepare<'a>(
         }
         let is_covered = |(follower, survey): (&Follower<'_>, &Survey)| {
             let is_followed = |name: &str| follower.copies.contains_key(name);
-            survey
-                .movable
-                .iter()
-                .all(|it| is_followed(it.original.name()))
-                && !survey.orphans.iter().any(|name| is_followed(name))
+            let is_ready = |it: &Movable| {
+                is_followed(it.original.name()) || it.original.state.bytes <= LATE_BYTES_MAX / 2
+            };
+            survey.movable.iter().all(is_ready)
         };
         if followers.iter().zip(&surveys).all(is_covered) {
             let each = accounts
@@ -201,8 +215,10 @@ async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
     loop {
         catch_up(follower).await?;
         let each = follower.copies.iter_mut();
-        let each =
-            each.map(async |(name, copy)| copy.prove(&own.sides).await.map_err(|it| it.at(name)));
+        let each = each.map(async |(name, copy)| match copy.prove(&own.sides).await {
+            Err(_) if copy.is_replaced || is_gone(own, &copy.original).await => Ok(()),
+            result => result.map(drop).map_err(|it| it.at(name)),
+        });
         match all(each).await {
             Err(failure) if failure.is_passing => own.report.warn(failure),
             Err(failure) => return Err(failure),
@@ -231,41 +247,14 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The last checks before the decision: no stream or consumer is new, each fence has held, and the
-/// repeats are announced and allowed.
-async fn check_gate(
-    accounts: &[Migration],
-    surveys: &[Survey],
-    streams: &[Closing<'_>],
-    report: &Report,
-) -> Result<()> {
-    let names = for_accounts(accounts, async |own| {
-        persist(async || own.sides.old.stream_names().await).await
-    });
-    for ((own, survey), names) in accounts.iter().zip(surveys).zip(names.await?) {
-        let originals = survey
-            .movable
-            .iter()
-            .map(|it| &it.original)
-            .chain(&survey.moved);
-        let known: BTreeSet<&str> = originals.map(|it| it.name()).collect();
-        let is_new = |name: &&String| {
-            own.selection.selects(name) && !is_of_mqtt(name) && !known.contains(name.as_str())
-        };
-        if let Some(name) = names.iter().find(is_new) {
-            let failure = Failure::obstacle("it was created during the cut-over. Run that again");
-            return Err(own.report.placed(failure.at(name)));
-        }
-    }
-    let of_accounts = streams.chunk_by(|one, next| std::ptr::eq(one.own, next.own));
-    all(of_accounts.map(check_fences)).await?;
+/// Reports the finished messages that come again, and fails if they exceed the `limit`.
+fn check_repeats(streams: &[Closing<'_>], limit: Option<u64>, report: &Report) -> Result<()> {
     let consumers = || {
-        streams
-            .iter()
-            .flat_map(|stream| stream.moved.iter().map(move |it| (stream, it)))
+        let kept = streams.iter().filter(|it| !it.is_deleted);
+        kept.flat_map(|stream| stream.moved.iter().map(move |it| (stream, it)))
     };
     let repeats = consumers().map(|it| it.1.differences.repeats).sum();
-    let is_allowed = repeats::are_allowed(accounts[0].choices.max_repeats, repeats, report);
+    let is_allowed = repeats::are_allowed(limit, repeats, report);
     for (stream, consumer) in consumers().filter(|it| it.1.differences.repeats > 0) {
         let tell = if is_allowed {
             watch::tell_of_repeats
@@ -282,44 +271,6 @@ async fn check_gate(
     is_allowed
         .then_some(())
         .ok_or_else(|| Failure::obstacle("too many repeats"))
-}
-
-/// Fails if a client has declared a stream of this account again, or has made a consumer.
-async fn check_fences(streams: &[Closing<'_>]) -> Result<()> {
-    let old = &streams[0].own.sides.old;
-    let listed = persist(async || old.streams().await).await?;
-    let listed: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
-    let check = async |stream: &Closing<'_>| {
-        let name = stream.copy.name();
-        let now = match listed.get(name) {
-            Some(info) => (*info).clone(),
-            None => old.stream_with(name, &Value::Null).await?,
-        };
-        if configs::takes_publishes(&now) {
-            let text = "an application has declared it again during the cut-over. Run that again";
-            return Err(Failure::obstacle(text));
-        }
-        if now.state.consumer_count > stream.moved.len() {
-            let (all, _) = old.answering_consumers(name).await?;
-            let has_moved = |name: &str| stream.moved.iter().any(|it| it.name == name);
-            let mut durable = all
-                .iter()
-                .filter(|it| it.moves() && it.config.known.is_durable());
-            if let Some(new) = durable.find(|it| !has_moved(&it.name)) {
-                let text = "was created during the cut-over. Run that again";
-                return Err(Failure::obstacle(format!(
-                    "its consumer {} {text}",
-                    new.name
-                )));
-            }
-        }
-        Ok(())
-    };
-    let each = streams.iter().map(async |stream| {
-        let checked = persist(async || check(stream).await).await;
-        checked.map_err(|it| stream.placed(it))
-    });
-    all(each).await.map(drop)
 }
 
 async fn open(stream: &Closing<'_>) -> Result<()> {
@@ -383,6 +334,7 @@ async fn undo(
         old: &it.own.sides.old,
         name: it.copy.name(),
         turn: it.turn,
+        may_be_gone: it.is_deleted,
         report: &it.own.report,
     });
     let put_back = old_side::put_back(originals.collect(), hold.epoch).await;
@@ -399,7 +351,9 @@ async fn undo(
             "the cut-over is undone but for {left}; run --abort, or --cut-over again"
         ));
     }
-    let void = streams.iter().filter(|it| it.copy.is_void.is_some());
+    let void = streams
+        .iter()
+        .filter(|it| it.copy.is_void.is_some() || it.is_deleted);
     let cleared = async {
         all(void.map(|it| it.own.sides.delete_copy(it.copy.name()))).await?;
         hold.end(false).await

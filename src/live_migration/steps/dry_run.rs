@@ -6,7 +6,7 @@ use super::old_side::can_pause;
 use super::survey::{Movable, Survey};
 use crate::client::{Connection, ConsumerInfo, Delivery};
 use crate::copy::{bytes_a_second, configs, is_feed, uses_consumer};
-use crate::failure::Result;
+use crate::failure::{Result, unless_absent};
 use crate::report::{Report, bytes, counted};
 use crate::tasks::{all, persist};
 use serde_json::json;
@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_api::config::{PersistMode, overlap};
+use trunkline_api::errors::STREAM_NOT_FOUND;
 use trunkline_configuration::config::duration::GoDuration;
 
 /// How long it listens for publishers that want no acknowledgement.
@@ -213,7 +214,10 @@ async fn estimate_seconds(accounts: &[Migration], surveys: &[Survey]) -> Result<
         let Some((own, largest)) = alike.clone().max_by_key(|it| it.1.original.state.bytes) else {
             continue;
         };
-        let rate = persist(async || bytes_a_second(&own.sides, &largest.original).await).await?;
+        let rate = persist(async || bytes_a_second(&own.sides, &largest.original).await).await;
+        let Some(rate) = unless_absent(rate, &STREAM_NOT_FOUND)? else {
+            continue;
+        };
         let copied = |it: &Movable| it.copy.as_ref().map_or(0, |it| it.state.bytes);
         let left = alike.map(|(_, it)| it.original.state.bytes.saturating_sub(copied(it)));
         seconds += left.sum::<u64>().div_ceil(rate.max(1));

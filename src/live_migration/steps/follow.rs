@@ -4,13 +4,13 @@
 //! that have changed. So an idle stream costs the old side neither a consumer nor a request.
 
 use super::migration::{Interruption, Migration};
-use super::survey::{Standing, Survey, is_of_mqtt, standing_of};
+use super::survey::{Standing, Survey, is_gone, is_of_mqtt, standing_of};
 use super::{for_accounts, record, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::StreamCopy;
 use crate::failure::{Failure, Result};
 use crate::report::{Progress, Report, counted};
-use crate::tasks::{all, first, side_by_side, wall_nanos};
+use crate::tasks::{all, first, persist, side_by_side, wall_nanos};
 use futures_util::future::try_join_all;
 use serde_json::json;
 use std::cell::Cell;
@@ -97,6 +97,9 @@ impl<'a> Follower<'a> {
     pub(super) async fn begin(own: &'a Migration, survey: Survey) -> Result<Follower<'a>> {
         let names: Vec<&str> = survey.movable.iter().map(|it| it.original.name()).collect();
         runs::claim(own, &survey.kinds(own), &names).await?;
+        for name in &survey.stale {
+            persist(async || standing_of(own, name, true).await).await?;
+        }
         let mut follower = Follower {
             own,
             copies: BTreeMap::new(),
@@ -240,9 +243,9 @@ impl<'a> Follower<'a> {
             match followed {
                 Ok(is_level) => return is_level,
                 Err(_) if own.run.has_lost(name) => {}
+                // The next round deletes its copy. Short-lived streams must not hold up the others.
+                Err(_) if is_gone(own, &copy.original).await => return true,
                 Err(it) if it.is_passing && copy.is_void.is_some() => own.report.warn(it.at(name)),
-                // The next round notices a stream that was deleted or created anew.
-                Err(it) if !it.is_passing && has_changed(own, copy).await => {}
                 Err(it) => {
                     let other = failure.take().filter(|it: &Failure| !it.is_passing);
                     failure.set(other.or_else(|| Some(it.at(name))));
@@ -280,6 +283,7 @@ impl<'a> Follower<'a> {
                 None => {
                     own.sides.delete_copy(name).await?;
                     self.copies.remove(name);
+                    own.verified.borrow_mut().remove(name);
                     let text = "the old side has lost or deleted it, so its copy is deleted";
                     own.report.tell_of("note", name, text);
                 }
@@ -302,7 +306,7 @@ impl<'a> Follower<'a> {
         if is_known || !is_own || is_of_mqtt(name) {
             return Ok(());
         }
-        match standing_of(self.own, name).await? {
+        match standing_of(self.own, name, true).await?.0 {
             Standing::Movable(stream) => self.adopt(stream.original),
             Standing::Absent | Standing::Orphan => {}
             Standing::Moved(_) => drop(self.ignored.insert(name.to_owned())),
@@ -340,9 +344,4 @@ impl<'a> Follower<'a> {
             ..Progress::default()
         }
     }
-}
-
-async fn has_changed(own: &Migration, copy: &StreamCopy) -> bool {
-    let original = own.sides.old.stream(copy.name()).await;
-    original.is_ok_and(|it| it.is_none_or(|it| it.created != copy.original.created))
 }

@@ -7,7 +7,7 @@
 use super::flows::republishes_into;
 use super::migration::Migration;
 use super::origins::{self, drained_origin};
-use super::survey::{Movable, Survey, tell_of_clocks};
+use super::survey::{Movable, Survey, is_gone, tell_of_clocks};
 use super::{for_accounts, new_side, repeats, runs};
 use crate::client::StreamInfo;
 use crate::copy::{StreamCopy, configs};
@@ -29,7 +29,20 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     let streams = streams.flat_map(|(own, it)| it.movable.iter().map(move |it| (own, it)));
     let each = streams.map(async |(own, stream)| {
         let compared = persist(async || compare(own, &stream.original).await).await;
-        compared.map_err(|it| own.report.placed(it.at(stream.original.name())))
+        let name = stream.original.name();
+        match compared {
+            Ok(None) => Ok(true),
+            _ if is_gone(own, &stream.original).await => {
+                own.report
+                    .tell_of("note", name, "was deleted during the comparison");
+                Ok(true)
+            }
+            Ok(Some(difference)) => {
+                own.report.tell_of("blocked", name, difference);
+                Ok(false)
+            }
+            Err(failure) => Err(own.report.placed(failure.at(name))),
+        }
     });
     let equal: Vec<bool> = side_by_side(COMPARED_AT_ONCE, each)
         .await
@@ -115,13 +128,10 @@ pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Resul
     Ok(is_clear & !side_by_side(WIDTH, each).await.contains(&false))
 }
 
-/// Returns whether the copy has each message that the original has had at the survey.
-async fn compare(own: &Migration, original: &StreamInfo) -> Result<bool> {
+/// Describes the difference, unless the copy has each message that the original had at the survey.
+async fn compare(own: &Migration, original: &StreamInfo) -> Result<Option<String>> {
     let (name, last, began) = (original.name(), original.state.last_seq, Instant::now());
-    let block = |why: String| {
-        own.report.tell_of("blocked", name, why);
-        Ok(false)
-    };
+    let block = |why: String| Ok(Some(why));
     let copied = loop {
         match own
             .sides
@@ -131,6 +141,7 @@ async fn compare(own: &Migration, original: &StreamInfo) -> Result<bool> {
             .map(|it| it.state.last_seq)
         {
             Some(copied) if copied >= last => break copied,
+            _ if is_gone(own, original).await => return block("is gone".to_owned()),
             _ if began.elapsed() < FOLLOWED_WITHIN => sleep(Duration::from_millis(100)).await,
             Some(copied) => break copied,
             None => return block("has no copy. Let the command follow first".to_owned()),
@@ -161,5 +172,5 @@ async fn compare(own: &Migration, original: &StreamInfo) -> Result<bool> {
         text,
         json!({ "stream": name, "last_seq": copied }),
     );
-    Ok(true)
+    Ok(None)
 }

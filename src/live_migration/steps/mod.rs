@@ -9,9 +9,10 @@
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
 //! | `follow` | copies, and keeps up with the old side |
 //! | `gate` | the check that the dry run, `--verify` and the cut-over share; `--verify` itself |
-//! | `new_side`, `repeats` | parts of it: room, placements and clocks; messages that would come again |
+//! | `new_side`, `repeats` | its parts: capacity, placements and clocks; repeated messages |
 //! | `cut_over` | closes the old streams, decides, and opens the copies or undoes all |
 //! | `closing`, `old_side` | pauses, fences and finishes the streams; the requests for that |
+//! | `late_changes` | the streams and consumers that come and go meanwhile |
 //! | `flows`, `origins` | the order of the streams; what mirrors and sources need |
 //! | `switch`, `watch` | the user's command; what reaches the old side afterwards |
 //! | `abort` | gives the old side back |
@@ -24,6 +25,7 @@ mod flows;
 mod follow;
 mod gate;
 mod identity;
+mod late_changes;
 mod migration;
 mod new_side;
 mod old_side;

@@ -98,6 +98,8 @@ pub(super) struct Original<'a> {
     pub(super) name: &'a str,
     /// See [`configs::turn_of`].
     pub(super) turn: usize,
+    /// A client has deleted it. A later stream of its name may still have been fenced.
+    pub(super) may_be_gone: bool,
     pub(super) report: &'a Report,
 }
 
@@ -128,6 +130,7 @@ pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> Pu
             total.streams += usize::from(has_changed);
             match result {
                 Ok(Some(())) => {}
+                Ok(None) if it.may_be_gone => {}
                 Ok(None) => {
                     let text = "the old side no longer has it";
                     it.report.tell_of("not_undone", it.name, text);

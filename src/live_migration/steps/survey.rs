@@ -1,9 +1,10 @@
 //! Which streams of the old side can move, have moved, or cannot.
 
 use super::migration::Migration;
+use super::record;
 use crate::client::{ConsumerInfo, Side, StreamInfo, is_at_least};
 use crate::copy::{PROBE_NAME, configs};
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, unless_absent};
 use crate::tasks::{all, persist, persist_aloud};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -22,8 +23,10 @@ pub(super) struct Survey {
     pub(super) moved: Vec<StreamInfo>,
     /// Each name with the reason.
     pub(super) blocked: Vec<(String, String)>,
-    /// The old side has lost or deleted them, and the new side has their unfinished copies.
+    /// The old side may have lost them, and the new side has their unfinished copies.
     pub(super) orphans: Vec<String>,
+    /// A client has deleted them, and the new side still has their unfinished copies.
+    pub(super) stale: Vec<String>,
     /// Those of MQTT sessions, which Trunkline keeps in another form.
     pub(super) of_mqtt: Vec<String>,
 }
@@ -56,8 +59,20 @@ impl Survey {
     pub(super) async fn take(own: &Migration) -> Result<Survey> {
         let mut names: BTreeSet<String> =
             persist(async || own.sides.old.stream_names().await).await?;
+        let copies = unfinished_copies(own).await?;
+        // A cluster that has lost all its data has the same name as before.
+        let is_intact =
+            own.sides.old.server.cluster.is_empty() || copies.iter().any(|it| names.contains(it));
+        let identity = persist(async || own.sides.old.identity().await).await?;
+        let runs = persist(async || record::read(&own.sides.new).await)
+            .await?
+            .runs;
+        let was_deleted = |name: &str| {
+            let last = runs.iter().rfind(|it| it.selection.selects(name));
+            is_intact && last.is_some_and(|it| it.old_side == identity)
+        };
         names.extend(own.selection.streams.iter().cloned());
-        names.extend(unfinished_copies(own).await?);
+        names.extend(copies);
         let mut survey = Survey::default();
         for name in own.selection.skipped.difference(&names) {
             own.report.warn(format!(
@@ -67,10 +82,12 @@ impl Survey {
         let chosen = names.into_iter().filter(|name| own.selection.selects(name));
         let (of_mqtt, names): (Vec<_>, Vec<_>) = chosen.partition(|name| is_of_mqtt(name));
         survey.of_mqtt = of_mqtt;
-        let each = names
-            .iter()
-            .map(|name| persist(async move || standing_of(own, name).await));
-        for (standing, name) in all(each).await?.into_iter().zip(names) {
+        let each = names.iter().map(|name| {
+            let was_deleted = was_deleted(name);
+            persist(async move || standing_of(own, name, was_deleted).await)
+        });
+        for ((standing, is_stale), name) in all(each).await?.into_iter().zip(names) {
+            survey.stale.extend(is_stale.then(|| name.clone()));
             match standing {
                 Standing::Movable(movable) => survey.movable.push(*movable),
                 Standing::Moved(original) => survey.moved.push(*original),
@@ -207,10 +224,29 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
     }
 }
 
-pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing> {
+/// Also returns whether the new side has a *stale* copy: that of a stream which a client has
+/// deleted. `was_deleted` tells how to take a copy without its original. A run that has claimed the
+/// stream deletes a stale copy.
+pub(super) async fn standing_of(
+    own: &Migration,
+    name: &str,
+    was_deleted: bool,
+) -> Result<(Standing, bool)> {
+    let mut is_stale = false;
     let standing = async {
-        let copy = own.sides.new.stream(name).await?;
-        let Some(original) = own.sides.old.stream(name).await? else {
+        let mut copy = own.sides.new.stream(name).await?;
+        let original = own.sides.old.stream(name).await?;
+        let created = original.as_ref().map(configs::created);
+        let lacks_original = |it: &mut StreamInfo| {
+            was_deleted && it.config.known.is_filling() && Some(it.created) != created
+        };
+        is_stale = copy.take_if(lacks_original).is_some();
+        if is_stale && own.run.has_claimed() {
+            own.sides.delete_copy(name).await?;
+            let text = "the old side has deleted it, so its copy is deleted";
+            own.report.tell_of("note", name, text);
+        }
+        let Some(original) = original else {
             return Ok(match copy {
                 Some(copy) if copy.config.known.is_filling() => Standing::Orphan,
                 _ => Standing::Absent,
@@ -240,7 +276,9 @@ pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing>
         }
         let consumers = match original.state.consumer_count {
             0 => Vec::new(),
-            _ => own.sides.old.consumers(name).await?,
+            // The stream may be deleted at any time.
+            _ => unless_absent(own.sides.old.consumers(name).await, &STREAM_NOT_FOUND)?
+                .unwrap_or_default(),
         };
         Ok(match obstacle(own, &original, &consumers) {
             Some(why) => Standing::Blocked(why),
@@ -251,7 +289,16 @@ pub(super) async fn standing_of(own: &Migration, name: &str) -> Result<Standing>
             })),
         })
     };
-    standing.await.map_err(|failure: Failure| failure.at(name))
+    let standing = standing
+        .await
+        .map_err(|failure: Failure| failure.at(name))?;
+    Ok((standing, is_stale))
+}
+
+/// Whether the old side no longer has this stream, though it may have another one of its name.
+pub(super) async fn is_gone(own: &Migration, original: &StreamInfo) -> bool {
+    let now = own.sides.old.stream(original.name()).await;
+    now.is_ok_and(|it| it.is_none_or(|it| configs::created(&it) != configs::created(original)))
 }
 
 /// Why the new side's account would refuse one of the stream's consumers.

@@ -11,7 +11,7 @@ use super::survey::is_of_mqtt;
 use super::{old_side, switch};
 use crate::client::{StoredMessage, StreamInfo};
 use crate::copy::{MovedConsumer, StreamAcks, configs};
-use crate::failure::Result;
+use crate::failure::{Result, unless_absent};
 use crate::report::{Report, counted};
 use crate::tasks::{WIDTH, all, first, side_by_side, wall_nanos};
 use serde_json::json;
@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_api::config::{Retention, Storage};
+use trunkline_api::errors::STREAM_NOT_FOUND;
 use trunkline_api::json::Time;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_protocols::protocol::headers;
@@ -31,6 +32,8 @@ pub(super) struct Watch<'a> {
     streams: BTreeMap<String, Watched>,
     /// When it has last listed the consumers of all streams.
     listed_at: Option<Instant>,
+    /// What had reached the streams that have moved, before the old side deleted them.
+    of_removed: LeftBehind,
 }
 
 pub(super) struct Watched {
@@ -47,6 +50,10 @@ pub(super) struct Watched {
     is_given_up: bool,
     /// `None` unless it is a queue in which each finished message has an ack of its own.
     queue: Option<QueueAccount>,
+    /// What has reached only this stream. It no longer counts once a client deletes the stream.
+    left_behind: LeftBehind,
+    /// The durable consumers that only the old side has.
+    late_consumers: BTreeSet<String>,
 }
 
 /// Tells the messages that workers have finished on the old side from those that were purged.
@@ -93,10 +100,36 @@ impl<'a> Watch<'a> {
             epoch,
             streams,
             listed_at: None,
+            of_removed: LeftBehind::default(),
         }
     }
 
-    async fn look(&mut self, left_behind: &LeftBehind, is_last: bool) -> Result<()> {
+    /// The number of messages, and that of other changes, which have reached only the old side.
+    fn left_behind(&self) -> (u64, u64) {
+        let all = || (self.streams.values().map(|it| &it.left_behind)).chain([&self.of_removed]);
+        let consumers = self
+            .streams
+            .values()
+            .map(|it| it.late_consumers.len() as u64);
+        let changes = all().map(|it| it.changes.get()).chain(consumers);
+        (all().map(|it| it.messages.get()).sum(), changes.sum())
+    }
+
+    /// The old side has deleted a stream, or replaced it with another one of its name.
+    fn remove(&mut self, name: &str) -> Option<Watched> {
+        let stream = self.streams.remove(name)?;
+        if stream.has_moved {
+            let (sum, own) = (&self.of_removed, &stream.left_behind);
+            sum.messages.set(sum.messages.get() + own.messages.get());
+            sum.changes.set(sum.changes.get() + own.changes.get());
+        } else {
+            let text = "was deleted on the old side again, so nothing of it is left behind";
+            self.own.report.tell_of("note", name, text);
+        }
+        Some(stream)
+    }
+
+    async fn look(&mut self, is_last: bool) -> Result<()> {
         let (own, epoch) = (self.own, self.epoch);
         let is_due = is_last || (self.listed_at).is_none_or(|it| it.elapsed() > CONSUMERS_EVERY);
         let listed = own.sides.old.streams().await?.into_iter();
@@ -110,9 +143,10 @@ impl<'a> Watch<'a> {
             if known != Some(configs::created(original)) {
                 let text = "was created on the old side after the cut-over, and is fenced now. If \
                             the new side lacks it, run --cut-over again";
-                left_behind.note_change(own, name, text);
+                self.remove(name);
                 let before = original.state.first_seq.saturating_sub(1);
                 let mut stream = Watched::new(original.clone(), before, None);
+                stream.left_behind.note_change(own, name, text);
                 stream.has_moved = false;
                 self.streams.insert(name.clone(), stream);
             }
@@ -122,7 +156,7 @@ impl<'a> Watch<'a> {
             // A restart takes streams in memory, and the switch may restart the old servers.
             let is_in_file = self.streams[&name].original.config.known.storage == Storage::File;
             if own.sides.old.stream(&name).await?.is_none()
-                && self.streams.remove(&name).is_some()
+                && self.remove(&name).is_some_and(|it| it.has_moved)
                 && is_in_file
             {
                 own.report.tell_of(
@@ -136,8 +170,12 @@ impl<'a> Watch<'a> {
             let original = listed.remove(name)?;
             Some(async move {
                 let before = std::mem::replace(&mut stream.original, original);
-                stream.look(own, epoch, left_behind).await?;
-                stream.compare_with(&before, is_due, own, left_behind).await
+                let looked = async {
+                    stream.look(own, epoch).await?;
+                    stream.compare_with(&before, is_due, own).await
+                };
+                // The next look notices a stream that was deleted just now.
+                unless_absent(looked.await, &STREAM_NOT_FOUND)
             })
         });
         all(each).await?;
@@ -168,8 +206,8 @@ pub(super) async fn run(
     let mut consumers: Consumers<'_> = consumers.collect();
     let text = format!("Watching the old streams for {}", GoDuration(choices.watch));
     report.tell("watching", text, json!({}));
-    let (left_behind, is_switched, is_seen) =
-        (LeftBehind::default(), Cell::new(false), Cell::new(true));
+    let is_switched = Cell::new(false);
+    let is_seen = Cell::new(true);
     let watch = async {
         let (mut switch, mut until) = (switch, Instant::now() + choices.watch);
         loop {
@@ -183,7 +221,7 @@ pub(super) async fn run(
             }
             let is_last = matches!(switch, Ok(None)) && Instant::now() >= until;
             is_switched.set(matches!(switch, Ok(None)));
-            let looked = all(watches.iter_mut().map(|it| it.look(&left_behind, is_last))).await;
+            let looked = all(watches.iter_mut().map(|it| it.look(is_last))).await;
             is_seen.set(looked.is_ok());
             if looked.is_err() {
                 report.warn(
@@ -214,7 +252,8 @@ pub(super) async fn run(
         unpaused.map(|(own, streams)| tell_of_late_work(own, streams)),
     )
     .await;
-    let (messages, changes) = (left_behind.messages.get(), left_behind.changes.get());
+    let messages: u64 = watches.iter().map(|it| it.left_behind().0).sum();
+    let changes: u64 = watches.iter().map(|it| it.left_behind().1).sum();
     let text = match (messages, changes) {
         (0, 0) if !is_switched.get() => "The streams have moved, but not the clients".to_owned(),
         (0, 0) if is_seen.get() => "The move is complete. The old streams stay fenced".to_owned(),
@@ -265,6 +304,8 @@ impl Watched {
             has_moved: true,
             is_given_up: false,
             queue: None,
+            left_behind: LeftBehind::default(),
+            late_consumers: BTreeSet::new(),
         }
     }
 
@@ -275,14 +316,14 @@ impl Watched {
     }
 
     /// Names the consumers that clients have made, and the messages that they have removed. Unless
-    /// it `is_due`, it lists the consumers only if there are more of them.
+    /// it `is_due`, it lists the consumers only if their number has changed.
     async fn compare_with(
         &mut self,
         before: &StreamInfo,
         is_due: bool,
         own: &Migration,
-        left_behind: &LeftBehind,
     ) -> Result<()> {
+        let left_behind = &self.left_behind;
         let (name, config, state) = (
             self.original.name(),
             &self.original.config.known,
@@ -323,15 +364,16 @@ impl Watched {
             );
             left_behind.note_change(own, name, &text);
         }
+        let has_changed = state.consumer_count != before.state.consumer_count;
+        let has_any = state.consumer_count > 0 || !self.late_consumers.is_empty();
         if let Some(known) = &mut self.known_consumers
-            && state.consumer_count
-                > if is_due {
-                    0
-                } else {
-                    before.state.consumer_count
-                }
+            && has_any
+            && (is_due || has_changed)
         {
-            let (all, _) = own.sides.old.answering_consumers(name).await?;
+            let (all, silent) = own.sides.old.answering_consumers(name).await?;
+            let exists =
+                |name: &String| silent.contains(name) || all.iter().any(|it| it.name == *name);
+            self.late_consumers.retain(exists);
             for new in all
                 .iter()
                 .filter(|it| it.moves() && it.config.known.is_durable())
@@ -341,14 +383,16 @@ impl Watched {
                     "a client has created the consumer {} only on the old side",
                     new.name
                 );
-                left_behind.note_change(own, name, &text);
+                own.report.tell_of("changed", name, text);
+                self.late_consumers.insert(new.name.clone());
             }
         }
         Ok(())
     }
 
     /// Puts the fence back, and names the messages that have come since the last look.
-    async fn look(&mut self, own: &Migration, epoch: u64, left_behind: &LeftBehind) -> Result<()> {
+    async fn look(&mut self, own: &Migration, epoch: u64) -> Result<()> {
+        let left_behind = &self.left_behind;
         let (old, original) = (&own.sides.old, &self.original);
         let (name, config) = (original.name(), &original.config.known);
         let is_open = configs::takes_publishes(original);

@@ -139,3 +139,69 @@ fn batch_workers_repeat_nothing_and_block_nothing() {
         }
     });
 }
+
+#[test]
+fn streams_and_consumers_that_come_and_go_during_the_pause_move_as_they_are() {
+    let (pair, mut old) = Pair::start();
+    for name in ["S", "BETWEEN_RUNS", "DELETED", "REPLACED"] {
+        add(&mut old, name, json!({}));
+        old.store(name, b"first");
+    }
+    old.add_consumer("S", "C", EXPLICIT);
+    let job = old.fetch("S", "C", 1, PATIENCE).remove(0);
+    let follower = pair.follow();
+    follower.signal("-INT");
+    follower.end(0);
+    old.must("STREAM.DELETE.BETWEEN_RUNS", "");
+
+    let mut run = pair.begin(&["--cut-over", "--ack-wait", "5m"]);
+    run.await_event("pausing");
+    for name in ["DELETED", "REPLACED"] {
+        old.must(&format!("STREAM.DELETE.{name}"), "");
+    }
+    for name in ["NEW", "REPLACED"] {
+        add(&mut old, name, json!({}));
+        old.store(name, b"second");
+        old.add_consumer(name, "C", EXPLICIT);
+    }
+    old.ack(&job, "+ACK");
+    run.end(0);
+    let mut new = pair.new.client();
+    let names = new.must("STREAM.NAMES", "")["streams"].take();
+    assert_eq!(names, json!(["NEW", "REPLACED", "S"]));
+    for name in ["NEW", "REPLACED"] {
+        assert_eq!(new.fetch(name, "C", 1, PATIENCE)[0].payload(), b"second");
+    }
+}
+
+#[test]
+fn constant_churn_does_not_prevent_a_cut_over() {
+    let (pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({}));
+    old.store("S", b"kept");
+    let churn = |client: &mut ApiClient, round| {
+        // Every other stream has the same name.
+        let name = format!("TMP{}", round * (round % 2));
+        client.api(
+            &format!("STREAM.CREATE.{name}"),
+            &json!({"name": name}).to_string(),
+        );
+        client.send(&name, "", &[], b"temporary");
+        let consumer = json!({"stream_name": "S", "config": {"durable_name": name}});
+        client.api(&format!("CONSUMER.CREATE.S.{name}"), &consumer.to_string());
+        std::thread::sleep(Duration::from_millis(20));
+        client.api(&format!("STREAM.DELETE.{name}"), "");
+        client.api(&format!("CONSUMER.DELETE.S.{name}"), "");
+    };
+    let mut cut_over = None;
+    while_working(&pair, 1, churn, || {
+        let follower = pair.follow();
+        pair.begin(&["--verify"]).end(0);
+        drop(follower);
+        pair.begin(&["--dry-run"]).end(0);
+        let run = cut_over.insert(pair.begin(&["--cut-over", "--watch", "2s"]));
+        run.await_event("opened");
+    });
+    cut_over.expect("it has begun").end(0);
+    assert_eq!(pair.new.client().store("S", b"")["seq"], 2);
+}

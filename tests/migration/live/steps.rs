@@ -219,7 +219,7 @@ fn no_cut_over_begins_while_an_old_source_would_drain_a_queue() {
     let (pair, mut old) = Pair::start();
     add(&mut old, "QUEUE", json!({"retention": "workqueue"}));
     add(&mut old, "S", json!({"sources": [{"name": "QUEUE"}]}));
-    // The source's consumer comes a moment later, and a new consumer undoes a cut-over.
+    // The source's consumer comes a moment later.
     await_info(&mut old, "QUEUE", |it| it["state"]["consumer_count"] == 1);
     for step in ["--dry-run", "--cut-over"] {
         let events = pair.begin(&[step, "--stream", "S"]).end(1);

@@ -3,9 +3,9 @@
 use super::super::{LATEST, nats, trunkline};
 use super::{Pair, Run};
 use crate::jetstream::copies::{PATIENCE, add, await_count, data, store};
-use crate::support::Folder;
 use crate::support::cluster::{Cluster, eventually, require};
 use crate::support::jetstream::{ApiClient, StoringServer};
+use crate::support::{ClosedPort, Folder};
 use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -22,12 +22,18 @@ const ACCOUNTS: &str = r#"accounts {
 
 /// The stream `S` has a message that is pending, so that a cut-over waits behind `pausing`.
 fn with_pending() -> (Pair, ApiClient) {
-    let (pair, mut old) = Pair::start();
+    let (pair, _) = Pair::start();
+    let old = add_pending(&pair);
+    (pair, old)
+}
+
+fn add_pending(pair: &Pair) -> ApiClient {
+    let mut old = pair.old.client();
     add(&mut old, "S", json!({}));
     old.add_consumer("S", "C", r#""ack_policy":"explicit""#);
     store(&mut old, "S", &[], "pending");
     old.fetch("S", "C", 1, PATIENCE);
-    (pair, old)
+    old
 }
 
 fn serves(client: &mut ApiClient, subject: &str) -> bool {
@@ -296,6 +302,8 @@ fn an_undo_removes_the_fences_against_the_flow() {
     let mut listener = add_chain(&pair);
     let mut run = pair.begin(&["--cut-over", "--ack-wait", "2s"]);
     run.await_event("pausing");
+    // The new side cannot take this stream.
+    add(&mut pair.new.client(), "LATE", json!({}));
     add(&mut old, "LATE", json!({}));
     run.end(1);
     assert_eq!(updated(&mut listener), "ABCDDCBA");
@@ -332,12 +340,22 @@ fn a_cut_over_that_wakes_up_behind_an_abort_fences_no_further_stream() {
 
 #[test]
 fn an_undo_says_that_the_old_side_has_lost_a_stream() {
-    let (pair, mut old) = with_pending();
-    add(&mut old, "LOST", json!({}));
+    // The old server must come back on the same port.
+    let port = ClosedPort::reserve();
+    let old = StoringServer::start(nats(LATEST).flags(["-p", &port.address().port().to_string()]));
+    let new = StoringServer::start(trunkline());
+    let mut pair = Pair { old, new };
+    let mut old = add_pending(&pair);
+    add(&mut old, "LOST", json!({"storage": "memory"}));
     let mut run = pair.begin(&["--cut-over", "--ack-wait", "2s"]);
     run.await_event("pausing");
-    old.must("STREAM.DELETE.LOST", "");
+    run.signal("-STOP");
+    pair.old.restart("TERM");
+    run.signal("-CONT");
     let events = run.end(2);
+    let mut old = pair.old.client();
+    let later = pair.begin(&["--cut-over"]).end(1);
+    later.assert_says("blocked", "only its unfinished copy is left");
     events.assert_says("not_undone", "LOST: the old side no longer has it");
     events.assert_says("error", "the old side lacks 1 stream");
     assert!(serves(&mut old, "S"));
