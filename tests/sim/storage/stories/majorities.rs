@@ -8,6 +8,7 @@ use crate::storage::app::App;
 use crate::storage::plan::Plan;
 use crate::storage::rules::{Checked, Rule};
 use crate::storage::server::End;
+use crate::storage::workloads::archive::Archive;
 use serde_json::{Value, json};
 use std::time::Duration;
 use trunkline::base::clock::Now;
@@ -31,6 +32,11 @@ fn a_torn_write_costs_one_wait_and_its_report_is_withdrawn() {
 #[test]
 fn a_replica_that_returns_after_a_restart_withdraws_the_loss() {
     keeps_its_rules_in((2, 5), continues, witness_returns);
+}
+
+#[test]
+fn the_archive_names_the_messages_of_a_stream_that_lost_its_only_server() {
+    keeps_its_rules_in((3, 3), |plan| plan.replicas = 1, archived_stream_is_wiped);
 }
 
 fn continues(plan: &mut Plan) {
@@ -160,4 +166,24 @@ async fn witness_returns(app: App) -> Checked {
     settle(&app).await?;
     info(&app, |it| it["state"]["lost"].is_null()).await?;
     check_messages(&app).await.map(drop)
+}
+
+/// The second loss also takes the stream's record of the first.
+async fn archived_stream_is_wiped(app: App) -> Checked {
+    create(&app, json!({})).await?;
+    let archive = Archive::start(&app);
+    for _ in 0..2 {
+        for _ in 0..app.range(1, 9) {
+            publish(&app).await?;
+        }
+        archive.check(&app).await?;
+        let server = servers_of_stream(&app).await?[0];
+        wipe(&app, server);
+        start(&app, server);
+        info(&app, |it| it["state"]["messages"] == 0).await?;
+        app.await_health().await?;
+    }
+    archive.check(&app).await?;
+    archive.stop();
+    Ok(())
 }

@@ -19,7 +19,7 @@
 //! 4. Add what it counts to `CASES`, so that the fixed seeds must meet it. Each seed is another run
 //!    now, so search some hundred of them.
 
-mod archive;
+pub(super) mod archive;
 mod backups;
 mod buckets;
 mod catalog;

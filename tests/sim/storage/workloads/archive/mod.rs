@@ -1,8 +1,10 @@
 //! Each server archives its streams, whichever workload they belong to, in a bucket that fails.
 //!
 //! Each point that a stream calls archived can be restored. When no server is behind, a restore
-//! equals the model. Then anything happens to any object: `harm`.
+//! equals the model, and hides no message that a client has had acknowledged. Then anything
+//! happens to any object: `harm`.
 
+mod acknowledged;
 mod bucket;
 mod harm;
 mod site;
@@ -36,13 +38,37 @@ const AUDITS: Duration = Duration::from_secs(35);
 /// By stream and sequence, the messages that a restore brings back.
 type Restored = BTreeMap<String, BTreeMap<u64, Heard>>;
 
+/// The archivers of all servers, and their bucket.
+pub(in crate::storage) struct Archive {
+    shared: Rc<RefCell<Shared>>,
+    sites: Vec<Latest>,
+}
+
+impl Archive {
+    pub(in crate::storage) fn start(app: &App) -> Archive {
+        let shared = Rc::new(RefCell::new(Shared::default()));
+        let sites = (0..app.plan.servers).map(|place| Site::start(app, place, &shared));
+        Archive {
+            sites: sites.collect(),
+            shared,
+        }
+    }
+
+    /// Waits until no server is behind, and compares the archive with what clients were told.
+    pub(in crate::storage) async fn check(&self, app: &App) -> Checked {
+        await_level(app, &self.sites).await?;
+        acknowledged::check(app, &self.shared.borrow().objects)
+    }
+
+    pub(in crate::storage) fn stop(self) {
+        self.shared.borrow_mut().is_over = true;
+    }
+}
+
 pub(super) async fn run(app: App) -> Checked {
     app.create_stream(json!({"name": "Z", "subjects": ["z.*"]}))
         .await?;
-    let shared = Rc::new(RefCell::new(Shared::default()));
-    let sites: Vec<_> = (0..app.plan.servers)
-        .map(|place| Site::start(&app, place, &shared))
-        .collect();
+    let Archive { shared, sites } = Archive::start(&app);
 
     while app.storm_begins().await {
         while app.acts().await {
@@ -53,6 +79,7 @@ pub(super) async fn run(app: App) -> Checked {
 
     await_level(&app, &sites).await?;
     let whole = shared.borrow().objects.clone();
+    acknowledged::check(&app, &whole)?;
     let times = sites.iter().map(|it| it.borrow().borrow().time_of_day());
     let times: BTreeSet<u64> = times.collect();
     let skew = times.last().zip(times.first()).map_or(0, |(a, b)| a - b);
