@@ -10,6 +10,7 @@ class Door:
         self.targets, self.bytes_a_second, self.delay_s = targets, bytes_a_second, delay_s
         self.writers: set[asyncio.StreamWriter] = set()
         self.url = ""
+        self.bytes = 0
 
     async def open(self) -> "Door":
         self.server = await asyncio.start_server(self.serve, "127.0.0.1", 0)
@@ -37,6 +38,7 @@ class Door:
         loop = asyncio.get_running_loop()
         with contextlib.suppress(OSError):
             while data := await source.read(16 << 10):
+                self.bytes += len(data)
                 if self.bytes_a_second:
                     await asyncio.sleep(len(data) / self.bytes_a_second)
                     loop.call_later(self.delay_s, sink.write, data)

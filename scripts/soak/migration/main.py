@@ -1,4 +1,4 @@
-"""Moves three nats-servers to three Trunklines with `trunkline migrate`, while an application in Go
+"""Moves one or three nats-servers to three Trunklines with `trunkline migrate`, while an application in Go
 and one in Python publish with ids, work off a queue, watch a bucket and compare-and-set.
 
 With --kills, the command or a server of either side is killed at random steps, and the command is
@@ -7,6 +7,7 @@ run again. The ledger checks that
   - each message is worked on, and no more finished ones come again than the command has announced,
   - no two updates of a key win the same revision, and the watchers get the last one, and
   - the applications can declare their streams, consumers and buckets as before.
+Without --kills, the first cut-over must succeed, and read only recent changes while workers are paused.
 The files stay if a check fails.
 """
 
@@ -25,6 +26,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from book import Book
+from churn import MARK, churn
 from door import Door
 
 from scripts.shared import kills
@@ -40,12 +42,14 @@ APPLICATIONS = {
 STEPS = ["copying", "pausing", "pausing", "fencing", "fencing", "fencing", "opened"]
 PATIENCE_S = 180
 BULK_MESSAGES = 4000
+BULK_MESSAGE_BYTES = 500
 
 
 class Side:
-    def __init__(self, name: str, program: str, folder: Path) -> None:
-        self.ports, self.servers = [free_port() for _ in range(3)], list[Broker]()
-        for (own, settings), port in zip(kills.settings_by_name(True).items(), self.ports, strict=True):
+    def __init__(self, name: str, program: str, folder: Path, is_cluster: bool = True) -> None:
+        by_name = kills.settings_by_name(is_cluster)
+        self.ports, self.servers = [free_port() for _ in by_name], list[Broker]()
+        for (own, settings), port in zip(by_name.items(), self.ports, strict=True):
             # Clients must come through their door.
             settings = settings.replace("name: kills", f"name: {name}, no_advertise: true")
             settings += f'\nlisten: "127.0.0.1:{port}"\njetstream {{ store_dir: store }}'
@@ -62,13 +66,16 @@ class Side:
 class Run:
     def __init__(self, options: argparse.Namespace, version: str, folder: Path) -> None:
         self.options, self.folder, self.book = options, folder, Book()
-        self.old = Side("old", "nats-server" + ("" if version == "2.15" else f"-{version}"), folder)
+        program = "nats-server" + ("" if version == "2.15" else f"-{version}")
+        self.old = Side("old", program, folder, not options.single)
         self.new = Side("new", str(options.binary.resolve()), folder)
         self.counts: Counter[str] = Counter()
         self.announced: Counter[str] = Counter()
         self.processes: list[asyncio.subprocess.Process] = []
         self.readers: list[asyncio.Task[None]] = []
         self.sides: list[str] = []
+        self.doors: list[Door] = []
+        self.churn: asyncio.Task[None] | None = None
 
     async def until(self, what: str, holds: Callable[[], object]) -> None:
         deadline = time.monotonic() + PATIENCE_S
@@ -103,8 +110,12 @@ class Run:
             event = json.loads(line)
             if event["event"] == "repeats":
                 self.announced[event["stream"]] += event["messages"]
-            elif event["event"] == "left_behind":
+            elif event["event"] in ("left_behind", "changed") and MARK not in event["text"]:
                 self.book.faults.append(event["text"])
+            elif event["event"] == "pausing":
+                self.doors[0].bytes = 0
+            elif event["event"] == "opened":
+                self.counts["bytes in the pause"] = self.doors[0].bytes
             yield event
 
     async def reaches(self, command: asyncio.subprocess.Process, step: str) -> bool:
@@ -127,17 +138,21 @@ class Run:
     async def begin(self) -> list[asyncio.subprocess.Process]:
         await asyncio.gather(self.old.start(), self.new.start())
         old = await Wire.connect("127.0.0.1", self.old.ports[0])
-        await old.api("STREAM.CREATE.BULK", {"name": "BULK", "num_replicas": 3})
+        await old.api("STREAM.CREATE.BULK", {"name": "BULK", "num_replicas": len(self.old.ports)})
         for _ in range(BULK_MESSAGES // 100):
-            await asyncio.gather(*(old.request("BULK", os.urandom(500)) for _ in range(100)))
+            await asyncio.gather(*(old.request("BULK", os.urandom(BULK_MESSAGE_BYTES)) for _ in range(100)))
         old.close()
         link = (150_000, 0.03) if self.options.narrow else (0, 0.0)
         for flag, side in (("--from", self.old), ("--to", self.new)):
-            self.sides += [flag, (await Door(side.ports, *link).open()).url]
+            self.doors.append(await Door(side.ports, *link).open())
+            self.sides += [flag, self.doors[-1].url]
         door = await Door(self.old.ports).open()
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, door.switch, self.new.ports)
+        os.environ["REPLICAS"] = str(len(self.old.ports))
         applications = [await self.spawn(*command, door.url) for command in APPLICATIONS.values()]
         self.readers = [asyncio.create_task(self.listen(it)) for it in applications]
+        if self.options.churn:
+            self.churn = asyncio.create_task(churn(self.old.ports[0], "BULK"))
         await self.await_progress()
         return applications
 
@@ -150,19 +165,28 @@ class Run:
         if not await self.reaches(follower, "following"):
             raise Failure("the command has ended before it has caught up")
         await self.await_progress()
-        for _ in range(left + 2):
+        for _ in range(left + 2 if self.options.kills else 1):
             switch = f"kill -USR1 {os.getpid()}"
             command = await self.migrate("--cut-over", "--switch", switch, "--watch", "3s")
             if left and await self.reaches(command, random.choice(STEPS)):
                 left -= 1
                 await self.kill_one(command)
-            await self.reaches(command, "")
+            ends = [it async for it in self.events(command) if it["event"] in ("switched", "done", "error")]
             self.counts["runs of the cut-over"] += 1
-            if await command.wait() == 0:
-                return
+            # The churn goes on after the switch, and the watch reports that.
+            is_churned = self.churn and [it["event"] for it in ends] == ["switched", "done"]
+            if await command.wait() == 0 or is_churned:
+                return self.check_pause()
         raise Failure("the cut-over does not succeed")
 
+    def check_pause(self) -> None:
+        read = self.counts["bytes in the pause"]
+        if not self.options.kills and read > BULK_MESSAGES * BULK_MESSAGE_BYTES // 2:
+            self.book.faults.append(f"the pause has read {read} bytes")
+
     async def end(self, applications: list[asyncio.subprocess.Process]) -> None:
+        if self.churn:
+            self.churn.cancel()
         for server in self.old.servers:
             server.kill()
         await self.await_progress()
@@ -210,6 +234,8 @@ def main() -> int:
     parser.add_argument("--versions", default="2.10,2.12,2.15", help="of nats-server, one after the other")
     parser.add_argument("--kills", type=int, default=0, help="at most so many")
     parser.add_argument("--narrow", action="store_true", help="the command has 150 kB/s and 30 ms each way")
+    parser.add_argument("--single", action="store_true", help="the old side is one server")
+    parser.add_argument("--churn", action="store_true", help="buckets and consumers keep coming and going")
     options, code = parser.parse_args(), 0
     for version in options.versions.split(","):
         print(f"from nats-server {version}: ", end="", flush=True)

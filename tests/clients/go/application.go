@@ -28,16 +28,20 @@ type application struct {
 
 func declareApplication(js jetstream.JetStream) application {
 	ctx, app := context.Background(), application{js: js, workers: map[string]jetstream.Consumer{}}
+	replicas, err := strconv.Atoi(os.Getenv("REPLICAS"))
+	if err != nil {
+		replicas = 3
+	}
 	for name, retention := range map[string]jetstream.RetentionPolicy{
 		"go_orders": jetstream.LimitsPolicy, "go_jobs": jetstream.WorkQueuePolicy,
 	} {
-		config := jetstream.StreamConfig{Name: name, Retention: retention, Replicas: 3, Duplicates: time.Hour}
+		config := jetstream.StreamConfig{Name: name, Retention: retention, Replicas: replicas, Duplicates: time.Hour}
 		_, err := js.CreateStream(ctx, config)
 		must(err)
 		app.workers[name], err = js.CreateConsumer(ctx, name, jetstream.ConsumerConfig{Durable: "worker", AckWait: 5 * time.Second})
 		must(err)
 	}
-	bucket, err := js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: "go", History: 5, Replicas: 3})
+	bucket, err := js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: "go", History: 5, Replicas: replicas})
 	must(err)
 	app.bucket = bucket
 	return app

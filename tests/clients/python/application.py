@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import itertools
+import os
 import sys
 
 import nats
 from nats.js import api
 
 STREAMS = {"py_orders": api.RetentionPolicy.LIMITS, "py_jobs": api.RetentionPolicy.WORK_QUEUE}
+REPLICAS = int(os.environ.get("REPLICAS", "3"))
 FAILURES = (nats.errors.Error, asyncio.TimeoutError)
 
 
@@ -18,9 +20,9 @@ def say(*words):
 
 async def declare(js):
     for name, retention in STREAMS.items():
-        await js.add_stream(name=name, retention=retention, num_replicas=3, duplicate_window=3600)
+        await js.add_stream(name=name, retention=retention, num_replicas=REPLICAS, duplicate_window=3600)
         await js.add_consumer(name, durable_name="worker", ack_wait=5)
-    return await js.create_key_value(bucket="py", history=1, replicas=3)
+    return await js.create_key_value(bucket="py", history=1, replicas=REPLICAS)
 
 
 async def publish(js, stream, number):
