@@ -10,7 +10,7 @@ use flate2::write::GzEncoder;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-const FILE: &str = "archive-2.tar.gz";
+const FILE: &str = "archive-3.tar.gz";
 const KINDS: [(&str, &str); 2] = [("plain", ""), ("encrypted", KEY)];
 
 fn with_mqtt(mock: &Mock, key: &str) -> Archive {
@@ -136,6 +136,7 @@ fn check(sample: &Path, has_checkpoints: bool) {
 fn the_sample_archives_open() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store");
     check(&samples.join("archive-1.tar.gz"), false);
+    check(&samples.join("archive-2.tar.gz"), true);
     check(&samples.join(FILE), true);
 }
 
