@@ -45,7 +45,7 @@ class Moves:
         for pattern in REQUESTS:
             first = "A" if "ACCOUNT" in pattern else self.stream()
             subject = pattern.replace("*", first, 1).replace("*", "c").replace(">", self.subject())
-            self.send(subject, self.dice.choice([b"", {"seq": 1}, {"first": 1, "last": 9, "details": True}]))
+            self.send(subject, self.dice.choice([b"", b'{"seq":1}', b'{"first":1,"last":9,"details":true}']))
             self.client.send(self.pick("$SYS.REQ.USER.INFO", "$JS.API.INFO", "echo"), b"", subject)
             self.client.send("echo", b"", headers=f"NATS/1.0\r\nNats-Trace-Dest: {subject}\r\n\r\n")
         self.client.flush()
