@@ -62,6 +62,14 @@ impl Acks {
         self.streams.entry(stream.to_owned()).or_default();
     }
 
+    /// Drops the acks of a stream whose sequences may belong to other messages now.
+    pub(crate) fn forget(&mut self, stream: &str) {
+        let before = self
+            .streams
+            .insert(stream.to_owned(), StreamAcks::default());
+        self.entries = (self.entries).saturating_sub(before.map_or(0, |it| it.entries()));
+    }
+
     pub(crate) fn of(&self, stream: &str) -> Option<&StreamAcks> {
         self.streams.get(stream)
     }
@@ -180,7 +188,7 @@ impl Acks {
 
 /// A consumer that was reset looks as before once it has made as many deliveries again. So saved
 /// acks are dropped if it has delivered anything and no run has seen it for this time.
-const UNOBSERVED_NANOS_MAX: u64 = 3600 * 1_000_000_000;
+const UNOBSERVED_NANOS_MAX: u64 = 600 * 1_000_000_000;
 /// The time between a server's answer and its use here, at most.
 const ANSWER_NANOS: u64 = 100_000_000;
 

@@ -278,6 +278,9 @@ impl<'a> Closing<'a> {
 
     /// Lets the next save include what the cut-over has verified.
     pub(super) fn note_progress(&self) {
+        if self.copy.is_void.is_some() {
+            self.own.acks.borrow_mut().forget(self.copy.name());
+        }
         let mut all = self.own.verified.borrow_mut();
         all.insert(self.copy.name().to_owned(), self.copy.verified.clone());
     }

@@ -236,6 +236,9 @@ impl<'a> Follower<'a> {
             if own.run.has_lost(name) {
                 return true;
             }
+            if copy.is_void.is_some() {
+                own.acks.borrow_mut().forget(name);
+            }
             let followed = copy.follow(&own.sides).await;
             own.verified
                 .borrow_mut()

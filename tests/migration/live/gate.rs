@@ -78,6 +78,41 @@ fn sequences_that_the_old_side_has_used_again_are_noticed() {
 }
 
 #[test]
+fn acks_of_messages_that_the_old_side_has_lost_skip_nothing() {
+    let (mut pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({}));
+    old.add_consumer(
+        "S",
+        "C",
+        r#""ack_policy":"explicit","ack_wait":3600000000000"#,
+    );
+    store(&mut old, "S", &[], "kept");
+    pair.old.stop("INT");
+    let short = std::fs::read(pair.old.store().join(BLOCK)).unwrap();
+    pair.old.start_again();
+    let follower = pair.follow();
+    let mut old = pair.old.client();
+    store(&mut old, "S", &[], "lost");
+    let jobs = old.fetch("S", "C", 2, PATIENCE);
+    old.ack(&jobs[1], "+ACK");
+    pair.begin(&["--verify"]).end(0);
+    follower.signal("-INT");
+    follower.end(0);
+    pair.old.stop("INT");
+    std::fs::write(pair.old.store().join(BLOCK), short).unwrap();
+    for file in [INDEX, "jetstream/$G/streams/S/obs/C/o.dat"] {
+        std::fs::remove_file(pair.old.store().join(file)).unwrap();
+    }
+    pair.old.start_again();
+    let mut old = pair.old.client();
+    (0..2).for_each(|_| store(&mut old, "S", &[], "anew"));
+    let jobs = old.fetch("S", "C", 3, PATIENCE);
+    old.ack(&jobs[2], "+ACK");
+    pair.cut_over();
+    assert_eq!(pair.new.client().consumer("S", "C")["num_ack_pending"], 3);
+}
+
+#[test]
 fn no_new_message_gets_the_sequence_of_an_old_marker() {
     let (pair, mut old) = Pair::start();
     let config = json!({"subjects": ["s.*"], "max_age": 6 * SECOND, "allow_msg_ttl": true,
