@@ -110,12 +110,9 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         )
     };
     let accounts: Vec<Migration> = accounts.into_iter().map(migration).collect();
-    // An abort must be able to delete a copy that went to the wrong account.
-    if choices.mode != Mode::Abort {
-        let check = async |own| identity::check(own, accounts.len() > 1).await;
-        if for_accounts(&accounts, check).await?.contains(&false) {
-            return Ok(false);
-        }
+    let check = async |own| identity::check(own, accounts.len() > 1).await;
+    if for_accounts(&accounts, check).await?.contains(&false) {
+        return Ok(false);
     }
     let outcome = match choices.mode {
         Mode::DryRun => dry_run::run(&accounts, report).await,

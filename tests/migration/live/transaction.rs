@@ -183,7 +183,13 @@ fn swapped_logins_move_nothing_unless_the_accounts_are_renamed() {
     )
     .unwrap();
     add(&mut pair.old.client_of("a"), "SECRETS", json!({}));
-    for step in ["--dry-run", "--no-placement", "--verify", "--cut-over"] {
+    for step in [
+        "--dry-run",
+        "--no-placement",
+        "--verify",
+        "--cut-over",
+        "--abort",
+    ] {
         let events = pair.begin(&[step, "--accounts", &file]).end(1);
         events.assert_says("blocked", "--rename-account 'A=B'");
     }
