@@ -145,7 +145,9 @@ impl StreamCopy {
             if !self.original.config.known.has_origins() && !is_feed(&old.config.known) {
                 let differences = &mut moved.differences;
                 differences.fewer = old.num_pending.saturating_sub(new.num_pending);
-                if !has_begun {
+                // A cluster may count nothing for a consumer that it is creating or deleting.
+                let policy = old.config.known.deliver_policy;
+                if !has_begun && matches!(policy, DeliverPolicy::Last | DeliverPolicy::New) {
                     let expected = old.num_pending + differences.superseded;
                     differences.repeats += new.num_pending.saturating_sub(expected);
                 }
