@@ -76,8 +76,6 @@ pub(super) struct Hold<'a> {
 /// The stream of a record that is made has the first of these kinds that the account allows.
 pub(super) type Kinds = [(Storage, i64)];
 
-/// What its stream reserves of the account's limit.
-const RECORD_BYTES: i64 = 16 << 10;
 /// A later run needs at least so long before it opens or undoes: it asks this one, and waits.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 const TAKEN_OVER: &str = "a later run has the cut-over now";
@@ -409,9 +407,12 @@ pub(super) async fn change_with<T>(
 
 async fn create(new: &Side, kinds: &Kinds) -> Result<()> {
     let mut result = Ok(());
-    for (storage, replicas) in kinds {
+    // A limit reserves storage that the copies may need, but an account can require one. The
+    // server does not apply it to a stream that is being filled.
+    let attempts = kinds.iter().flat_map(|kind| [(kind, -1), (kind, 1)]);
+    for ((storage, replicas), max_bytes) in attempts {
         let mut config = own_config(RECORD_NAME, *storage, *replicas);
-        config.max_bytes = RECORD_BYTES;
+        config.max_bytes = max_bytes;
         result = new
             .order(&format!("STREAM.CREATE.{RECORD_NAME}"), &json!(config))
             .await;

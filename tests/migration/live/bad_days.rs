@@ -110,3 +110,14 @@ fn a_follower_waits_for_room() {
     run.await_event("following");
     assert_eq!(new.state("S")["messages"], 100);
 }
+
+#[test]
+fn the_record_leaves_all_storage_to_the_streams() {
+    let (pair, mut old) = Pair::start_with(LATEST, "max_file_store: 2MB");
+    for name in ["A", "B"] {
+        add(&mut old, name, json!({"max_bytes": 1 << 20}));
+        store(&mut old, name, &[], "message");
+    }
+    pair.begin(&["--dry-run"]).end(0);
+    pair.cut_over();
+}
