@@ -255,6 +255,10 @@ pub(super) async fn standing_of(
         if let Some(copy) = &copy {
             let is_own = copy.created == configs::created(&original);
             match copy.config.known.is_filling() {
+                // A cluster creates a memory stream again after all its servers have restarted.
+                true if is_own && original.state.last_seq == 0 && copy.state.messages > 0 => {
+                    return Ok(Standing::Orphan);
+                }
                 true if is_own => {}
                 true => {
                     let text = "the new side has an unfinished copy of another stream of this name, \

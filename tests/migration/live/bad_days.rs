@@ -121,3 +121,17 @@ fn the_record_leaves_all_storage_to_the_streams() {
     pair.begin(&["--dry-run"]).end(0);
     pair.cut_over();
 }
+
+#[test]
+fn the_copy_of_a_stream_that_comes_back_empty_is_kept() {
+    let (mut pair, mut old) = Pair::start();
+    add(&mut old, "S", json!({}));
+    store(&mut old, "S", &[], "last");
+    drop(pair.follow());
+    pair.old.stop("INT");
+    std::fs::remove_dir_all(pair.old.store().join("jetstream/$G/streams/S/msgs")).unwrap();
+    pair.old.start_again();
+    let events = pair.begin(&["--cut-over"]).end(1);
+    events.assert_says("blocked", "S: the old side has lost or deleted it");
+    assert_eq!(pair.new.client().state("S")["messages"], 1);
+}
