@@ -8,7 +8,7 @@
 //! closes its last one, which would keep the bundles of its window for ever.
 //!
 //! The last point before a [loss](crate::losses) is kept beyond the history, with the checkpoints
-//! of its time.
+//! of its time. After a setback, all points of the stream are.
 //!
 //! Invariants
 //! - An object is old only if the clocks of the server and of the bucket both say so.
@@ -25,6 +25,7 @@ use crate::format::points::Place;
 use crate::host::Settings;
 use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
+use crate::survey::Survey;
 use crate::upload::write_end;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -78,12 +79,15 @@ pub(crate) fn collect(
         kept_times: BTreeSet::new(),
         report: Collection::default(),
     };
+    let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
     for (stream, objects) in deployment.all_stream_objects()? {
         let manifests = &objects.manifests;
         collector.check_newest(&objects, streams.contains(&stream))?;
         let pinned = collector.manifests_before_losses(&objects)?;
         let mut kept_from = 0;
-        if let Some(pinned) = &pinned {
+        if !collector.has_open_setback(stream, &objects, &survey)?
+            && let Some(pinned) = &pinned
+        {
             let result = collector.collect_stream(stream, &objects, pinned);
             kept_from = tolerate(result, &mut collector.report.faults)?.unwrap_or(0);
         }
@@ -152,6 +156,24 @@ impl Collector<'_> {
         // The search for a loss starts there, also in a deleted stream.
         pinned.extend((!pinned.is_empty()).then_some(*newest));
         Ok(is_known.then_some(pinned))
+    }
+
+    fn has_open_setback(
+        &mut self,
+        stream: u64,
+        objects: &StreamObjects,
+        survey: &Survey,
+    ) -> Result<bool, Error> {
+        let manifests = objects.manifests.iter().map(|it| it.0);
+        let manifests: Vec<_> = manifests.filter(|it| self.counts(it)).collect();
+        let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
+        let open = losses::of_setbacks(&mut reader, &manifests, &survey.setbacks(stream))?;
+        self.kept_times.extend(open.iter().map(|it| it.before));
+        if let Some(record) = survey.expected.get(&stream).filter(|_| !open.is_empty()) {
+            let names = (record.account.clone(), record.name.clone());
+            self.report.with_losses.push(names);
+        }
+        Ok(!open.is_empty())
     }
 
     /// Reports what the newest manifest lacks, and whether its stream is gone without an end.

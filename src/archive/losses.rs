@@ -13,11 +13,15 @@
 //! A stream that loses everything loses its list too. So the search continues in each point that it
 //! finds.
 //!
+//! A stream whose files were replaced with an older copy lists no loss. The archiver notices that
+//! its last sequence has gone backwards, and records a [`Setback`] in its checkpoints.
+//!
 //! Invariant: the collector keeps that point, and each verdict names it, until an operator has
 //! dismissed the loss.
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, tolerate};
+use crate::format::checkpoints::Setback;
 use crate::format::names::{self, DISMISSED, ManifestKind, ManifestName};
 use crate::format::points::Point;
 use crate::reader::Reader;
@@ -52,12 +56,52 @@ pub fn find(
         found: Vec::new(),
     };
     search.visit(latest, &[])?;
-    let mut found = search.found;
-    if !found.is_empty() {
-        let dismissed = reader.deployment.names(DISMISSED, names::number)?;
-        found.retain(|it| !dismissed.contains(&it.id));
+    let found = search.found;
+    without_dismissed(reader.deployment, found)
+}
+
+/// Like [`find`], for the setbacks that checkpoints have recorded of one stream.
+pub(crate) fn of_setbacks(
+    reader: &mut Reader<'_>,
+    manifests: &[ManifestName],
+    setbacks: &BTreeSet<Setback>,
+) -> Result<Vec<ArchivedLoss>, Error> {
+    let mut found = Vec::new();
+    for setback in setbacks {
+        let Some(before) = reader.point(manifests, setback.before)? else {
+            continue;
+        };
+        let manifest = before.place.expect("a reader has found it").manifest;
+        let mut later = manifests.iter().filter(|it| it.kind != ManifestKind::End);
+        let after = match later.find(|it| **it > manifest) {
+            Some(name) => reader.point(&[*name], name.time)?,
+            None => None,
+        };
+        // A mirror that starts again copies the same messages, or else lists a loss.
+        let is_recopying = after.is_some_and(|it| it.states.contains_key(RECOPY_STATE));
+        let messages = before.inventory.alive.range_cardinality(setback.first..);
+        if messages > 0 && !is_recopying {
+            let name = names::join(&[manifest.stream, setback.first, setback.before]);
+            found.push(ArchivedLoss {
+                id: fnv_1a_64(name.as_bytes()),
+                before: before.time,
+                messages,
+                manifests: vec![manifest],
+            });
+        }
     }
-    Ok(found)
+    without_dismissed(reader.deployment, found)
+}
+
+fn without_dismissed(
+    deployment: &Deployment,
+    mut losses: Vec<ArchivedLoss>,
+) -> Result<Vec<ArchivedLoss>, Error> {
+    if !losses.is_empty() {
+        let dismissed = deployment.names(DISMISSED, names::number)?;
+        losses.retain(|it| !dismissed.contains(&it.id));
+    }
+    Ok(losses)
 }
 
 /// Lets the restore point before a loss expire with the history.

@@ -8,7 +8,7 @@
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, StreamObjects, tolerate};
-use crate::format::checkpoints::{Checkpoint, Record, Upload};
+use crate::format::checkpoints::{Checkpoint, Record, Setback, Upload};
 use crate::format::names::{CheckpointName, ManifestKind, ManifestName, SegmentName};
 use crate::format::points::{Place, Point};
 use crate::losses::{self, ArchivedLoss};
@@ -162,6 +162,11 @@ impl Survey {
     fn uploads(&self, stream: u64) -> impl Iterator<Item = &Upload> {
         self.all()
             .filter_map(move |it| it.records.get(&stream)?.upload.as_ref())
+    }
+
+    pub(crate) fn setbacks(&self, stream: u64) -> BTreeSet<Setback> {
+        let all = self.uploads(stream).flat_map(|it| &it.setbacks);
+        all.copied().collect()
     }
 
     fn slack(&self) -> u64 {
@@ -393,6 +398,10 @@ impl Survey {
             (own.account, own.name) = (point.inventory.account, point.inventory.stream);
         }
         if let Some(reached) = &mut own.reached {
+            let mut setbacks = self.setbacks(number);
+            setbacks.retain(|it| it.before < reached.time);
+            own.losses
+                .extend(losses::of_setbacks(reader, points, &setbacks)?);
             for lost in reached
                 .segments
                 .iter()

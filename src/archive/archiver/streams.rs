@@ -134,7 +134,7 @@ impl Streams {
                     .as_ref()
                     .is_none_or(|it| it.place() != stored.place())
             {
-                *recorded = Some(stored.clone());
+                *recorded = Some(stored.succeeding(recorded.as_ref()));
             }
             let Some(own) = recorded else {
                 continue;

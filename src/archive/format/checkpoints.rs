@@ -7,7 +7,7 @@
 //! record:     account, name | created, is excluded | upload, if there is one
 //! upload:     the name of the manifest | time, messages, last, whole until, end of bundles
 //!             | bundles | the count of segments and one, or 0 if they are left out | segments
-//!             | the count of losses, from version 3 on
+//!             | from version 3 on: the count of losses | for each setback: before, first
 //! ```
 //!
 //! In an upload, 0 stands for the time or the next bundle of the checkpoint. So the record of an
@@ -23,6 +23,7 @@ use trunkline_log::Sequence;
 
 /// The manifest of a stream with more segments is small beside the stream.
 const SEGMENTS_MAX: usize = 16;
+const SETBACKS_MAX: usize = 16;
 
 /// Times are nanoseconds since the Unix epoch.
 #[derive(Clone, Debug, Default)]
@@ -65,6 +66,18 @@ pub struct Upload {
     pub whole_until: u64,
     /// The number of losses that the point lists. `None` if release 0.6 wrote the upload.
     pub losses: Option<u64>,
+    /// The latest ones that its store has noticed.
+    pub setbacks: Vec<Setback>,
+}
+
+/// A stream's last sequence went backwards, because its files were replaced with an older copy.
+/// The stream cannot know that, so it lists no loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Setback {
+    /// The time of the last point before it.
+    pub before: u64,
+    /// The sequence after the last one of the first point after it.
+    pub first: Sequence,
 }
 
 /// The records of a checkpoint as they are written, by the numbers of their streams.
@@ -76,6 +89,23 @@ impl Upload {
             manifest: self.manifest,
             deltas: self.bundles.len(),
         }
+    }
+
+    /// This upload as the successor of `earlier` in the same store's record.
+    pub(crate) fn succeeding(&self, earlier: Option<&Upload>) -> Upload {
+        let mut own = self.clone();
+        if let Some(earlier) = earlier {
+            own.setbacks.clone_from(&earlier.setbacks);
+            if own.last < earlier.last {
+                own.setbacks.push(Setback {
+                    before: earlier.time,
+                    first: own.last + 1,
+                });
+            }
+            own.setbacks
+                .drain(..own.setbacks.len().saturating_sub(SETBACKS_MAX));
+        }
+        own
     }
 
     fn write(&self, head: &Checkpoint, out: &mut Vec<u8>) {
@@ -93,7 +123,12 @@ impl Upload {
         for name in segments.unwrap_or_default() {
             out.numbers(&[name.generation, name.random]);
         }
-        out.numbers(self.losses.as_slice());
+        if let Some(losses) = self.losses {
+            out.number(losses);
+            for setback in &self.setbacks {
+                out.numbers(&[setback.before, setback.first]);
+            }
+        }
     }
 
     fn read(stream: u64, head: &Checkpoint, mut rest: &[u8]) -> Option<Upload> {
@@ -117,6 +152,9 @@ impl Upload {
             last,
             whole_until: or(whole_until, head.name.time),
             losses: rest.number(),
+            setbacks: std::iter::from_fn(|| rest.numbers())
+                .map(|[before, first]| Setback { before, first })
+                .collect(),
         })
     }
 }

@@ -19,6 +19,8 @@ fn lose_everything(world: &mut World) -> u64 {
         last_time: 0,
     });
     let mut empty = Stream::new(9);
+    // As in a server, its sequences continue above the lost ones.
+    empty.run.skip_far();
     empty.run.log.put_state(LOSSES_STATE, &losses.to_state());
     let state = SavedState {
         value: losses.to_state(),

@@ -41,7 +41,7 @@ fn the_oracle_of_the_archive_notices_mutants() {
         (Mutant::CopyHidesItsOrigin, "a kept point is lost"),
         (Mutant::ForgetsErasures, "an erased message stays"),
     ] {
-        let panic = (0..30)
+        let panic = (0..100)
             .find_map(|seed| std::panic::catch_unwind(|| World::run(seed, Some(mutant))).err());
         let panic = panic.unwrap_or_else(|| panic!("{mutant:?} goes unnoticed"));
         let text = panic

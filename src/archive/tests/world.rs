@@ -12,6 +12,7 @@ use crate::collector::forget;
 use crate::deployment::Deployment;
 use crate::format::names::ManifestKind;
 use crate::format::points::{Point, encoded_messages};
+use crate::losses::dismiss;
 use crate::reader::Reader;
 use crate::survey::{Finding, Standing, Survey, whole_until};
 use crate::{Host, Settings, claims, verify};
@@ -45,6 +46,7 @@ pub(super) struct World {
     /// The writers of all started copies.
     copies: BTreeSet<u64>,
     earlier_volume: Option<Store>,
+    has_forks: bool,
     checked: BTreeSet<u64>,
     mutant: Option<Mutant>,
     rng: Rng,
@@ -144,6 +146,7 @@ impl World {
             copy,
             copies,
             earlier_volume,
+            has_forks: seed.is_multiple_of(2),
             checked,
             mutant,
             rng: Rng::from_seed(seed),
@@ -156,11 +159,12 @@ impl World {
         world.live(3, SECOND);
         for step in 0..400 {
             world.bucket.state().faults = [0, 2, 6][(seed % 3) as usize];
-            world.disturb(seed.is_multiple_of(2));
+            world.disturb();
             let pause = [10 * SECOND, HOUR / 2][world.rng.below(2) as usize];
             world.live(1, pause);
             if step % 50 == 49 {
                 world.check();
+                world.dismiss_setbacks();
             }
         }
         world.end();
@@ -202,7 +206,8 @@ impl World {
         self.replace_server(store);
     }
 
-    fn disturb(&mut self, has_forks: bool) {
+    fn disturb(&mut self) {
+        let has_forks = self.has_forks;
         let store = &mut self.server.store;
         match self.rng.below(200) {
             0..4 => self.crash(),
@@ -348,6 +353,16 @@ impl World {
         survey.all_streams(&mut reader, true).unwrap()
     }
 
+    /// Only an earlier volume or a copy sets a stream back. Crashes and elections must not.
+    fn dismiss_setbacks(&mut self) {
+        let away_until = std::mem::take(&mut self.bucket.state().away_until);
+        for loss in self.findings(u64::MAX).iter().flat_map(|it| &it.losses) {
+            assert!(self.has_forks, "a false loss: {loss:?}");
+            dismiss(&self.deployment(), loss.id).unwrap();
+        }
+        self.bucket.state().away_until = away_until;
+    }
+
     fn end(&mut self) {
         self.deposed = None;
         self.resolve();
@@ -356,6 +371,7 @@ impl World {
         self.live(14, HOUR);
         self.resolve();
         self.catch_up();
+        self.dismiss_setbacks();
         // A crash has taken some deletions with it.
         for one in self.findings(u64::MAX) {
             if matches!(one.standing, Standing::Gone(_)) {

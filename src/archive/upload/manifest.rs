@@ -259,6 +259,7 @@ impl Follower {
             last: cut.next - 1,
             whole_until: cut.time,
             losses: Some(cut.losses),
+            setbacks: Vec::new(),
         });
         self.outdated.clear();
         let erasures = self

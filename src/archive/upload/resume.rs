@@ -55,6 +55,7 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
             last: point.next - 1,
             whole_until: point.time,
             losses: Some(point.losses().all().len() as u64),
+            setbacks: Vec::new(),
         })));
     }
     let mut own = Follower {

@@ -73,6 +73,31 @@ fn a_vanished_stream_that_is_created_again_is_a_loss() {
 }
 
 #[test]
+fn an_older_copy_of_a_stream_is_a_loss() {
+    let archive = Archive::at(Mock::start().address, "");
+    let mut server = archive.server();
+    server.client().add_stream("S", r#""subjects":["S"]"#);
+    server.client().store("S", b"in the copy");
+    server.stop("TERM");
+    let streams = server.store().join("jetstream/$G/streams");
+    let copy = archive.folder.path().join("copy");
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([&streams, &copy])
+        .status();
+    assert!(copied.unwrap().success());
+    server.start_again();
+    (0..5).for_each(|_| drop(server.client().store("S", b"order")));
+    server.stop("TERM");
+    std::fs::remove_dir_all(&streams).unwrap();
+    std::fs::rename(copy, streams).unwrap();
+    server.start_again();
+    await_point(&mut server.client(), "S");
+    server.stop("TERM");
+    check_loss(&archive, "has lost 5 messages", 6);
+}
+
+#[test]
 fn a_stream_that_a_user_deletes_and_creates_again_is_no_loss() {
     let archive = Archive::at(Mock::start().address, "");
     let mut server = archive.server();
