@@ -38,7 +38,7 @@ pub(super) fn show(views: &Views, at: u64, wanted: &str) -> Result<bool, String>
             show_line(format_args!("{}  deleted", shown_time(time)));
         }
     }
-    show_line("Older points are left out. Add --at TIME to see those just before that time");
+    show_line("To see all points just before an earlier time, add --at TIME");
     verdict::report(views, &survey, &findings, &reader.faults)
 }
 

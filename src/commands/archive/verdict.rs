@@ -102,9 +102,11 @@ fn show_loss(views: &Views, one: &Finding, loss: &ArchivedLoss) {
         "  To get them back: trunkline archive export {options} --at {time} {} DIR",
         quoted(&name)
     ));
-    show_line(format_args!(
-        "  To restore all streams to that time: trunkline archive restore {options} --at {time} DIR"
-    ));
+    if loss.before >= views.horizon {
+        show_line(format_args!(
+            "  To restore all streams to that time: trunkline archive restore {options} --at {time} DIR"
+        ));
+    }
     show_line(format_args!(
         "  To dismiss the loss: trunkline archive resolve {options} --forget {:016x}",
         loss.id

@@ -37,6 +37,8 @@ pub(super) struct Views {
     pub(super) best: Deployment,
     /// The options that select this deployment, for the commands that a report suggests.
     pub(super) options: String,
+    /// Restore points before this time are kept only for a loss.
+    pub(super) horizon: u64,
 }
 
 impl<'a> Source<'a> {
@@ -115,7 +117,10 @@ impl<'a> Source<'a> {
         if let Some(time) = self.arguments.bucket_at {
             options += &format!(" --bucket-at {}", shown_time(time));
         }
+        let horizon = jiff::Timestamp::now().saturating_sub(self.options.history);
+        let horizon = horizon.map_or(0, |it| u64::try_from(it.as_nanosecond()).unwrap_or(0));
         Ok(Views {
+            horizon,
             current,
             best,
             options,
