@@ -109,8 +109,9 @@ impl Refusal {
         }
     }
 
-    pub(super) fn is_denial(&self) -> bool {
-        matches!(self.status, 401 | 403) && self.meaning() == Meaning::Lasting
+    /// Whether the service lacks the requested feature.
+    pub(super) fn is_unsupported(&self) -> bool {
+        matches!(self.status, 405 | 501)
     }
 
     pub(super) fn meaning(&self) -> Meaning {

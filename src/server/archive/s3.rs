@@ -67,7 +67,7 @@ pub enum Versioning {
     On,
     /// No object has a version, or the service has no such feature.
     Off,
-    /// These credentials may not list versions.
+    /// The bucket rejects the listing, usually because these credentials may not list versions.
     Denied,
 }
 
@@ -132,9 +132,9 @@ impl S3Bucket {
             ..Call::default()
         };
         match self.try_often(&call, self.attempts) {
-            Err(Failure::Refused(it)) if it.is_denial() => return Ok(Versioning::Denied),
+            Err(Failure::Refused(it)) if it.is_unsupported() => return Ok(Versioning::Off),
             Err(Failure::Refused(it)) if it.meaning() != Meaning::Passing => {
-                return Ok(Versioning::Off);
+                return Ok(Versioning::Denied);
             }
             Err(failure) => return Err(self.error(&call, failure)),
             Ok((_, answer)) if Page::read(&answer).is_none() => return Ok(Versioning::Off),
