@@ -56,7 +56,6 @@ pub fn attempt_of(reason: Reason) -> Option<Attempt> {
     match reason.outcome {
         _ if !reason.is_expected => None,
         Outcome::RefusedPublish => Some(Attempt::Publish),
-        _ if is_for(reason, &[errors::NO_MESSAGE_FOUND]) => Some(Attempt::Get),
         _ if reason.name.starts_with("CONSUMER_") => Some(Attempt::ConsumerRequest),
         _ => None,
     }

@@ -217,7 +217,6 @@ impl LostWork {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     Publish,
-    Get,
     /// A request that shows, creates or changes a consumer.
     ConsumerRequest,
 }
@@ -225,8 +224,8 @@ pub enum Attempt {
 /// The successes and the expected failures of a stream, for each kind of [`Attempt`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attempts {
-    pub succeeded: [u64; 3],
-    pub failed: [u64; 3],
+    pub succeeded: [u64; 2],
+    pub failed: [u64; 2],
 }
 
 impl Attempts {

@@ -74,8 +74,8 @@ impl<const N: usize> Window<N> {
 pub(super) struct StreamShares {
     /// All publishes that were acknowledged, the unwanted ones, and the duplicates.
     published: Window<3>,
-    succeeded: Window<3>,
-    failed: Window<3>,
+    succeeded: Window<2>,
+    failed: Window<2>,
     are_losses_meant: bool,
 }
 
@@ -103,14 +103,9 @@ impl StreamShares {
         self.failed.follow(before.map(|it| &it.failed), now);
     }
 
-    /// Whether nearly all attempts of a kind fail. A get that finds nothing is often the check
-    /// before a write, so the writes count as its successes too.
+    /// Whether nearly all attempts of a kind fail.
     pub(super) fn is_failing(&self, attempt: Attempt) -> bool {
-        let succeeded = |attempt| self.succeeded.growth()[attempt as usize];
-        let successes = match attempt {
-            Attempt::Get => succeeded(Attempt::Get) + succeeded(Attempt::Publish),
-            Attempt::Publish | Attempt::ConsumerRequest => succeeded(attempt),
-        };
+        let successes = self.succeeded.growth()[attempt as usize];
         let failures = self.failed.growth()[attempt as usize];
         is_nearly_all(failures, failures + successes)
     }

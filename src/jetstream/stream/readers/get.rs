@@ -7,7 +7,6 @@ use crate::json::Time;
 use crate::stream::scan::still_matches;
 use crate::stream::{Request, Rest};
 use std::fmt::Debug;
-use trunkline_api::ledger::Attempt;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Found, Listing, Log, Lookup, Sequence, SubjectId};
 
@@ -182,7 +181,6 @@ impl Get {
                 Lookup::Ready(stored) => Ok(MessageShown::new(&stored, self.no_headers)),
             },
         };
-        stream.attempts.succeed(Attempt::Get, shown.is_ok().into());
         stream.replies.refusals += u64::from(shown.is_err());
         let payload = api::answer(self.answer, shown);
         match is_durable {

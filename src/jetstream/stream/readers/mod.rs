@@ -11,7 +11,6 @@ use super::core::Core;
 use super::replies::Replies;
 use expiry::Expiry;
 use std::fmt::Debug;
-use trunkline_api::ledger::Attempts;
 use trunkline_log::Log;
 
 pub(super) use digest::Digest;
@@ -26,7 +25,6 @@ pub(super) struct Reader<'a> {
     name: &'a str,
     log: &'a mut Log,
     replies: &'a mut Replies,
-    attempts: &'a mut Attempts,
     expiry: Expiry,
     /// It leads a stream with consistent reads. A removal that is never committed may hide a
     /// message, so no direct get is answered before all changes so far are committed.
@@ -42,7 +40,6 @@ impl<'a> Reader<'a> {
             name: &core.config.name,
             log: &mut core.log,
             replies: &mut core.replies,
-            attempts: &mut core.ledger.attempts,
         }
     }
 

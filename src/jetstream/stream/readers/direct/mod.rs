@@ -8,7 +8,6 @@ use crate::api::MessageRequest;
 use crate::json::write_time;
 use crate::stream::Rest;
 use lasts::Lasts;
-use trunkline_api::ledger::Attempt;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
 use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, ViewId};
@@ -253,7 +252,6 @@ impl Reader<'_> {
             self.replies.note_copy(size);
         }
         self.log.meter.count(price::LOOK_UP + size / price::COPIED);
-        self.attempts.succeed(Attempt::Get, 1);
         Outcome::Sent(size as u64)
     }
 }
