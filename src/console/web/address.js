@@ -46,3 +46,8 @@ export const link = (text, page, values) => html`<a href=${href(page, values)}>$
 export const streamLink = (acc, stream, text = stream) => link(text, "stream", { acc, stream });
 /** @type {(acc: string, stream: string, consumer: string) => View} */
 export const consumerLink = (acc, stream, consumer) => link(consumer, "consumer", { acc, stream, consumer });
+
+/** Names a stream or one of its consumers, with a link to its page. @type {(props: {account: string, stream: string, consumer?: string}) => View} */
+export const Resource = ({ account, stream, consumer }) => consumer
+  ? html`Consumer ${consumerLink(account, stream, consumer)} of ${plain(stream)}`
+  : html`Stream ${streamLink(account, stream)}`;

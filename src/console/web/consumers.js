@@ -2,6 +2,7 @@
 
 import { html } from "./vendor/views.js";
 import { consumerLink, href, link, streamLink } from "./address.js";
+import { AlertTable } from "./alerts.js";
 import { Chart, lagsOf, Trend } from "./charts.js";
 import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
@@ -10,7 +11,7 @@ import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } f
 import { ConsumerLedger, Rates } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { hintsFor } from "./losses.js";
-import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
+import { ACCOUNT, TROUBLE } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Facts, List, number, Pending, Table, text } from "./table.js";
 import { amount, duration } from "./units.js";
@@ -225,7 +226,7 @@ export function Consumer({ place: { acc, stream, consumer } }) {
         <div class="row end">${session ? parent && html`<${Actions} session=${session} stream=${parent} info=${info} />` : html`<${LoginHint} account=${acc} to="change it" />`}</div>
       </div>
       <${Pending} answer=${answer} />
-      ${row.trouble && html`<ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>`}
+      ${row.trouble && html`<${AlertTable} rows=${[row.trouble]} />`}
       <${Facts} facts=${[
         ["Unprocessed", count(info.num_pending)],
         ["Of these, deferred", info.order_by && count(info.num_deferred ?? 0)],

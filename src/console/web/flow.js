@@ -84,7 +84,7 @@ function consumersOf({ consumers, rest }) {
       ${troubleNote(one.trouble)}`,
   }));
   if (!rest.consumers) return named;
-  const notes = html`<${Note}>${backlog(rest.backlog)}${rest.backlog > 0 && " in all"}<//><${Note} level="warning">${rest.in_trouble > 0 && `${rest.in_trouble} in trouble`}<//>`;
+  const notes = html`<${Note}>${backlog(rest.backlog)}${rest.backlog > 0 && " in all"}<//><${Note} level="warning">${rest.in_trouble > 0 && `${rest.in_trouble} with alerts`}<//>`;
   return [...named, { id: REST, kind: "Group", title: some(rest.consumers, "more consumer"), tone: rest.in_trouble ? "warning" : "fine", open: goToConsumers, notes }];
 }
 

@@ -2,11 +2,12 @@
 
 import { html } from "./vendor/views.js";
 import { consumerLink, link, streamLink } from "./address.js";
+import { AlertTable } from "./alerts.js";
 import { count, plain, span } from "./format.js";
 import { api, useLoaded } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { Messages } from "./messages.js";
-import { ACCOUNT, TROUBLE, TroubleList } from "./overview.js";
+import { ACCOUNT, TROUBLE } from "./overview.js";
 import { useList } from "./polling.js";
 import { List, Pending } from "./table.js";
 
@@ -52,7 +53,7 @@ function AllSubjects({ place }) {
   return html`<section aria-label="Dead letters">
       <h2>Dead letters ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
       <${Pending} answer=${answer} />
-      <${TroubleList} troubles=${troubles.filter(one => one.kind === "letters_waiting" && (!place.acc || one.account === place.acc))} />
+      <${AlertTable} rows=${troubles.filter(one => one.kind === "letters_waiting" && (!place.acc || one.account === place.acc))} />
       ${answer.data && !total && html`<p class="quiet">No stream holds dead letters.</p>`}
       ${answer.data?.total > stored.length && html`<p class="warning">Only the ${SUBJECTS_MAX} subjects with the most letters are counted.</p>`}
     </section>

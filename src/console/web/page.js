@@ -3,14 +3,15 @@
 import { html, render, useEffect, useRef } from "./vendor/views.js";
 import { Account, Accounts } from "./accounts.js";
 import { href, query, useAddress } from "./address.js";
+import { Alerts, countActive } from "./alerts.js";
 import { Connection, Connections } from "./connections.js";
 import { Consumer, Consumers } from "./consumers.js";
 import { Failures } from "./failures.js";
-import { count, plain, some } from "./format.js";
+import { plain, some } from "./format.js";
 import { Letters } from "./letters.js";
 import { Live } from "./live.js";
 import { Login } from "./login.js";
-import { countWrong, Overview, Troubles } from "./overview.js";
+import { Overview } from "./overview.js";
 import { urlOf, useList } from "./polling.js";
 import { Server } from "./server.js";
 import { Stores } from "./stores.js";
@@ -23,7 +24,8 @@ import { Remedy } from "./trouble-actions.js";
 
 /** Address, view, and title. One without a title belongs to the page before it. @type {[string, Function, string?][]} */
 const PAGES = [
-  ["", Overview, "Overview"], ["troubles", Troubles], ["remedy", Remedy],
+  ["", Overview, "Overview"],
+  ["troubles", Alerts, "Alerts"], ["remedy", Remedy],
   ["failures", Failures, "Failures"],
   ["streams", Streams, "Streams"], ["stream", Stream],
   ["consumers", Consumers, "Consumers"], ["consumer", Consumer],
@@ -67,11 +69,11 @@ function switchTheme() {
 /** The word and the colour of the heading. @type {(troubles: import("./polling.js").Answer) => [string, string]} */
 function stateOf({ data, error }) {
   if (error) return ["no connection", "critical"];
-  if (!data) return ["waiting", "quiet"];
-  const wrong = countWrong(data);
-  if (wrong) return [`${count(wrong)} ${wrong > 1 ? "troubles" : "trouble"}`, data.rows[0].level];
-  if (data.silent) return ["not all is known", "warning"];
-  return data.total ? [some(data.total, "notice"), "notice"] : ["all is well", "good"];
+  if (!data) return ["loading", "quiet"];
+  const active = countActive(data);
+  if (active) return [some(active, "alert"), data.rows[0].level];
+  if (data.silent) return ["status incomplete", "warning"];
+  return data.total ? [some(data.total, "notice"), "notice"] : ["no alerts", "good"];
 }
 
 /** @type {() => View} */
@@ -82,7 +84,7 @@ function Console() {
   const index = Math.max(0, PAGES.findIndex(([address]) => address === page));
   const [current, , title] = PAGES.slice(0, index + 1).filter(([, , text]) => text).at(-1) ?? PAGES[0];
   useEffect(() => {
-    document.title = `${level === "good" ? "" : `(${word}) `}${heading} – ${title}`;
+    document.title = `${level === "good" ? "" : `(${word}) `}${title} – ${heading} – Trunkline`;
   }, [word, title]);
   // A page is made anew for another stream or connection, but not for another order or search.
   const { acc, stream, consumer, server, cid, failure } = place;
@@ -97,7 +99,7 @@ function Console() {
     <header>
       <button type="button" class="skip" onClick=${() => main().focus()}>To the content</button>
       <div class="row">
-        <h1>${heading}</h1>
+        <h1><span class="product">Trunkline</span> ${heading}</h1>
         <span role="status"><a class="badge ${level}" href=${href("")}>${word}</a></span>
         <div class="row end"><${Login} /><button type="button" onClick=${switchTheme}>Light or dark</button></div>
       </div>

@@ -2,6 +2,7 @@
 
 import { html } from "./vendor/views.js";
 import { href, streamLink } from "./address.js";
+import { AlertTable } from "./alerts.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
 import { Export, Import } from "./definitions.js";
 import { Ask, Editor, Field } from "./dialogs.js";
@@ -12,7 +13,7 @@ import { StreamLedger } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { hintsFor, lossOf } from "./losses.js";
 import { Messages } from "./messages.js";
-import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
+import { ACCOUNT, TROUBLE } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
 import { Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
@@ -113,7 +114,7 @@ function Actions({ session, stream }) {
 const OfflineStream = ({ answer, row }) => html`<section aria-label="Stream">
   <div class="row"><h2>Stream ${plain(row.name)}</h2><span>in ${accountName(row.account)}</span><span class="badge critical">offline</span></div>
   <${Pending} answer=${answer} />
-  <ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>
+  <${AlertTable} rows=${[row.trouble]} />
   <p class="quiet">Its messages and consumers cannot be read or changed until it is back.</p>
 </section>`;
 
@@ -140,7 +141,7 @@ export function Stream({ place }) {
         <div class="row end">${session ? html`<${Actions} session=${session} stream=${row} />` : html`<${LoginHint} account=${acc} to="see its messages and change it" />`}</div>
       </div>
       <${Pending} answer=${answer} />
-      ${row.trouble && html`<ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>`}
+      ${row.trouble && html`<${AlertTable} rows=${[row.trouble]} />`}
       <${Facts} facts=${[
         ["Messages", config.max_msgs > 0 ? `${count(state.messages)} of ${count(config.max_msgs)}` : count(state.messages)],
         ["Size", config.max_bytes > 0 ? `${bytes(state.bytes)} of ${bytes(config.max_bytes)}` : bytes(state.bytes)],

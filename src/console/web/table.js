@@ -2,7 +2,7 @@
 
 import { html, useRef } from "./vendor/views.js";
 import { change } from "./address.js";
-import { count, noAnswer, plain, span } from "./format.js";
+import { count, noAnswer, plain, span, time } from "./format.js";
 import { needsLogin, useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -12,6 +12,7 @@ import { needsLogin, useList } from "./polling.js";
 
 const PAGE_ROWS = 50;
 const TYPING_MS = 250;
+const SHORT_TIME = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 /** A column makes room for a word of so many letters. A longer one may break. */
 const WHOLE_WORD_MAX = 18;
 /** The orders in which the lowest value comes first. */
@@ -37,6 +38,9 @@ export const text = (title, field) => ({ title, cell: row => plain(row[field]) |
 export const Facts = ({ facts, large }) => html`<dl class=${large ? "facts large" : "facts"}>
   ${facts.filter(([, value]) => value !== undefined && value !== "").map(([title, value]) => html`<div><dt>${title}</dt><dd>${value}</dd></div>`)}
 </dl>`;
+
+/** A compact date and time for table cells. The tooltip has the year. @type {(props: {at?: string}) => View} */
+export const Timestamp = ({ at }) => at && html`<time datetime=${at} title=${time(at)}>${SHORT_TIME.format(new Date(at))}</time>`;
 
 /** How much of a limit is used. @type {(props: {used: number}) => View} */
 export const Measure = ({ used }) =>
@@ -116,29 +120,31 @@ export function Search({ label, argument, place }) {
 }
 
 /**
- * A list whose search, order and page are in the address. `only` chooses its rows.
- * @type {(props: {of: string, title: string, columns: Column[], sort: string, place: Place, only?: Row, tools?: View, empty: string}) => View}
+ * A list whose search, order and page are in the address. `only` chooses its rows, and `table`
+ * is the component that renders them.
+ * @type {(props: {of: string, title: string, columns?: Column[], sort: string, place: Place, only?: Row, tools?: View, empty: string, table?: Function}) => View}
  */
-export function List({ of, title, columns, sort, place, only = {}, tools, empty }) {
+export function List({ of, title, columns = [], sort, place, only = {}, tools, empty, table = Table }) {
   const order = { sort: place.sort ?? sort, reverse: Boolean(place.reverse) };
   const offset = Number(place.offset) || 0;
   const answer = useList(of, { ...only, ...order, search: place.search, offset, limit: PAGE_ROWS });
   /** @type {(event: {target: HTMLSelectElement}) => void} */
   const choose = ({ target }) => change({ sort: target.value, reverse: false, offset: 0 });
   const { rows = [], total = 0, age = 0, silent = 0 } = answer.data ?? {};
+  const sortable = columns.filter(column => column.sort);
   return html`<section aria-label=${title}>
     <div class="row">
       <h2>${title} ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
       <${Search} label="Search" argument="search" place=${place} />
-      <label class="narrow-only">Sort <select value=${order.sort} onChange=${choose}>
-        ${columns.filter(column => column.sort).map(column => html`<option value=${column.sort}>${column.title}</option>`)}
-      </select></label>
+      ${sortable.length > 0 && html`<label class="narrow-only">Sort <select value=${order.sort} onChange=${choose}>
+        ${sortable.map(column => html`<option value=${column.sort}>${column.title}</option>`)}
+      </select></label>`}
       <div class="row end">${tools}</div>
     </div>
     <${Pending} answer=${answer} />
     <${Unanswered} answer=${answer} missing="rows" />
     ${answer.data && !total && !silent && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
-    <${Table} columns=${columns} rows=${rows} order=${order} />
+    <${table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />
     ${age >= 10 && html`<p class="quiet">Counted ${span(age)} ago. The more streams there are, the less often.</p>`}
   </section>`;

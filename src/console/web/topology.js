@@ -1,8 +1,9 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
 import { html, useState } from "./vendor/views.js";
+import { AlertTable } from "./alerts.js";
 import { bytes, count, percent, plain, some, span, time } from "./format.js";
-import { FIGURES, figureOf, TroubleList } from "./overview.js";
+import { FIGURES, figureOf } from "./overview.js";
 import { PAIRS_MAX, usePairs } from "./pairs.js";
 import { useList } from "./polling.js";
 import { Rebalance } from "./rebalance.js";
@@ -113,7 +114,7 @@ export function Topology({ place }) {
     <section aria-label="Servers">
       <div class="row"><h2>Servers</h2>${leader && html`<div class="row end"><${Rebalance} account=${leader.system_account} /></div>`}</div>
       <${Pending} answer=${servers} />
-      <${TroubleList} troubles=${troubles.filter((/** @type {Row} */ trouble) => !trouble.cause)} />
+      <${AlertTable} rows=${troubles.filter((/** @type {Row} */ trouble) => !trouble.cause)} />
       <${Unanswered} answer=${servers} missing="figures" />
       <${Table} columns=${SERVERS} rows=${rows} />
     </section>

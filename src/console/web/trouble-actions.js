@@ -24,16 +24,16 @@ export function Silencing({ troubles }) {
   const order = async seconds => {
     for (const trouble of troubles) await store(session, "$TRUNKLINE.SILENCE", JSON.stringify({ ...trouble, seconds }));
   };
-  const what = troubles.length > 1 ? some(troubles.length, "trouble") : "this trouble";
+  const what = troubles.length > 1 ? some(troubles.length, "alert") : "this alert";
   const ofAll = troubles.length > 1 ? ` all ${troubles.length}` : "";
-  if (first.silenced_until) return html`<${Ask} atOnce verb=${`Unsilence${ofAll}`} title="Show ${what} again" run=${() => order(0)} />`;
+  if (first.silenced_until) return html`<${Ask} atOnce verb=${`Unsilence${ofAll}`} title="Unsilence ${what}" run=${() => order(0)} />`;
   return html`
     ${troubles.every(trouble => trouble.last_loss) && html`<${Ask} verb=${`Dismiss${ofAll}`} title="Dismiss ${what}?" run=${() => order()}>
-      <p>This holds for all users and for the alerts. The counts of lost messages stay, and a further loss is a trouble again.</p>
+      <p>This applies to all users and to the metrics. Lost messages are still counted, and another loss raises the alert again.</p>
     <//>`}
     <${Ask} verb=${`Silence${ofAll}`} title="Silence ${what}?" run=${(/** @type {Row} */ { time }) => order(SILENCES[time])}>
-      <p>This holds for all users and for the alerts. A warning that becomes critical shows again.</p>
-      <${Field} label="For" name="time" options=${Object.keys(SILENCES)} />
+      <p>This applies to all users and to the metrics. A silenced warning reappears if it becomes critical.</p>
+      <${Field} label="Duration" name="time" options=${Object.keys(SILENCES)} />
     <//>`;
 }
 
@@ -54,9 +54,9 @@ export function Remedy({ place: { kind } }) {
   }, []);
   /** @type {string[][]} */
   const sections = (answer.data?.text ?? "").split(/^#+ /m).map((/** @type {string} */ section) => section.trim().split(/(?:\r?\n){2}/));
-  const [, ...paragraphs] = sections.find(([heading]) => heading === `\`${kind}\``) ?? ["", "This server's manual has no such trouble."];
-  return html`<section aria-label="Remedy">
-    <h2>What to do about <code>${plain(kind)}</code></h2>
+  const [, ...paragraphs] = sections.find(([heading]) => heading === `\`${kind}\``) ?? ["", "This server's manual has no such alert."];
+  return html`<section aria-label="Runbook">
+    <h2>Runbook: <code>${plain(kind)}</code></h2>
     <${Pending} answer=${answer} />
     ${answer.data && paragraphs.map(paragraph => html`<p>${inline(paragraph)}</p>`)}
   </section>`;

@@ -389,4 +389,4 @@ async def with_a_file_of_credentials(stage):
     page = await stage.page(broker.console)
     await act(page, "Log in", fields={"file": str(file)})
     await expect(page.get_by_role("banner")).to_contain_text("in account-1")
-    await expect(region(page, "Troubles")).to_contain_text("token of account account-1 expires in 3 days")
+    await expect(region(page, "Alerts")).to_contain_text("token of account account-1 expires in 3 days")

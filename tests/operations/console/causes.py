@@ -96,12 +96,12 @@ async def of_consumers(stage, brokers, places):
 
     await until("the metrics have these troubles", are_in_metrics)
     await inspect_both(stage, page, f"causes-{size}")
-    await page.get_by_role("link", name="Show message #42").click()
+    await page.get_by_role("link", name="Message #42").click()
     await expect(page.locator("article").first).to_contain_text("order 42")
 
     await go(page, "Dead letters")
     await expect(page.locator("main h2").first).to_have_text("Dead letters 6")
-    await expect(page.locator("tbody tr")).to_have_text(re.compile(r"^dead.orders6\d+.* ago.*fraud"))
+    await expect(page.locator("table:not(.alerts) tbody tr")).to_have_text(re.compile(r"^dead.orders6\d+.* ago.*fraud"))
     await inspect_both(stage, page, f"dead-letters-{size}")
 
     await go(page, "Streams")
@@ -139,7 +139,7 @@ async def of_a_slow_client(stage, brokers):
         await client.publish("flood", bytes(500_000))
     page = await stage.page(brokers[0].console)
     await shows(page, "has closed 1 slow consumer in")
-    await page.get_by_role("link", name="Show connection").click()
+    await page.get_by_role("link", name=re.compile(r"^Connection \d+")).click()
     await expect(region(page, "Connection")).to_contain_text(re.compile("sleeper.*Slow Consumer"))
 
 
@@ -190,7 +190,7 @@ async def of_one_name_for_two_servers(stage):
     for broker in [*brokers[:2], twin]:
         page = await stage.page(broker.console)
         await shows(page, f"The name b is used by the servers at {both}")
-        await expect(region(page, "Troubles")).not_to_contain_text(re.compile("has no leader|reaches no server|is refused"))
+        await expect(region(page, "Alerts")).not_to_contain_text(re.compile("has no leader|reaches no server|is refused"))
     await stage.inspect(page, "one-name")
     await page.goto(f"{brokers[0].console}#/topology")
     await expect(region(page, "Servers").get_by_role("row", name="b duplicate name")).to_have_count(2)

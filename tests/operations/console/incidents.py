@@ -83,7 +83,7 @@ async def of_a_healthy_system(stage, brokers, client):
     await page.get_by_label("Also expected ones").uncheck()
     await expect(page.get_by_role("row", name="wrong last sequence")).to_have_count(0)
     await go(page, "Overview")
-    await shows(page, "Nothing is wrong")
+    await shows(page, "No alerts")
     return page
 
 
@@ -132,7 +132,7 @@ async def of_clients(stage):
         "max_connections of account KIOSK is 100 % used", "COPY.* cannot copy from GONE",
     )
     await shows(page, r"indexer of EVENTS.* falls behind: .* may reach the stream's max_msgs in \d+m")
-    await expect(region(page, "Troubles")).not_to_contain_text(re.compile("salaries|payroll"))
+    await expect(region(page, "Alerts")).not_to_contain_text(re.compile("salaries|payroll"))
     await inspect_both(stage, page, "incidents")
     assert {"given_up", "refused", "filter_unmatched", "max_connections", "backlog_growing"} <= await kinds_in_metrics(*brokers)
     assert re.search(r'trunkline_failures_total\{.*"given_up",reason="max_deliver",expected="false"\} 126', await monitored(brokers[1], "metrics"))
@@ -144,7 +144,7 @@ async def of_clients(stage):
         ("SCANS", r"uploader <img.*user shop.*scans\.page"), ("permissions", r"payroll, user intern.*salaries\.raise"),
         ("no responders", r"checkout, user shop.*order\.new"),
     ]:
-        await follow(page, text, "Show whom it hits")
+        await follow(page, text, "Affected clients")
         await expect(page.get_by_role("row").filter(has_text=re.compile(cause))).to_have_count(1)
     await page.get_by_role("link", name="checkout").click()
     await expect(region(page, "Connection")).to_contain_text("checkout")
@@ -162,7 +162,7 @@ async def of_clients(stage):
     await act(page, "Log in", fields={"user": "kiosk", "password": "p"}, fails="refuses the login: maximum account active connections exceeded")
     await expect(page.get_by_role("row", name="Connection refused")).to_contain_text("user kiosk")
     await act(page, "Log in", fields={"user": "shop", "password": "p"})
-    await follow(page, "crasher", "Show message #")
+    await follow(page, "crasher", "Message #")
     await expect(page.locator("article").first).to_contain_text("message ")
 
 
@@ -180,11 +180,11 @@ async def of_lost_jobs(stage):
     await work(client, "JOBS", "worker", lambda _: b"+ACK")
 
     page = await stage.page(broker.console)
-    await shows(page, "worker of JOBS.* has lost 60 unfinished messages", "41 things are wrong", "And 39 more like it")
-    await expect(page.locator("section > .troubles > li")).to_have_count(2)
+    await shows(page, "worker of JOBS.* has lost 60 unfinished messages", "^41 alerts", "39 similar alerts")
+    await expect(page.locator(".alerts tbody tr")).to_have_count(2)
     await inspect_both(stage, page, "lost-jobs")
 
-    await page.get_by_role("link", name="Show what became of its messages").click()
+    await page.get_by_role("link", name="Ledger").click()
     await expect(region(page, "Ledger")).to_contain_text(re.compile(r"Acknowledged\s*5.*max_msgs_per_subject\s*60", re.DOTALL))
     await expect(page.locator("main")).to_be_focused()
     await inspect_both(stage, page, "ledger-of-a-consumer")
@@ -204,27 +204,27 @@ async def of_known_troubles(stage):
     for number in range(4):
         await add_consumer(client, "LOG", f"z{number}", filter_subject="typo")
     page = await stage.page(broker.own_console)
-    await shows(page, "5 things are wrong", "Dismiss")
+    await shows(page, "^5 alerts", "Dismiss")
     await inspect_both(stage, page, "troubles-with-actions")
 
-    await trouble(page, "JOBS").get_by_role("link", name="What to do").click()
-    await expect(region(page, "Remedy")).to_contain_text("Raise the limit that the trouble names")
+    await trouble(page, "JOBS").get_by_role("link", name="Runbook").click()
+    await expect(region(page, "Runbook")).to_contain_text("Raise the limit that the trouble names")
     await inspect_both(stage, page, "remedy")
     await page.go_back()
 
     await act(page, "Dismiss")
-    await shows(page, "4 things are wrong")
-    await page.get_by_text("And 3 more like it").click()
+    await shows(page, "^4 alerts")
+    await page.get_by_role("button", name="3 similar alerts").click()
     await act(page, "Silence all 4", fields={"time": "8 hours"})
-    await shows(page, "Nothing new is wrong", "Silenced until")
+    await shows(page, "No active alerts", "Silenced until")
     await expect(page.get_by_role("status").first).to_have_text("4 notices")
     await inspect_both(stage, page, "silenced-troubles")
     await page.get_by_role("button", name="Unsilence", exact=True).first.click()
-    await shows(page, "1 thing is wrong")
+    await shows(page, "^1 alert(?!s)")
 
     for number in range(120):
         await add_consumer(client, "LOG", f"a{number}", pause_until="2099-01-01T00:00:00Z")
-    await shows(page, "121 things are wrong", "z0.* has the filter typo", r"And at least \d+ more like it")
+    await shows(page, "^121 alerts", "z0.* has the filter typo", r"\d+\+ similar alerts")
 
 
 async def of_a_disk(stage):
@@ -240,7 +240,7 @@ async def of_a_disk(stage):
     await add_stream(client, "LOG", "log", 1, num_replicas=3)
     keep_doing(stage, lambda: client.request("log", b"x"), 0.1)
     page = await stage.page(brokers[0].console)
-    await shows(page, "Nothing is wrong")
+    await shows(page, "No alerts")
 
     async def has_stalled_often():
         async with disks.frozen(disk):
@@ -265,5 +265,5 @@ async def of_a_disk(stage):
     await add_stream(client, "FILMS", "films", 100, placement={"tags": ["a"]})
     async with disks.frozen(disk):
         await must(client, "STREAM.UPDATE.FILMS", {"name": "FILMS", "subjects": ["films"], "num_replicas": 3})
-        await shows(page, r"FILMS.* on Server c is not current: .*It has reached message \d+ of 100 \(\d+\s%\)")
+        await shows(page, r"FILMS.* on Server c is not current: .*Caught up to message \d+ of 100 \(\d+\s%\)")
         await stage.inspect(page, "replica-behind")

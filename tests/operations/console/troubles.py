@@ -24,11 +24,11 @@ from stage import (
 
 async def shows(page, *texts):
     for text in texts:
-        await expect(page.get_by_role("region", name="Troubles")).to_contain_text(re.compile(text))
+        await expect(page.get_by_role("region", name="Alerts")).to_contain_text(re.compile(text))
 
 
 def trouble(page, text):
-    return page.locator(".troubles li", has_text=text)
+    return page.locator(".alerts tbody tr", has_text=text)
 
 
 async def inspect_both(stage, page, name):
@@ -66,7 +66,7 @@ async def of_streams_and_consumers(stage):
     broker = await stage.broker("east-1", f"jetstream {{ store_dir: STORE, max_memory_store: 105000 }}\n{accounts}")
     client = await stage.client(broker, user="shop", password="p", name=SCRIPT)
     page = await stage.page(broker.console)
-    await shows(page, "Nothing is wrong")
+    await shows(page, "No alerts")
     await add_stream(client, "JOBS", "jobs", 10, retention="workqueue", max_msgs=10, discard="new")
     await add_stream(client, "LOG", "log", 12, max_msgs=10)
     await add_stream(client, "ORDERS", "orders", 20)
@@ -83,17 +83,21 @@ async def of_streams_and_consumers(stage):
     await shows(
         page, "JOBS.* is full, and refuses new messages", "billing.* is paused, with 20 messages left", "archive.* has no client that pulls",
         "shipping.* has reached max_ack_pending", "mailer.* again and again", "fraud.* cannot store its dead letters",
-        "memory store of east-1 is 91 % used", "memory storage of account SHOP is 96 % used", "8 things are wrong",
+        "memory store of east-1 is 91 % used", "memory storage of account SHOP is 96 % used", "^8 alerts",
     )
-    await expect(page.get_by_role("status").first).to_have_text("8 troubles")
+    await expect(page.get_by_role("status").first).to_have_text("8 alerts")
+    await expect(page.locator(".alerts").get_by_role("columnheader")).to_have_text(["Severity", "Resource", "Summary", "Started", "Actions"])
+    cells = ["warning", "Consumer billing of ORDERS (SHOP)", re.compile("^is paused"), re.compile(r"\d\d:\d\d:\d\d$"), "Runbook"]
+    await expect(trouble(page, "billing").get_by_role("cell")).to_have_text(cells)
+    await expect(page.get_by_role("banner").get_by_role("heading")).to_have_text("Trunkline east-1")
     kinds = {"stream_full", "paused", "no_client", "max_ack_pending", "redelivering", "dead_letters", "store_full", "account_full"}
     assert await kinds_in_metrics(broker) == kinds
 
     # A page that opens now has the history, and what is wrong is on its first screen.
     for screen, scheme in [("wide", "light"), ("wide", "dark"), ("narrow", "light")]:
         page = await stage.page(broker.console, screen, scheme)
-        await shows(page, "8 things are wrong")
-        assert (await page.locator(".troubles li").first.bounding_box())["y"] < SCREENS[screen][1] / 2
+        await shows(page, "^8 alerts")
+        assert (await page.locator(".alerts tbody tr").first.bounding_box())["y"] < SCREENS[screen][1] / 2
         await expect(page.locator(".u-value").nth(1)).to_have_text(re.compile(r"\d"))
         await stage.inspect(page, f"overview-{screen}-{scheme}")
 
@@ -103,13 +107,13 @@ async def of_streams_and_consumers(stage):
     await client.flush()
     for screen, scheme in [("narrow", "dark"), ("wide", "light")]:
         page = await stage.page(broker.console, screen, scheme)
-        await shows(page, "9 things are wrong")
+        await shows(page, "^9 alerts")
         for title, links in [("Streams", ["<img", "<img"]), ("Consumers", []), ("Dead letters", []), ("Connections", ["<img"]), ("Accounts", []), ("This server", [])]:
             await go(page, title)
             await expect(page.locator("main h2").first).to_contain_text("Slow consumers" if title == "This server" else title)
             await stage.inspect(page, f"{title.replace(' ', '-').lower()}-{screen}")
             for depth, link in enumerate(links):
-                await page.get_by_role("table").get_by_role("link", name=link).first.click()
+                await page.locator("table:not(.alerts, .history)").get_by_role("link", name=link).first.click()
                 await expect(page.locator("main h2").first).to_contain_text(re.compile(f"{['(Stream|Connection)', 'Consumer'][depth]} .*<img"))
                 await stage.inspect(page, f"{title.lower()}-{depth}-{screen}")
     await expect(page.get_by_role("region", name="Shards").get_by_role("row")).to_have_count(3)
@@ -142,7 +146,7 @@ async def of_logs_and_mirrors(stage):
     await must(client, "STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "GONE"}})
     page = await stage.page(broker.console)
     await shows(page, "LOG.* that consumer slow has not read", "COPY.* cannot copy from GONE: stream not found")
-    await expect(page.get_by_role("region", name="Troubles")).not_to_contain_text("SEALED")
+    await expect(page.get_by_role("region", name="Alerts")).not_to_contain_text("SEALED")
 
     async def is_stuck():
         return "max_ack_pending" in await kinds_in_metrics(broker)
@@ -181,18 +185,19 @@ async def of_a_cluster(stage):
     await expect(page.get_by_role("table")).to_contain_text("at-b")
 
     page = await stage.page(a.console)
-    await shows(page, "Nothing is wrong")
+    await shows(page, "No alerts")
     c.kill()
     # One trouble stands for all that follow from it.
-    await shows(page, r"Server c is missing, with \d+ streams offline: its routes were closed.*since", "1 thing is wrong")
-    await trouble(page, "Server c is missing").get_by_text("What follows from it").click()
+    await shows(page, r"Server c is missing, with \d+ streams offline: its routes were closed", "^1 alert(?!s)")
+    await expect(trouble(page, "Server c is missing").locator(".started time")).to_be_visible()
+    await trouble(page, "Server c is missing").get_by_role("button", name="Related alerts").click()
     await shows(page, r"Stream S\d\d is offline: its servers are down \(c\)", "MAIN lacks its replica on c", f"route to {addresses[2]} reaches no server: .*refused")
     await stage.inspect(page, "missing-server")
     await go(page, "Streams")
     await expect(page.locator("main")).to_contain_text("1 to 50 of 61")
     await expect(page.locator("tbody tr").first).to_contain_text("is offline")
     await go(page, "Topology")
-    servers = page.get_by_role("region", name="Servers").locator("tbody tr")
+    servers = page.get_by_role("region", name="Servers").locator("table:not(.alerts) tbody tr")
     await expect(servers).to_have_text([re.compile(f"^cdown since .*closed, .* route to {addresses[2]} fails: .*refused"), re.compile("^aup"), re.compile("^bup")])
     await inspect_both(stage, page, "topology")
     await page.goto(f"{a.console}#/stream?acc=%24G&stream=MAIN")
