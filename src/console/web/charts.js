@@ -57,7 +57,9 @@ export function Chart({ title, lines, data, show }) {
 /** The lag of a consumer over time, with its value of now as the last point. @type {(consumer: import("./format.js").Row) => number[][]} */
 export function lagsOf({ trend, pending, ack_pending }) {
   const now = Math.max(Date.now() / 1000, (trend.at(-1)?.[0] ?? 0) + 1);
-  return [...trend, [now, pending + ack_pending]];
+  const lag = pending + ack_pending;
+  // A new consumer has no trend yet, and a line needs two points.
+  return [...trend.length ? trend : [[now - 1, lag]], [now, lag]];
 }
 
 /** @type {(props: {points: number[][]}) => View} */

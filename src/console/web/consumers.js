@@ -247,9 +247,12 @@ export function Consumer({ place: { acc, stream, consumer } }) {
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
     </section>
+    <div class="columns">
+      <${Chart} title="Lag" lines=${["messages"]} show=${count} data=${[lags.map(([at]) => at), lags.map(([, lag]) => lag)]} />
+      ${info.ledger && html`<${Rates} ledger=${info.ledger} at=${info.ts} />`}
+    </div>
     ${info.in_flight && config.ack_policy !== "none" && html`<${PendingMessages} session=${session} stream=${parent} acc=${acc} info=${info} />`}
     ${info.in_flight && html`<${Clients} acc=${acc} inboxes=${info.in_flight.inboxes} />`}
     ${info.order_by && html`<${BlockedKeys} acc=${acc} stream=${stream} order=${info.order_by} />`}
-    ${info.ledger && html`<${ConsumerLedger} ledger=${info.ledger} /><${Rates} ledger=${info.ledger} at=${info.ts} />`}
-    <${Chart} title="Lag" lines=${["messages"]} show=${count} data=${[lags.map(([at]) => at), lags.map(([, lag]) => lag)]} />`;
+    ${info.ledger && html`<${ConsumerLedger} ledger=${info.ledger} />`}`;
 }

@@ -157,7 +157,7 @@ export function Stream({ place }) {
         ["Storage", `${config.storage}${config.sealed ? ", sealed" : ""}`],
         ["Durability", plain(row.detail.durability) || undefined],
         ["Replicas", row.replicas],
-        ["Sequences", `#${state.first_seq} to #${state.last_seq}`],
+        state.messages ? ["Sequences", `#${state.first_seq} to #${state.last_seq}`] : ["Last sequence", state.last_seq ? `#${state.last_seq}` : "none"],
         ["First message", state.messages ? time(state.first_ts) : undefined],
         ["Last message", state.messages ? time(state.last_ts) : undefined],
         ["Can be restored back to", archived("since") && time(archived("since"))],

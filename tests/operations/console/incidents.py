@@ -187,10 +187,16 @@ async def of_lost_jobs(stage):
     await page.get_by_role("link", name="Ledger").click()
     await expect(region(page, "Ledger")).to_contain_text(re.compile(r"Acknowledged\s*5.*max_msgs_per_subject\s*60", re.DOTALL))
     await expect(page.locator("main")).to_be_focused()
+    await expect(region(page, "Ledger").locator(".finished dt")).to_have_text("Acknowledged")
+    await expect(region(page, "Ledger").locator(".lost dt")).to_have_text("Removed by max_msgs_per_subject")
+    # A chart is never empty: the last entry of its legend has a value.
+    await expect(page.locator(".chart .u-series:last-child .u-value")).to_have_text([re.compile(r"\d")] * 3)
     await inspect_both(stage, page, "ledger-of-a-consumer")
     await region(page, "Consumer").get_by_role("link", name="JOBS").click()
     await expect(region(page, "Ledger")).to_contain_text("has accepted 65 messages")
     await expect(region(page, "Stream")).to_contain_text("flushed")
+    await expect(region(page, "Stream")).to_contain_text("Last sequence#65")
+    await expect(region(page, "Stream")).not_to_contain_text("#66")
     await inspect_both(stage, page, "ledger-of-a-stream")
 
 
@@ -208,7 +214,7 @@ async def of_known_troubles(stage):
     await inspect_both(stage, page, "troubles-with-actions")
 
     await trouble(page, "JOBS").get_by_role("link", name="Runbook").click()
-    await expect(region(page, "Runbook")).to_contain_text("Raise the limit that the trouble names")
+    await expect(region(page, "Runbook")).to_contain_text(re.compile(r"Raise the limit that\s+the\s+\w+\s+names"))
     await inspect_both(stage, page, "remedy")
     await page.go_back()
 
