@@ -27,10 +27,10 @@ pub(super) const FILES: &[Route] = files! {
     JAVASCRIPT: "accounts.js" "address.js" "alerts.js" "charts.js" "chunks.js" "connections.js"
         "consumers.js" "definitions-export.js" "definitions-file.js" "definitions-import.js"
         "definitions.js" "dialogs.js" "failures.js" "files.js" "find.js" "first-programs.js"
-        "first-steps.js" "flow.js" "format.js" "jetstream.js" "keys.js" "ledger.js" "letters.js"
-        "live.js" "login.js" "losses.js" "messages.js" "objects.js" "overview.js" "page.js"
-        "pairs.js" "payload.js" "picture.js" "polling.js" "rebalance.js" "scan.js" "server.js"
-        "stores.js" "streams.js" "table.js" "topology-details.js" "topology-picture.js"
+        "first-steps.js" "flow.js" "format.js" "history.js" "jetstream.js" "keys.js" "ledger.js"
+        "letters.js" "live.js" "login.js" "losses.js" "messages.js" "objects.js" "overview.js"
+        "page.js" "pairs.js" "payload.js" "picture.js" "polling.js" "rebalance.js" "scan.js"
+        "server.js" "stores.js" "streams.js" "table.js" "topology-details.js" "topology-picture.js"
         "topology.js" "trace-events.js" "trace-stream.js" "trace.js" "trouble-actions.js" "units.js"
         "vendor/charts.js" "vendor/nats.js" "vendor/sha256.js" "vendor/views.js";
     TEXT: "vendor/LICENSES.txt";

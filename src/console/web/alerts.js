@@ -14,6 +14,8 @@ import { Silencing } from "./trouble-actions.js";
 const RELATED_MAX = 100;
 /** Minimum number of similar alerts that are collapsed into one row. */
 const GROUP_MIN = 4;
+/** Alerts about past events, whose stream or consumer may no longer exist. */
+const HISTORY_KINDS = ["discarded", "consumer_expired"];
 
 /** Number of alerts in a list, excluding notices. @type {(list: Row) => number} */
 export const countActive = ({ rows = [], total = 0 }) =>
@@ -40,6 +42,7 @@ function Progress({ alert: { account, stream, reached } }) {
 
 /** The link to the page that shows an alert's cause. @type {(alert: Row) => View} */
 function causeLink({ kind, account: acc, stream, consumer, sequence, server, cid, overtaken, failure, lost }) {
+  if (HISTORY_KINDS.includes(kind)) return link("History", "history", { acc, stream, consumer });
   if (sequence) return link(`Message #${sequence}`, "stream", { acc, stream, from: sequence });
   if (lost) return link("Ledger", consumer ? "consumer" : "stream", { acc, stream, consumer });
   if (failure) return link("Affected clients", "failures", { acc, stream, consumer, failure });

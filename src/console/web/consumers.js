@@ -7,6 +7,7 @@ import { Chart, lagsOf, Trend } from "./charts.js";
 import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, noAnswer, plain, some, span, time } from "./format.js";
+import { Timeline } from "./history.js";
 import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
 import { ConsumerLedger, Rates } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
@@ -213,10 +214,17 @@ export function Consumer({ place: { acc, stream, consumer } }) {
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   const info = row?.detail;
+  const timeline = html`<${Timeline} acc=${acc} stream=${stream} consumer=${consumer} />`;
   if (!row && answer.data?.silent && !parent?.offline) {
-    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Consumer ${plain(consumer)} of ${streamLink(acc, stream)} may be there.</p>`;
+    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Consumer ${plain(consumer)} of ${streamLink(acc, stream)} may be there.</p>${timeline}`;
   }
-  if (!info) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no consumer ${plain(consumer)} of ${streamLink(acc, stream)}${parent?.offline && ", or none that runs: the stream is offline"}.</p>`}`;
+  if (!info) {
+    const state = parent?.offline ? "is unavailable, because the stream is offline" : "does not exist";
+    // The consumer's details need a login on the console's own port, but its history does not.
+    return html`<${Pending} answer=${answer} />
+      ${answer.data && html`<p>Consumer ${plain(consumer)} of ${streamLink(acc, stream)} ${state}.</p>`}
+      ${(answer.data || answer.error) && timeline}`;
+  }
   const { config } = info;
   const lags = lagsOf(row);
   return html`
@@ -254,5 +262,6 @@ export function Consumer({ place: { acc, stream, consumer } }) {
     ${info.in_flight && config.ack_policy !== "none" && html`<${PendingMessages} session=${session} stream=${parent} acc=${acc} info=${info} />`}
     ${info.in_flight && html`<${Clients} acc=${acc} inboxes=${info.in_flight.inboxes} />`}
     ${info.order_by && html`<${BlockedKeys} acc=${acc} stream=${stream} order=${info.order_by} />`}
-    ${info.ledger && html`<${ConsumerLedger} ledger=${info.ledger} />`}`;
+    ${info.ledger && html`<${ConsumerLedger} ledger=${info.ledger} />`}
+    ${timeline}`;
 }

@@ -1,4 +1,4 @@
-// The overview page: alerts and the cluster's traffic.
+// The overview page: alerts, recent changes and the cluster's traffic.
 
 import { html } from "./vendor/views.js";
 import { change, link } from "./address.js";
@@ -6,6 +6,7 @@ import { AlertTable, countActive } from "./alerts.js";
 import { Chart } from "./charts.js";
 import { FirstSteps } from "./first-steps.js";
 import { bytes, count, percent, plain, some } from "./format.js";
+import { RecentChanges } from "./history.js";
 import { accountName, useList } from "./polling.js";
 import { Facts, Pending, Unanswered } from "./table.js";
 
@@ -81,6 +82,7 @@ export function Overview({ place, troubles }) {
       ${total > rows.length && html`<p>${link(`All ${total} alerts`, "troubles", {})}</p>`}
     </section>
     <${FirstSteps} servers=${servers} />
+    ${servers.some(server => server.stores) && html`<${RecentChanges} />`}
     <section aria-label="Traffic">
       <div class="row">
         <h2>${servers.length > 1 ? `Traffic of ${servers.length} servers` : "Traffic"}</h2>

@@ -8,6 +8,7 @@ import { Connection, Connections } from "./connections.js";
 import { Consumer, Consumers } from "./consumers.js";
 import { Failures } from "./failures.js";
 import { plain, some } from "./format.js";
+import { HistoryPage } from "./history.js";
 import { Letters } from "./letters.js";
 import { Live } from "./live.js";
 import { Login } from "./login.js";
@@ -26,6 +27,7 @@ import { Remedy } from "./trouble-actions.js";
 const PAGES = [
   ["", Overview, "Overview"],
   ["troubles", Alerts, "Alerts"], ["remedy", Remedy],
+  ["history", HistoryPage, "History"],
   ["failures", Failures, "Failures"],
   ["streams", Streams, "Streams"], ["stream", Stream],
   ["consumers", Consumers, "Consumers"], ["consumer", Consumer],
@@ -88,7 +90,8 @@ function Console() {
   }, [word, title]);
   // A page is made anew for another stream or connection, but not for another order or search.
   const { acc, stream, consumer, server, cid, failure } = place;
-  const key = query({ page, acc, stream, consumer, server, cid, failure });
+  // On the History page, the account is a filter whose control must keep the focus.
+  const key = page === "history" ? page : query({ page, acc, stream, consumer, server, cid, failure });
   const shownKey = useRef(key);
   useEffect(() => {
     // The link that has led here is gone, and has taken the focus with it.

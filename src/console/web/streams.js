@@ -8,6 +8,7 @@ import { Export, Import } from "./definitions.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { Flow } from "./flow.js";
 import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
+import { Timeline } from "./history.js";
 import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
 import { StreamLedger } from "./ledger.js";
 import { LoginHint, useSessionIn } from "./login.js";
@@ -124,11 +125,12 @@ export function Stream({ place }) {
   const answer = useRow("streams", { acc, stream, detail: true });
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
-  if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />`;
+  const timeline = html`<${Timeline} acc=${acc} stream=${stream} />`;
+  if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />${timeline}`;
   if (!row && answer.data?.silent) {
-    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Stream ${plain(stream)} of account ${accountName(acc)} may be there.</p>`;
+    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Stream ${plain(stream)} of account ${accountName(acc)} may be there.</p>${timeline}`;
   }
-  if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no stream ${plain(stream)} in account ${accountName(acc)}, or it is offline.</p>`}`;
+  if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>Stream ${plain(stream)} does not exist in account ${accountName(acc)}, or is offline.</p>${timeline}`}`;
   const { config, state, cluster, mirror, sources = [] } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
   const origins = mirror ? [mirror] : sources;
@@ -174,5 +176,6 @@ export function Stream({ place }) {
     <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}
       tools=${session && html`<${NewConsumer} session=${session} stream=${row} />`} />
+    ${timeline}
     ${session && !isFilling && html`<${Messages} session=${session} stream=${row} first=${Number(place.from) || 0} />`}`;
 }

@@ -18,7 +18,7 @@ const WHOLE_WORD_MAX = 18;
 /** The orders in which the lowest value comes first. */
 const ASCENDING = ["name", "cid"];
 /** The fields that tell the rows of a table apart. A row has some of them. */
-const IDENTITY = ["server", "cid", "account", "stream", "consumer", "name", "subject", "key", "about", "kind", "failure"];
+const IDENTITY = ["server", "cid", "account", "stream", "consumer", "name", "subject", "key", "about", "kind", "failure", "id"];
 
 /**
  * A row keeps its elements when new figures change the order. Otherwise a link that has the focus,
@@ -74,8 +74,8 @@ function cellOf({ title, kind, cell }, row) {
   return html`<td class=${kind ?? (fits() ? "whole-words" : "long-words")} data-title=${title}>${view}</td>`;
 }
 
-/** @type {(props: {columns: Column[], rows: Row[], order?: {sort: string, reverse: boolean}}) => View} */
-export function Table({ columns, rows, order }) {
+/** @type {(props: {columns: Column[], rows: Row[], order?: {sort: string, reverse: boolean}, kind?: string, rowClass?: (row: Row) => string | undefined}) => View} */
+export function Table({ columns, rows, order, kind, rowClass }) {
   /** @type {(column: Column) => View} */
   function heading({ title, sort, kind }) {
     if (!order || !sort) return html`<th scope="col" class=${kind}>${title}</th>`;
@@ -86,9 +86,9 @@ export function Table({ columns, rows, order }) {
       <button type="button" onClick=${choose}>${title}${isOwn && html`<span aria-hidden="true">${isUp ? " ↑" : " ↓"}</span>`}</button>
     </th>`;
   }
-  return rows.length > 0 && html`<table>
+  return rows.length > 0 && html`<table class=${kind}>
     <thead><tr>${columns.map(heading)}</tr></thead>
-    <tbody>${rows.map(row => html`<tr key=${keyOf(row)}>
+    <tbody>${rows.map(row => html`<tr key=${keyOf(row)} class=${rowClass?.(row)}>
       ${columns.map(column => cellOf(column, row))}
     </tr>`)}</tbody>
   </table>`;

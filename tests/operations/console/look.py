@@ -9,6 +9,7 @@ import actions
 import causes
 import finding
 import first_steps
+import history
 import incidents
 import pictures
 import transfers
@@ -20,6 +21,7 @@ from stage import BROWSER, Stage
 ROWS = [
     [incidents.of_clients, incidents.of_a_disk, incidents.of_lost_jobs, incidents.of_known_troubles],
     [troubles.of_streams_and_consumers, actions.with_a_file_of_credentials, actions.on_stores, actions.on_limits],
+    [history.of_a_deleted_work_queue, history.of_deleted_and_expired_consumers, history.with_markup_in_events],
     [troubles.of_a_cluster, troubles.of_links_and_certificates, troubles.of_logs_and_mirrors, actions.on_blocked_keys],
     [actions.on_streams_and_consumers, actions.of_users_who_may_not, actions.on_unusual_streams, actions.on_a_list_whose_order_changes],
     [first_steps.from_the_readme_to_a_stored_message, first_steps.with_users, first_steps.over_tls, first_steps.behind_a_proxy, first_steps.on_the_monitoring_port],

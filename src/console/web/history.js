@@ -1,0 +1,133 @@
+// The history of streams and consumers: who changed what, and which unfinished messages it affected.
+
+import { html } from "./vendor/views.js";
+import { change, link, Resource } from "./address.js";
+import { plain, some } from "./format.js";
+import { useSeesClients } from "./login.js";
+import { accountName, useList } from "./polling.js";
+import { List, Pending, Table, Timestamp, Unanswered } from "./table.js";
+import { withUnit } from "./units.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./table.js").Column} Column */
+/** @typedef {import("./vendor/views.js").View} View */
+/** @typedef {{title: string, only: Row, limit: number, empty: string}} Excerpt */
+
+/** Number of events on the page of a stream or consumer. The History page has the rest. */
+const TIMELINE_EVENTS = 10;
+/** Number of events on the overview, which must leave room for the charts. */
+const RECENT_EVENTS = 5;
+/** Maximum number of accounts in the filter, which is the server's limit for one page. */
+const ACCOUNTS_MAX = 1000;
+
+/** @type {(field: string, value: unknown) => string} */
+const settingOf = (field, value) => plain(withUnit(field.replace(/^consumer_limits\./, ""), value ?? null));
+
+/** @type {(event: Row) => View} */
+function resourceOf({ account, stream, consumer }) {
+  const inAccount = account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
+  return html`<${Resource} account=${account} stream=${stream} consumer=${consumer} />${inAccount}`;
+}
+
+/** @type {(event: Row) => View} */
+const summaryOf = ({ summary, count, last_time, changes = [] }) => html`
+  <p>${plain(summary)}</p>
+  ${count > 1 && html`<div class="quiet detail">${some(count, "time")}${last_time && html`, until <${Timestamp} at=${last_time} />`}</div>`}
+  ${changes.length > 0 && html`<ul class="changes">${changes.map((/** @type {Row} */ one) => html`<li>
+    <code>${plain(one.field)}</code>: <del>${settingOf(one.field, one.old)}</del> → <ins>${settingOf(one.field, one.new)}</ins>
+  </li>`)}</ul>`}`;
+
+/** The connection is not a link, because events outlive a restart, after which the server reuses ids. @type {(event: Row) => View} */
+function actorOf({ by, account, server }) {
+  if (!by) return html`<span class="quiet">Server ${plain(server).slice(0, 20)}</span>`;
+  const { user, name, lang, host, cid } = by;
+  const details = [
+    name && user && name, lang, host,
+    cid && `connection ${cid}${by.server ? ` on ${by.server.slice(0, 20)}` : ""}`,
+    by.account && by.account !== account && `account ${accountName(by.account)}`,
+  ];
+  return html`<p>${plain(user || name) || (cid || host ? "Anonymous client" : "Remote client")}</p>
+    <div class="quiet detail">${plain(details.filter(Boolean).join(", "))}</div>`;
+}
+
+/** @type {(event: Row) => View} */
+function unfinishedOf({ unfinished, discarded, intended }) {
+  if (!discarded) return unfinished > 0 ? unfinished.toLocaleString() : null;
+  const ofAll = unfinished > discarded ? ` of ${unfinished.toLocaleString()}` : "";
+  const text = `${discarded.toLocaleString()}${ofAll} discarded`;
+  return intended ? html`<span class="quiet">${text} (intended)</span>` : html`<strong class="warning">${text}</strong>`;
+}
+
+/** @type {(seesClients: boolean) => Column[]} */
+const columnsFor = seesClients => [
+  { title: "Time", kind: "when", cell: event => html`<${Timestamp} at=${event.time} />` },
+  { title: "Resource", kind: "resource", cell: resourceOf },
+  { title: "Event", kind: "summary", cell: summaryOf },
+  ...seesClients ? [{ title: "By", kind: "actor", cell: actorOf }] : [],
+  { title: "Unfinished messages", kind: "number", cell: unfinishedOf },
+];
+
+/** @type {(event: Row) => string | undefined} */
+const rowClass = ({ discarded, intended }) => discarded > 0 && !intended ? "discarded" : undefined;
+
+/** @type {(props: {columns: Column[], rows: Row[]}) => View} */
+const EventTable = ({ columns, rows }) => html`<${Table} kind="history" columns=${columns} rows=${rows} rowClass=${rowClass} />`;
+
+/** @type {() => View} */
+const ClientsHint = () => html`<span class="quiet">Log in to see who made each change.</span>`;
+
+/** @type {(props: Excerpt & {seesClients: boolean}) => View} */
+function Events({ title, only, limit, empty, seesClients }) {
+  const answer = useList("history", { ...only, limit, clients: seesClients });
+  const { rows = [], total = 0, silent = 0 } = answer.data ?? {};
+  const { acc, stream, consumer } = only;
+  return html`<section aria-label=${title}>
+    <div class="row">
+      <h2>${title}</h2>
+      ${total > 0 && html`<div class="row end">${!seesClients && html`<${ClientsHint} />`}${link("View all events", "history", { acc, stream, consumer })}</div>`}
+    </div>
+    <${Pending} answer=${answer} />
+    <${Unanswered} answer=${answer} missing="events" />
+    ${answer.data && !total && !silent && html`<p class="quiet">${empty}</p>`}
+    <${EventTable} columns=${columnsFor(seesClients)} rows=${rows} />
+  </section>`;
+}
+
+/** The latest events. A login discards the loaded rows, which lack `by` and would be attributed to the server. @type {(props: Excerpt) => View} */
+function LatestEvents(props) {
+  const seesClients = useSeesClients();
+  return html`<${Events} key=${seesClients} ...${props} seesClients=${seesClients} />`;
+}
+
+/** The timeline of a stream or consumer, which need not exist any more. @type {(props: {acc: string, stream: string, consumer?: string}) => View} */
+export const Timeline = ({ acc, stream, consumer }) =>
+  html`<${LatestEvents} title="History" only=${{ acc, stream, consumer }} limit=${TIMELINE_EVENTS} empty="No events recorded." />`;
+
+/** Stream changes and discarded work in all accounts. @type {() => View} */
+export const RecentChanges = () =>
+  html`<${LatestEvents} title="Recent changes" only=${{ major: true }} limit=${RECENT_EVENTS} empty="No stream changes recorded." />`;
+
+/** @type {(props: {acc?: string}) => View} */
+function AccountFilter({ acc = "" }) {
+  /** @type {Row[]} */
+  const accounts = useList("accounts", { sort: "name", limit: ACCOUNTS_MAX }).data?.rows ?? [];
+  const keys = new Set([...accounts.map(row => row.account), acc].filter(Boolean));
+  /** @type {(event: {target: HTMLSelectElement}) => void} */
+  const choose = ({ target }) => change({ acc: target.value, stream: "", consumer: "", offset: 0 });
+  return html`<label>Account <select value=${acc} onChange=${choose}>
+    <option value="">All</option>
+    ${[...keys].map(key => html`<option key=${key} value=${key}>${accountName(key)}</option>`)}
+  </select></label>`;
+}
+
+/** The searchable history of all streams, including deleted ones. @type {(props: {place: Place}) => View} */
+export function HistoryPage({ place }) {
+  const { acc, stream, consumer } = place;
+  const seesClients = useSeesClients();
+  const tools = html`${!seesClients && html`<${ClientsHint} />`}
+    ${stream && html`<span><${Resource} account=${acc} stream=${stream} consumer=${consumer} /></span>${link("Show all streams", "history", { acc })}`}
+    <${AccountFilter} acc=${acc} />`;
+  return html`<${List} key=${seesClients} of="history" title="History" sort="" place=${place} table=${EventTable} columns=${columnsFor(seesClients)}
+    only=${{ acc, stream, consumer, clients: seesClients }} tools=${tools} empty="No events recorded." />`;
+}
