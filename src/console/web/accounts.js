@@ -16,12 +16,12 @@ import { Facts, List, Measure, number, Pending, Table } from "./table.js";
 const LIMITS = [
   ["max_connections", "Connections", "connections", count],
   ["max_leafnodes", "Leaf nodes", "leafnodes", count],
-  ["max_subscriptions", "Subscriptions of one connection", "most_subscriptions", count],
-  ["max_payload", "Size of one message", "", bytes],
+  ["max_subscriptions", "Subscriptions per connection", "most_subscriptions", count],
+  ["max_payload", "Message size", "", bytes],
   ["max_streams", "Streams", "streams", count],
-  ["max_consumers", "Consumers of one stream", "most_consumers", count],
-  ["max_file", "File storage, with all replicas", "file_bytes", bytes],
-  ["max_memory", "Memory storage, with all replicas", "memory_bytes", bytes],
+  ["max_consumers", "Consumers per stream", "most_consumers", count],
+  ["max_file", "File storage, including replicas", "file_bytes", bytes],
+  ["max_memory", "Memory storage, including replicas", "memory_bytes", bytes],
 ];
 
 /** The limits of an account, each with the part of it that is used if both are known. @type {(account: Row) => Row[]} */

@@ -138,7 +138,7 @@ async function resolve(session, bucket, subject) {
     bucket = info.options.link.bucket || bucket;
     const target = `${name} in bucket ${bucket}`;
     if (!name) throw new Error(`This is a link to the whole bucket ${bucket}.`);
-    if (seen.has(target)) throw new Error(`The links form a circle at ${target}.`);
+    if (seen.has(target)) throw new Error(`The links form a cycle at ${target}.`);
     seen.add(target);
     ({ info } = await findObject(session, bucket, name).catch(error => {
       throw new Error(`The link leads to ${target}: ${reason(error)}`);

@@ -45,7 +45,7 @@ export function Connections({ place }) {
   /** @type {(event: {target: HTMLInputElement}) => void} */
   const choose = ({ target }) => change({ state: target.checked && "closed", sort: target.checked && "cid", reverse: target.checked, offset: 0 });
   return html`<${List} of="connections" title="Connections" columns=${COLUMNS} sort="pending" place=${place} only=${{ acc: place.acc, server: place.server, state: place.state }}
-    tools=${html`<label><input type="checkbox" checked=${place.state === "closed"} onChange=${choose} /> Closed lately</label>`} empty="There are none." />`;
+    tools=${html`<label><input type="checkbox" checked=${place.state === "closed"} onChange=${choose} /> Recently closed</label>`} empty="No connections." />`;
 }
 
 /** As many subjects as fit into a URL. @type {(subjects: string[]) => string[]} */
@@ -75,9 +75,9 @@ const CONSUMERS = [
 function ConsumersOfClient({ acc, subjects }) {
   const inboxes = fitting(subjects);
   const answer = useList("consumers_of_client", { acc, inboxes: inboxes.join(" ") });
-  return html`<section aria-label="Its consumers">
+  return html`<section aria-label="Consumers">
     <h3>${answer.data ? some(answer.data.total, "consumer") : "Consumers"}</h3>
-    <p class="quiet">Those that it waits to pull from, or that push to it.${inboxes.length < subjects.length && ` Only ${inboxes.length} of its subscriptions are compared.`}</p>
+    <p class="quiet">Consumers with a pending pull request from this connection, or that push to it.${inboxes.length < subjects.length && ` Only ${inboxes.length} of its subscriptions are compared.`}</p>
     <${Pending} answer=${answer} />
     <${Table} columns=${CONSUMERS} rows=${answer.data?.rows ?? []} />
   </section>`;
@@ -115,7 +115,7 @@ export function Connection({ place }) {
   useEffect(() => {
     if (one) setSamples(last => [...last.slice(-SAMPLES_MAX), [Date.now() / 1000, one.in_msgs, one.out_msgs]]);
   }, [one]);
-  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>${answer.data.silent ? `${noAnswer(answer.data)}. The connection is there, or its server does not know it any more. A nats-server never answers the console.` : "The server does not know this connection any more."}</p>`}`;
+  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>${answer.data.silent ? `${noAnswer(answer.data)}. The connection may be on that server, or may have been closed too long ago. nats-server does not respond to console requests.` : "The server has no record of this connection."}</p>`}`;
   const later = samples.slice(1);
   /** @type {(figure: number) => number[]} */
   const rates = figure => later.map((sample, before) => (sample[figure] - samples[before][figure]) / (sample[0] - samples[before][0]));
@@ -134,6 +134,6 @@ export function Connection({ place }) {
     </section>
     <${Chart} title="Messages per second" lines=${["in", "out"]} show=${count} data=${[later.map(([at]) => at), rates(1), rates(2)]} />
     ${one.subscriptions <= SUBSCRIPTIONS_MAX ? html`<${Subscriptions} place=${place} />` : html`<section aria-label="Subscriptions">
-      <h3>${count(one.subscriptions)} subscriptions</h3><p class="quiet">They are too many to list here.</p>
+      <h3>${count(one.subscriptions)} subscriptions</h3><p class="quiet">Too many to list.</p>
     </section>`}`;
 }

@@ -27,7 +27,7 @@ const ORDER_KEY = "trunkline.order_by";
 /** The server refuses to move a consumer with another deliver policy. */
 const MOVABLE = ["all", "by_start_sequence", "by_start_time"];
 /** @type {Record<string, string>} */
-const AWAITED = { ack: "its ack", delay: "the end of a delay", client: "a client", dead_letter: "its dead letter to be stored" };
+const AWAITED = { ack: "ack", delay: "redelivery delay", client: "a client", dead_letter: "dead letter to be stored" };
 
 /** @type {import("./table.js").Column[]} */
 export const CONSUMER_COLUMNS = [
@@ -49,7 +49,7 @@ const filtersOf = config => config.filter_subjects ?? (config.filter_subject ? [
 const SETTINGS = [
   { label: "Name", key: "durable_name", isFixed: true },
   {
-    label: "Filter subjects, with spaces between them (empty: all)", key: "filter_subjects",
+    label: "Filter subjects (space-separated; empty for all)", key: "filter_subjects",
     get: config => filtersOf(config).join(" "),
     set(config, text) {
       const filters = subjectsIn(text);
@@ -108,13 +108,13 @@ function Move({ session, stream, info }) {
   async function move({ seq, at, ago }) {
     if ([seq, at, ago.trim()].filter(Boolean).length !== 1) throw new Error("Fill in one of the three fields.");
     const end = (await changeStream(session, stream, `STREAM.INFO.${stream.name}`)).state.last_seq + 1;
-    if (Number(seq) > end) throw new Error(`The stream's next message will be #${end}. A later place would skip messages that are not published yet.`);
+    if (Number(seq) > end) throw new Error(`The stream's next message will be #${end}. A later sequence would skip messages that are not published yet.`);
     const next = seq ? Number(seq) : await sequenceAt(new Date(at || Date.now() - millisecondsIn("Time ago", ago))) ?? end;
     return changeStream(session, stream, `CONSUMER.RESET.${stream.name}.${info.name}`, { seq: next });
   }
   return html`<${Ask} danger label="Move" verb="Move consumer" title="Move consumer ${plain(info.name)}" run=${move}>
-    <p>It has delivered up to #${info.delivered.stream_seq}. It forgets its ${some(info.num_ack_pending, "pending ack")}, and goes on at the new place.
-      ${" "}Messages from there on are delivered, also if they were before. Earlier ones are skipped${stream.retention === "limits" ? "" : ", and the stream may delete them"}.</p>
+    <p>It has delivered up to #${info.delivered.stream_seq}. Moving it discards its ${some(info.num_ack_pending, "pending ack")} and resumes at the new position.
+      ${" "}Messages from that position on are delivered, even if they were delivered before. Earlier ones are skipped${stream.retention === "limits" ? "" : ", and the stream may delete them"}.</p>
     ${!MOVABLE.includes(info.config.deliver_policy) && html`<p class="warning">The server does not move a consumer with the deliver policy ${info.config.deliver_policy}.</p>`}
     <${Field} label="Sequence" name="seq" type="number" min="1" max=${Number.MAX_SAFE_INTEGER} />
     <${Field} label="Or a time, in your time zone" name="at" type="datetime-local" step="1" />
@@ -145,12 +145,12 @@ function PendingMessages({ session, stream, acc, info }) {
   const columns = [
     { title: "Message", cell: row => link(`#${row.stream_seq}`, "stream", { acc, stream: info.stream_name, from: row.stream_seq }) },
     number("Deliveries", "deliveries"),
-    { title: "Waits for", cell: row => `${AWAITED[row.awaits]}${row.awaits === "ack" && row.held_ms ? `, for ${span(row.held_ms / 1000)}` : ""}` },
+    { title: "Waiting for", cell: row => `${AWAITED[row.awaits]}${row.awaits === "ack" && row.held_ms ? `, for ${span(row.held_ms / 1000)}` : ""}` },
   ];
   if (session && stream) columns.push({ title: "Actions", cell: row => html`<${Terminate} session=${session} stream=${stream} info=${info} message=${row} />` });
   return html`<section aria-label="Pending acks">
     <h2>Pending acks <span class="quiet">${count(info.num_ack_pending)}</span></h2>
-    <p class="quiet">${rows.length ? "These messages were delivered and have no ack. The first one holds the ack floor back." : "No message waits for an ack."}
+    <p class="quiet">${rows.length ? "These messages were delivered but not acknowledged. The first one blocks the ack floor." : "No pending acks."}
       ${rows.length > 0 && info.num_ack_pending > rows.length && ` The first ${rows.length} are shown.`}</p>
     <${Table} columns=${columns} rows=${rows} />
   </section>`;
@@ -159,7 +159,7 @@ function PendingMessages({ session, stream, acc, info }) {
 /** @type {(props: {acc: string, inboxes: string[]}) => View} */
 const Clients = ({ acc, inboxes }) => html`<section aria-label="Clients">
   <h2>Clients</h2>
-  ${inboxes.length ? html`<${ClientsOfConsumer} acc=${acc} inboxes=${inboxes} />` : html`<p class="quiet">No pull request is waiting. A client that is busy or hangs sends none.</p>`}
+  ${inboxes.length ? html`<${ClientsOfConsumer} acc=${acc} inboxes=${inboxes} />` : html`<p class="quiet">No pull request is waiting. A busy or hung client has none, and is not listed.</p>`}
 </section>`;
 
 /** @type {(props: {session: Session, stream: Row, info: Row}) => View} */
@@ -174,7 +174,7 @@ function Actions({ session, stream, info }) {
   return html`
     <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config} lossOf=${hintsFor("consumer")}
       latest=${async () => (await changeStream(session, stream, `CONSUMER.INFO.${names}`)).config}
-      note=${info.config.backoff && "Its backoff, in All settings, comes before the wait for an ack."}
+      note=${info.config.backoff && "Its backoff, under All settings, overrides the ack wait."}
       save=${(/** @type {Row} */ config) => save(session, stream, "update", config)} />
     ${info.paused
       ? html`<${Ask} verb="Resume" title="Resume consumer ${shown}?" run=${() => pause()}><p>It has ${some(info.num_pending, "message")} left.</p><//>`
@@ -183,8 +183,8 @@ function Actions({ session, stream, info }) {
       <//>`}
     <${Move} session=${session} stream=${stream} info=${info} />
     <${Ask} danger label="Delete" verb="Delete consumer" title="Delete consumer ${shown}?" run=${remove}>
-      <p>This destroys consumer ${shown} of stream ${plain(stream.name)} in account ${accountName(stream.account)}, and its place in the stream.
-        ${" "}It has ${some(info.num_pending + info.num_ack_pending, "message")} left${stream.retention === "interest" ? ", which go unless another consumer needs them" : ""}.</p>
+      <p>This deletes consumer ${shown} of stream ${plain(stream.name)} in account ${accountName(stream.account)}, and its position in the stream.
+        ${" "}It has ${some(info.num_pending + info.num_ack_pending, "message")} left${stream.retention === "interest" ? ", which are deleted unless another consumer needs them" : ""}.</p>
     <//>`;
 }
 
@@ -202,7 +202,7 @@ function BlockedKeys({ acc, stream, order }) {
   ];
   return html`<section aria-label="Blocked keys">
     <h2>Blocked keys <span class="quiet">${count(order.blocked_keys ?? 0)}</span></h2>
-    <p class="quiet">${rows.length ? "These are blocked longest. The later messages of a key wait until its message in flight is finished." : "No key holds back a message."}</p>
+    <p class="quiet">${rows.length ? "These keys have been blocked longest. A key's later messages wait until its in-flight message is finished." : "No blocked keys."}</p>
     <${Table} columns=${columns} rows=${rows} />
   </section>`;
 }
@@ -237,7 +237,7 @@ export function Consumer({ place: { acc, stream, consumer } }) {
       ${row.trouble && html`<${AlertTable} rows=${[row.trouble]} />`}
       <${Facts} facts=${[
         ["Unprocessed", count(info.num_pending)],
-        ["Of these, deferred", info.order_by && count(info.num_deferred ?? 0)],
+        ["Deferred", info.order_by && count(info.num_deferred ?? 0)],
         ["Ack pending", `${count(info.num_ack_pending)} of ${limit(config.max_ack_pending)}`],
         ["Redelivered", count(info.num_redelivered)],
         row.is_push ? ["Deliver subject", `${plain(config.deliver_subject)}${info.push_bound ? "" : ", no subscriber"}`] : ["Waiting pulls", count(info.num_waiting)],

@@ -87,7 +87,7 @@ async function stepOf(session, { stream, consumer, config, info, failure }, { co
   if (failure || !stored) return { ...step, state: "failed", note: failure ?? error };
   if (info && !differences.length) return { ...step, state: "same", hints };
   if (error) return { ...step, state: "failed", note: error };
-  if (!info && stored.sealed) return { ...step, stored: { ...stored, sealed: false }, state: "new", note: "It is created without its seal, because a sealed stream takes no messages." };
+  if (!info && stored.sealed) return { ...step, stored: { ...stored, sealed: false }, state: "new", note: "It is created without its seal, because a sealed stream accepts no messages." };
   if (!info) return { ...step, state: "new" };
   const loss = consumer ? "" : await lossBy(session, info, stored);
   const final = ["sealed", "deny_delete", "deny_purge"].filter(key => stored[key] && !info.config[key]).map(key => `${key} cannot be undone.`);

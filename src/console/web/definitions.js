@@ -39,7 +39,7 @@ export function Export({ session }) {
   }
   return html`<${Ask} verb="Export" title="Export definitions" run=${run}>
     <p>This saves the configurations of the streams, buckets and durable consumers of ${accountOf(session)} as a JSON file.</p>
-    <p class="quiet">It is no backup: the file has no messages, and no positions of consumers.</p>
+    <p class="quiet">This is not a backup: the file contains no messages or consumer positions.</p>
   <//>`;
 }
 
@@ -103,7 +103,7 @@ export function Import({ session }) {
     return new NextStep({
       title: "Preview of the import", verb: "Import", wide: true, run: hasWork ? importing(steps) : undefined,
       children: html`<p>The file has ${some(steps.length, "definition")}${origin}. ${hasWork
-        ? `The import creates the new ones in ${accountOf(session)}, and updates only those that you tick. It deletes no stream or consumer.`
+        ? `The import creates the new ones in ${accountOf(session)}, and updates only those that you select. It deletes no stream or consumer.`
         : "There is nothing to create or update."}</p>
         ${hints.length > 0 && html`<p class="warning">${plain(firstOf(hints, " "))}</p>`}<${Steps} steps=${steps} />`,
     });

@@ -14,14 +14,14 @@ import { List, number } from "./table.js";
 
 /** @type {Record<string, string>} */
 const OUTCOMES = {
-  refused_publish: "Publish refused",
-  refused_request: "Request refused",
-  refused_subscription: "Subscription refused",
-  refused_connection: "Connection refused",
+  refused_publish: "Publish rejected",
+  refused_request: "Request rejected",
+  refused_subscription: "Subscription rejected",
+  refused_connection: "Connection rejected",
   disconnected: "Connection closed",
   dropped: "Message dropped",
-  given_up: "Message given up",
-  repeated: "Message repeated",
+  given_up: "Delivery abandoned",
+  repeated: "Message redelivered",
 };
 
 /** @type {(name: string, user: string) => string} */
@@ -32,7 +32,7 @@ function Subscriber({ row }) {
   const { data, error } = useList("clients_of_consumer", { acc: row.account, inboxes: row.inbox, sort: "cid", limit: 1 });
   const one = data?.rows[0];
   if (one) return link(named(one.name || `connection ${one.cid}`, one.authorized_user), "connection", { server: one.server, cid: one.cid });
-  return html`<span class="quiet">${error ?? (data ? "It has left, or is in another account, cluster or leaf node." : "Loading…")}</span>`;
+  return html`<span class="quiet">${error ?? (data ? "Disconnected, or in another account, cluster or leaf node." : "Loading…")}</span>`;
 }
 
 /** The search for a client looks at all subscriptions, so a long list does not begin it for each row. @type {(props: {row: Row, isWanted: boolean}) => View} */
@@ -59,7 +59,7 @@ const columns = findsClients => [
   { title: "Server", cell: row => plain(row.server).slice(0, 20) },
   number("Count", "count"),
   { title: "Per second", kind: "number", cell: row => row.rate < 0.1 ? "< 0.1" : count(row.rate) },
-  { title: "Last", sort: "last", kind: "short", cell: row => time(row.last) },
+  { title: "Last seen", sort: "last", kind: "short", cell: row => time(row.last) },
 ];
 
 /** The failures of one account, stream, consumer or trouble, or all. @type {(props: {place: Place}) => View} */
@@ -68,7 +68,7 @@ export function Failures({ place }) {
   /** @type {(event: {target: HTMLInputElement}) => void} */
   const choose = ({ target }) => change({ expected: target.checked, offset: 0 });
   const tools = html`${(stream || failure) && link("Show all failures", "failures", {})}
-    <label class="row"><input type="checkbox" checked=${Boolean(expected)} onChange=${choose} /> Also expected ones</label>`;
-  return html`<${List} of="failures" title="Failures of the last 5 minutes" columns=${columns(Boolean(failure))} sort="count" place=${place}
-    only=${{ acc, stream, consumer, failure, expected }} tools=${tools} empty="No work was refused, dropped or given up." />`;
+    <label class="row"><input type="checkbox" checked=${Boolean(expected)} onChange=${choose} /> Include expected failures</label>`;
+  return html`<${List} of="failures" title="Failures in the last 5 minutes" columns=${columns(Boolean(failure))} sort="count" place=${place}
+    only=${{ acc, stream, consumer, failure, expected }} tools=${tools} empty="No failures." />`;
 }

@@ -74,7 +74,7 @@ export function FirstSteps({ servers }) {
   return html`<section aria-label="First steps">
     <h2>First steps</h2>
     ${session ? html`<${Steps} session=${session} />` : html`<${LoginHint} to="create a stream, publish a message and read it back" />`}
-    <h3>The same in a program</h3>
+    <h3>Example programs</h3>
     <p class="quiet">These connect to <code>127.0.0.1:4222</code> without credentials. Change that if your server differs.</p>
     ${PROGRAMS.map(({ language, file, command, code }) => html`<details>
       <summary>${language}</summary>

@@ -84,7 +84,7 @@ function consumersOf({ consumers, rest }) {
       ${troubleNote(one.trouble)}`,
   }));
   if (!rest.consumers) return named;
-  const notes = html`<${Note}>${backlog(rest.backlog)}${rest.backlog > 0 && " in all"}<//><${Note} level="warning">${rest.in_trouble > 0 && `${rest.in_trouble} with alerts`}<//>`;
+  const notes = html`<${Note}>${backlog(rest.backlog)}${rest.backlog > 0 && " in total"}<//><${Note} level="warning">${rest.in_trouble > 0 && `${rest.in_trouble} with alerts`}<//>`;
   return [...named, { id: REST, kind: "Group", title: some(rest.consumers, "more consumer"), tone: rest.in_trouble ? "warning" : "fine", open: goToConsumers, notes }];
 }
 
@@ -160,6 +160,6 @@ export function Flow({ stream }) {
     <${Picture} kind="flow" lines=${lines}>
       ${column("inputs", inputs)}${column("centre", [own])}${column("outputs", outputs)}${column("letters", flow ? lettersOf(acc, flow, letters) : [])}
     <//>
-    ${stream.detail.config.subjects?.length > 0 && html`<p class="quiet legend">The server does not note which client publishes into a stream. The box of the publishers leads to the clients of the account that send most.</p>`}
+    ${stream.detail.config.subjects?.length > 0 && html`<p class="quiet legend">The server does not track which clients publish to a stream. The Publishers box links to the account's most active clients.</p>`}
   </section>`;
 }

@@ -89,7 +89,7 @@ export function ofKeys(session, stream, bucket, reload) {
         <${Field} label="Value" name="value" rows=${10} value=${payloadText(entry.data)} />
       <//>`}
       ${!isDeleted(entry) && html`<${Ask} danger label="Delete" verb="Delete key" title="Delete key ${plain(key)}?" run=${() => put(key, "", entry.seq, [["KV-Operation", "DEL"]])}>
-        <p>This destroys the value of ${plain(key)} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
+        <p>This deletes the value of ${plain(key)} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
       <//>`}
     </div>`;
   }

@@ -38,7 +38,7 @@ function columnsFor(stored) {
     { title: "Consumer", sort: "name", cell: row => consumerLink(row.account, row.stream, row.name) },
     { title: "Stream", cell: row => streamLink(row.account, row.stream) },
     ACCOUNT,
-    { ...TROUBLE, title: "Consumer's state" },
+    { ...TROUBLE, title: "Consumer state" },
   ];
 }
 
@@ -55,17 +55,17 @@ function AllSubjects({ place }) {
       <${Pending} answer=${answer} />
       <${AlertTable} rows=${troubles.filter(one => one.kind === "letters_waiting" && (!place.acc || one.account === place.acc))} />
       ${answer.data && !total && html`<p class="quiet">No stream holds dead letters.</p>`}
-      ${answer.data?.total > stored.length && html`<p class="warning">Only the ${SUBJECTS_MAX} subjects with the most letters are counted.</p>`}
+      ${answer.data?.total > stored.length && html`<p class="warning">Only the ${SUBJECTS_MAX} subjects with the most dead letters are counted.</p>`}
     </section>
     <${List} of="consumers" title="Consumers with a dead-letter subject" columns=${columnsFor(stored)} sort="trouble" place=${place}
-      only=${{ dead_letters: true, acc: place.acc }} empty="No consumer has a dead-letter subject. Edit one to give it such a subject." />`;
+      only=${{ dead_letters: true, acc: place.acc }} empty="No consumer has a dead-letter subject. Edit a consumer to set one." />`;
 }
 
 /** @type {(props: {session: import("./login.js").Session, subject: string}) => View} */
 function OfSubject({ session, subject }) {
   const { data, error } = useLoaded(async () => {
     const [stream] = (await api(session, "STREAM.NAMES", { subject })).streams ?? [];
-    if (!stream) throw new Error(`No stream takes ${subject}. Its dead letters wait in their consumers until you create one.`);
+    if (!stream) throw new Error(`No stream stores ${subject}. Failed messages stay pending in their consumers until you create one.`);
     const { created, state } = await api(session, `STREAM.INFO.${stream}`);
     return { name: stream, created, last_seq: state.last_seq };
   }, [session, subject]);

@@ -41,7 +41,7 @@ function Follow({ session, subject }) {
           if (messages.length > 2 * SHOWN) messages.splice(0, SHOWN);
           if (++total - drawn < A_SECOND_MAX) return;
           subscription.unsubscribe();
-          stop("Stopped: more messages come than a browser can show. Follow a narrower subject.");
+          stop("Stopped: messages arrive faster than the browser can show them. Subscribe to a narrower subject.");
         },
       });
       const timer = setInterval(() => total > drawn && draw(), DRAW_EVERY_MS);
@@ -61,11 +61,11 @@ function Follow({ session, subject }) {
     follow(followed ? "" : wanted);
   }
   const isSubscribed = followed && followed === seen.subject;
-  return html`<section aria-label="Follow">
-    <h2>Follow a subject</h2>
+  return html`<section aria-label="Subscribe">
+    <h2>Subscribe to a subject</h2>
     <form class="row" onSubmit=${submit}>
       <label>Subject <input name="subject" placeholder="orders.>" required spellcheck="false" readonly=${Boolean(followed)} defaultValue=${subject} /></label>
-      <button class="main">${followed ? "Stop" : "Follow"}</button>
+      <button class="main">${followed ? "Stop" : "Subscribe"}</button>
       ${(isSubscribed || seen.total > 0) && html`<span class="quiet">${some(seen.total, "message")}, the newest first</span>`}
     </form>
     ${seen.error && html`<p class="critical" role="alert">${seen.error}</p>`}
@@ -92,7 +92,7 @@ function Publish({ session }) {
       const began = performance.now();
       if (values.request) {
         const reply = { ...received(await session.connection.request(subject, values.payload, options)), time: new Date().toISOString() };
-        return tell(html`<p class="good">A reply after ${span((performance.now() - began) / 1000)}.</p><${MessageView} message=${reply} />`);
+        return tell(html`<p class="good">Reply received after ${span((performance.now() - began) / 1000)}.</p><${MessageView} message=${reply} />`);
       }
       session.refusal = undefined;
       session.connection.publish(subject, values.payload, options);
@@ -109,7 +109,7 @@ function Publish({ session }) {
     <h2>Publish or request</h2>
     <form class="fields" onSubmit=${submit}>
       <${Field} label="Subject" name="subject" required />
-      <${Field} label="Headers, one a line" name="headers" rows=${2} placeholder="Name: value" />
+      <${Field} label="Headers (one per line)" name="headers" rows=${2} placeholder="Name: value" />
       <${Field} label="Payload" name="payload" rows=${5} />
       <div class="row"><button class="main">Publish</button><button name="request" value="yes">Request</button></div>
     </form>
@@ -120,6 +120,6 @@ function Publish({ session }) {
 /** @type {(props: {place: import("./address.js").Place}) => View} */
 export function Live({ place }) {
   const session = useSession();
-  if (!session) return html`<h2>Messages</h2><${LoginHint} to="follow a subject, publish and request" />`;
+  if (!session) return html`<h2>Messages</h2><${LoginHint} to="subscribe, publish and send requests" />`;
   return html`<div class="columns"><${Follow} session=${session} subject=${place.subject ?? ""} /><${Publish} session=${session} /></div>`;
 }

@@ -69,9 +69,9 @@ export function LoginHint({ account, to }) {
 async function adviceFor(address) {
   if (isOnOwnPort && address === ADDRESS) {
     const answer = await fetch(websocket, { method: "POST", signal: AbortSignal.timeout(5000) }).catch(() => null);
-    if (!answer) return "The server does not answer. Check that it still runs.";
-    if (answer.status === 403) return `The request is refused: ${(await answer.text()).trim()}.`;
-    return "Check that the server is below max_connections, and that any proxy before it passes WebSocket requests on.";
+    if (!answer) return "The server is not responding. Check that it is running.";
+    if (answer.status === 403) return `The request was rejected: ${(await answer.text()).trim()}.`;
+    return "Check that the server is below max_connections, and that any proxy in front of it forwards WebSocket requests.";
   }
   if (location.protocol === "https:" && address.startsWith("ws:")) return "A page with HTTPS needs an address that begins with wss://.";
   const trust = address.startsWith("ws:") ? "" : ", that this browser trusts its certificate";
@@ -102,12 +102,12 @@ const connect = (nats, options) => new Promise((resolve, reject) => {
 
 /** @type {(error: Row, options: Row) => Promise<string>} */
 async function whyNot(error, { servers, user, token, authenticator }) {
-  if (error?.name === "Refusal") return `The server refuses the login: ${error.message}.`;
+  if (error?.name === "Refusal") return `The server rejected the login: ${error.message}.`;
   if (!/Authorization|Authentication/.test(error?.name)) {
     return `No connection to ${servers}${error?.message ? ` (${error.message})` : ""}. ${await adviceFor(servers)}`;
   }
-  if (/timeout/i.test(error.message)) return "The login took longer than the server allows. Try again, or raise the timeout in its block authorization.";
-  return user || token || authenticator ? "The server refuses these credentials." : "This server needs credentials: a user and password, a token, or a file.";
+  if (/timeout/i.test(error.message)) return "The login took longer than the server allows. Try again, or raise the timeout in its authorization block.";
+  return user || token || authenticator ? "The server rejected these credentials." : "This server needs credentials: a user and password, a token, or a file.";
 }
 
 /** The credentials of a login, as the HTTP gateway takes them. @type {(options: Row) => Parameters<typeof setCredentials>[0]} */
@@ -168,7 +168,7 @@ export function Login() {
   const isExposed = ADDRESS.startsWith("ws:") && !["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
   return html`${farewell && html`<span class="warning" role="alert">${farewell}</span>`}
     <${Ask} title="Log in as a NATS user" verb="Log in" run=${logIn}>
-      <p class="quiet">The console can then do what this user may do, and nothing else.</p>
+      <p class="quiet">The console acts with this user's permissions.</p>
       ${!ADDRESS && html`<${NoListener} />`}
       ${guests === "true" && html`<p>This server also lets you in without credentials. For that, leave the fields empty.</p>`}
       ${isExposed && html`<p class="warning">This connection has no TLS, so others on the network can read a password.</p>`}

@@ -28,22 +28,22 @@ export async function lossBy(session, exactInfo, stored) {
   const { config: before, state } = info;
   if (!state.messages) return "";
   const all = some(state.messages, "message");
-  if (after.retention !== before.retention) return `A new retention may destroy all ${all} of this stream.`;
+  if (after.retention !== before.retention) return `A new retention may delete all ${all} of this stream.`;
   const byCount = isLower(before, after, "max_msgs") ? state.messages - after.max_msgs : 0;
   const byBytes = isLower(before, after, "max_bytes") ? Math.ceil(state.messages * (1 - after.max_bytes / state.bytes)) : 0;
   const byAge = isLower(before, after, "max_age") ? await olderThan(session, info, Date.now() - after.max_age / 1e6) : 0;
   const lost = Math.max(byCount, byBytes, byAge);
   // Each subject keeps at least one message.
   const bySubject = isLower(before, after, "max_msgs_per_subject") ? state.messages - Math.max(state.num_subjects ?? 0, after.max_msgs_per_subject) : 0;
-  if (bySubject > 0) return `This destroys up to ${Math.min(state.messages, bySubject + Math.max(lost, 0)).toLocaleString()} of the stream's ${all}.`;
+  if (bySubject > 0) return `This deletes up to ${Math.min(state.messages, bySubject + Math.max(lost, 0)).toLocaleString()} of the stream's ${all}.`;
   if (lost <= 0) return "";
-  return `This destroys ${lost === byCount || lost === state.messages ? "" : "about "}${lost.toLocaleString()} of the stream's ${all}.`;
+  return `This deletes ${lost === byCount || lost === state.messages ? "" : "about "}${lost.toLocaleString()} of the stream's ${all}.`;
 }
 
 /** The same for a configuration as a user has written it, with hints about what is probably not meant. It throws if the server cannot read it. @type {(session: Session, info: Row, edited: Row) => Promise<string>} */
 export async function lossOf(session, info, edited) {
   const [{ config, error, isTooLarge, hints }] = await readingsOf([{ kind: "stream", config: edited, existing: info.config }]);
-  if (isTooLarge) return "This configuration is too large for the console to tell whether the change destroys messages.";
+  if (isTooLarge) return "This configuration is too large for the console to tell whether the change deletes messages.";
   if (!config) throw new Error(error);
   return [await lossBy(session, info, config), ...hints, ...shortDurations(config)].filter(Boolean).join(" ");
 }

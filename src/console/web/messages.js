@@ -41,7 +41,7 @@ async function sendAgain(session, stream, letter) {
   const subject = checkedSubject(headerOf(letter, `${LETTER}Subject`) ?? "");
   const origin = headerOf(letter, `${LETTER}Stream`) ?? "";
   const takers = /^\$(JS|SYS)\./.test(subject) ? [] : (await api(session, "STREAM.NAMES", { subject })).streams;
-  if (!takers?.includes(origin)) throw new Error(`Stream ${origin} does not take the subject ${subject}.`);
+  if (!takers?.includes(origin)) throw new Error(`Stream ${origin} does not store the subject ${subject}.`);
   const headers = letter.headers.filter(([key]) => !/^(Original-)?Nats-/i.test(key));
   // With an id, a second try stores no second copy.
   const id = `again.${stream.name}.${letter.seq}.${letter.time}`;
@@ -94,18 +94,18 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
     want({ from: Number(values.get("from")) || 1, filter: String(values.get("filter")).trim() });
   }
   /** @type {(some: Message[], label: string) => View} */
-  const resend = (some, label) => html`<${Ask} label=${label} verb="Send again" title="Send ${some.length > 1 ? `${some.length} dead letters` : `dead letter #${some[0].seq}`} again?" run=${async () => {
+  const resend = (some, label) => html`<${Ask} label=${label} verb="Republish" title="Republish ${some.length > 1 ? `${some.length} dead letters` : `dead letter #${some[0].seq}`}?" run=${async () => {
     try {
       for (const letter of some) await sendAgain(session, stream, letter);
     } finally {
       reload();
     }
   }}><p>This publishes to ${plain([...new Set(some.map(letter => headerOf(letter, `${LETTER}Subject`)))].join(", "))}, for all
-    ${" "}its consumers. What is stored there is deleted from ${plain(stream.name)}.</p><//>`;
+    ${" "}its consumers. Each republished message is then deleted from ${plain(stream.name)}.</p><//>`;
   /** @type {(message: Message) => View} */
   const remove = ({ seq, subject }) => html`<${Ask} danger label="Delete" verb="Delete message" title="Delete message #${seq}?"
     run=${() => changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq }).then(reload)}>
-    <p>This destroys message #${seq} of stream ${plain(stream.name)}, with the subject ${plain(subject)}.</p>
+    <p>This deletes message #${seq} of stream ${plain(stream.name)}, with the subject ${plain(subject)}.</p>
   <//>`;
   /** @type {(place: Row) => () => void} */
   const go = place => () => want({ ...place, filter: wanted.filter });
@@ -130,14 +130,14 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
       <button type="button" disabled=${from <= 1} onClick=${go({ before: from })}>Earlier</button>
       <button type="button" disabled=${messages.length < PAGE_MESSAGES} onClick=${go({ from: (messages.at(-1)?.seq ?? 0) + 1 })}>Later</button>
       <button type="button" onClick=${go(newest)}>Newest</button>
-      ${letters.length > 1 && resend(letters, `Send these ${letters.length} again`)}
+      ${letters.length > 1 && resend(letters, `Republish all ${letters.length}`)}
       ${isLoading && html`<span class="quiet">Loading…</span>`}
     </div>
     ${error && html`<p class="critical" role="alert">${error}</p>`}
     ${first > 0 && data?.from === first && !wanted.filter && messages[0]?.seq !== first && html`<p class="warning">Message #${first} is no longer in the stream.</p>`}
-    ${data && !messages.length && html`<p class="quiet">No messages from here on.</p>`}
+    ${data && !messages.length && html`<p class="quiet">No messages from this sequence on.</p>`}
     ${messages.map(message => html`<${MessageView} key=${message.seq} message=${message}>
-      ${letters.includes(message) && resend([message], "Send again")} ${remove(message)}
+      ${letters.includes(message) && resend([message], "Republish")} ${remove(message)}
     <//>`)}
   </section>`;
 }

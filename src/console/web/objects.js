@@ -57,7 +57,7 @@ export function ofObjects(session, stream, bucket, reload) {
     return html`<div class="row">
       ${(!link || link.name) && html`<${Ask} atOnce verb="Download" title="Download ${shown}" run=${download} />`}
       <${Ask} danger label="Delete" verb="Delete object" title="Delete object ${shown}?" run=${remove}>
-        <p>This destroys ${link ? "the link" : "object"} ${shown} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
+        <p>This deletes ${link ? "the link" : "object"} ${shown} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
       <//>
     </div>`;
   }
@@ -66,7 +66,7 @@ export function ofObjects(session, stream, bucket, reload) {
     nameOf,
     tools: html`<${Ask} verb="Upload" title="Upload to ${plain(bucket)}" run=${upload}>
       <label>File<input type="file" name="file" required /></label>
-      <${Field} label="Name (empty: that of the file)" name="name" />
+      <${Field} label="Name (defaults to the file name)" name="name" />
       <${Field} label="Description" name="description" />
     <//>`,
     columns: [

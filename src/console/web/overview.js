@@ -85,8 +85,8 @@ export function Overview({ place, troubles }) {
     ${servers.some(server => server.stores) && html`<${RecentChanges} />`}
     <section aria-label="Traffic">
       <div class="row">
-        <h2>${servers.length > 1 ? `Traffic of ${servers.length} servers` : "Traffic"}</h2>
-        <label class="end">Charts of the last <select value=${past} onChange=${look}>
+        <h2>${servers.length > 1 ? `Traffic across ${servers.length} servers` : "Traffic"}</h2>
+        <label class="end">Last <select value=${past} onChange=${look}>
           ${PASTS.map(([seconds, text]) => html`<option value=${seconds}>${text}</option>`)}
         </select></label>
       </div>
@@ -96,7 +96,7 @@ export function Overview({ place, troubles }) {
         ["Bytes in", shown(FIGURES.in_bytes, bytes, "/s")],
         ["Bytes out", shown(FIGURES.out_bytes, bytes, "/s")],
         ["Connections", shown(FIGURES.connections, count)],
-        ["Descriptors", fullest && `${count(fullest[0])} of ${count(fullest[1])}`],
+        ["File descriptors", fullest && `${count(fullest[0])} of ${count(fullest[1])}`],
         ["Stored", bytes(stored)],
         ["CPU", shown(FIGURES.cpu, percent)],
         ["Memory", shown(FIGURES.memory, bytes)],

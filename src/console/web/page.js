@@ -100,16 +100,16 @@ function Console() {
   }, [key]);
   return html`
     <header>
-      <button type="button" class="skip" onClick=${() => main().focus()}>To the content</button>
+      <button type="button" class="skip" onClick=${() => main().focus()}>Skip to content</button>
       <div class="row">
         <h1><span class="product">Trunkline</span> ${heading}</h1>
         <span role="status"><a class="badge ${level}" href=${href("")}>${word}</a></span>
-        <div class="row end"><${Login} /><button type="button" onClick=${switchTheme}>Light or dark</button></div>
+        <div class="row end"><${Login} /><button type="button" onClick=${switchTheme}>Toggle theme</button></div>
       </div>
       <nav aria-label="Pages">${PAGES.map(([address, , text]) => text && html`<a href=${href(address)} aria-current=${address === current ? "page" : undefined}>${text}</a>`)}</nav>
     </header>
     <main tabindex="-1"><${PAGES[index][1]} key=${key} place=${place} troubles=${troubles} /></main>
-    <footer class="quiet">${document.body.dataset.home && html`<a href=${document.body.dataset.home}>Monitoring pages</a> · `}<a href=${urlOf("vendor/LICENSES.txt")}>Licences</a></footer>`;
+    <footer class="quiet">${document.body.dataset.home && html`<a href=${document.body.dataset.home}>Monitoring endpoints</a> · `}<a href=${urlOf("vendor/LICENSES.txt")}>Licences</a></footer>`;
 }
 
 addEventListener("keydown", event => {

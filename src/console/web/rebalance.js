@@ -23,12 +23,12 @@ const MOVES = [text("Account", "account"), text("Stream", "stream"), text("Moves
 function Plan({ plan: { done, running, moving, waiting_for: awaited = [], paused, servers, uneven = [], moves, more } }) {
   const shown = moves.slice(0, MOVES_SHOWN).map((/** @type {Row} */ move) => ({ ...move, key: move.from }));
   return html`
-    ${running && html`<p>The cluster is rebalancing. The replicas of ${some(moving, "stream")} are on their way.</p>`}
+    ${running && html`<p>The cluster is rebalancing. The replicas of ${some(moving, "stream")} are being moved.</p>`}
     ${paused && html`<p class="warning">Nothing moves while ${plain(paused)}.</p>`}
-    ${awaited.length > 0 && html`<p>It waits for ${awaited.map((/** @type {Row} */ one) => plain(one.stream)).join(", ")}.</p>`}
+    ${awaited.length > 0 && html`<p>Waiting for ${awaited.map((/** @type {Row} */ one) => plain(one.stream)).join(", ")}.</p>`}
     <${Table} columns=${SERVERS} rows=${servers} />
     ${uneven.length > 0 && !more && html`<p class="warning">These servers stay far from the mean: ${uneven.map((/** @type {string} */ name) => plain(name)).join(", ")}.
-      Placement, limits or the sizes of the streams allow no better.</p>`}
+      Placement, limits or the sizes of the streams prevent a better balance.</p>`}
     <p>${done && "No further move would help."}
       ${moves.length > 0 && `The plan has ${more ? "at least " : ""}${some(moves.length, "move")}.`}
       ${moves.length > shown.length && " These are the first ones."}</p>

@@ -19,7 +19,7 @@ const SLOW = [
   { title: "Connection", cell: one => link(`${one.cid} ${one.address}`, "connection", { server: one.server, cid: one.cid }) },
   ACCOUNT,
   { title: "Top subject", cell: one => one.subject && `${plain(one.subject)} (${one.percent} %)` },
-  text("Its subscription", "subscription"),
+  text("Subscription", "subscription"),
   number("Pending", "pending_bytes", bytes),
   text("Reason", "reason"),
 ];
@@ -28,14 +28,14 @@ const SLOW = [
 const SHARDS = [
   number("Shard", "index"),
   number("Busy", "busy", percent),
-  number("Turns /s", "turns"),
-  number("Turn, 99 %", "turn", span),
-  number("Parcel, 99 %", "parcel", span),
+  number("Iterations /s", "turns"),
+  number("Iteration p99", "turn", span),
+  number("Cross-shard p99", "parcel", span),
   number("In /s", "in_msgs"),
   number("Out /s", "out_msgs"),
   number("Connections", "connections"),
-  number("Parcels waiting", "waiting"),
-  number("Waits for core", "waited", percent),
+  number("Batches queued", "waiting"),
+  number("CPU wait", "waited", percent),
   { title: "Pinned", cell: shard => shard.pinned ? "yes" : "no" },
 ];
 
@@ -81,9 +81,9 @@ function Shards() {
   const [event, before] = events;
   return html`<section aria-label="Shards">
     <h2>Shards</h2>
-    <p class="quiet">A shard is a thread with its own connections. In each turn it reads, routes and sends messages. A parcel carries messages to another shard.
+    <p class="quiet">A shard is a thread with its own connections. Each iteration of its event loop reads, routes and sends messages. Messages for another shard are passed in batches.
       ${event && ` Trunkline ${event.version} runs on ${event.io}.`}</p>
-    ${before?.server_id === event?.server_id && before ? html`<${Table} columns=${SHARDS} rows=${shardsOf(event, before)} />` : html`<p class="quiet">No figures yet.</p>`}
+    ${before?.server_id === event?.server_id && before ? html`<${Table} columns=${SHARDS} rows=${shardsOf(event, before)} />` : html`<p class="quiet">No data yet.</p>`}
   </section>`;
 }
 
@@ -109,7 +109,7 @@ export function Server() {
   return html`
     <section aria-label="Slow consumers">
       <h2>Slow consumers</h2>
-      <p class="quiet">${slow.length ? "They were closed because they did not keep up." : "This server has closed none."}</p>
+      <p class="quiet">${slow.length ? "These clients were disconnected because they read too slowly." : "This server has not disconnected any slow consumers."}</p>
       <${Table} columns=${SLOW} rows=${slow} />
     </section>
     <section aria-label="Subjects"><h2>Subscribed subjects</h2><${Subjects} below="" /></section>

@@ -61,7 +61,7 @@ const ORIGINS = [
 const SETTINGS = [
   { label: "Name", key: "name", isFixed: true },
   {
-    label: "Subjects, with spaces between them", key: "subjects",
+    label: "Subjects (space-separated)", key: "subjects",
     get: config => config.subjects?.join(" "),
     set: (config, text) => config.subjects = subjectsIn(text),
   },
@@ -101,13 +101,13 @@ function Actions({ session, stream }) {
     <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config}
       latest=${async () => (await act("INFO")).config} save=${(/** @type {Row} */ edited) => act("UPDATE", edited)}
       lossOf=${async (/** @type {Row} */ edited) => lossOf(session, await act("INFO"), edited)}
-      note="A lower limit destroys the messages beyond it at once. The stream has ${content}." />
+      note="A lower limit immediately deletes the messages beyond it. The stream has ${content}." />
     <${Ask} danger label="Purge" verb="Purge stream" title="Purge stream ${shown}?" run=${purge}>
-      <p>This destroys the ${content} of ${whole}, or those of the subject below. Its consumers stay.</p>
+      <p>This deletes the ${content} of ${whole}, or those of the subject below. Its consumers stay.</p>
       <${Field} label="Subject filter (empty: all messages)" name="filter" />
     <//>
     <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${() => act("DELETE").then(() => location.assign(href("streams")))}>
-      <p>This destroys ${whole}, with its ${content} and its ${some(state.consumer_count, "consumer")}.</p>
+      <p>This deletes ${whole}, with its ${content} and its ${some(state.consumer_count, "consumer")}.</p>
     <//>`;
 }
 
@@ -162,7 +162,7 @@ export function Stream({ place }) {
         state.messages ? ["Sequences", `#${state.first_seq} to #${state.last_seq}`] : ["Last sequence", state.last_seq ? `#${state.last_seq}` : "none"],
         ["First message", state.messages ? time(state.first_ts) : undefined],
         ["Last message", state.messages ? time(state.last_ts) : undefined],
-        ["Can be restored back to", archived("since") && time(archived("since"))],
+        ["Oldest restore point", archived("since") && time(archived("since"))],
         ["Last restore point", archived("time") && `${time(archived("time"))}, up to #${plain(archived("seq"))}`],
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
@@ -173,7 +173,7 @@ export function Stream({ place }) {
     <${Flow} stream=${row} />
     ${row.detail.ledger && html`<${StreamLedger} ledger=${row.detail.ledger} />`}
     ${session && !isFilling && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
-    <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
+    <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="No consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}
       tools=${session && html`<${NewConsumer} session=${session} stream=${row} />`} />
     ${timeline}

@@ -55,13 +55,13 @@ export const whileOnline = columns => columns.map(column => ({ ...column, cell: 
 /** What stands in place of an answer, or beside an old one. @type {(props: {answer: import("./polling.js").Answer}) => View} */
 export function Pending({ answer }) {
   if (needsLogin(answer)) return html`<p class="quiet">${answer.error}</p>`;
-  if (answer.error) return html`<p class="critical" role="alert">No new figures: ${answer.error}</p>`;
+  if (answer.error) return html`<p class="critical" role="alert">Update failed: ${answer.error}</p>`;
   return answer.data ? null : html`<p class="quiet">Loading…</p>`;
 }
 
 /** Warns of the servers that have not answered, and says what the page lacks. @type {(props: {answer: import("./polling.js").Answer, missing: string}) => View} */
 export function Unanswered({ answer: { data }, missing }) {
-  return data?.silent ? html`<p class="warning">${noAnswer(data)}, whose ${missing} are missing.</p>` : null;
+  return data?.silent ? html`<p class="warning">${noAnswer(data)}, so some ${missing} may be missing.</p>` : null;
 }
 
 /** The text of a view, without that of its components. @type {(view: any) => string} */
@@ -143,9 +143,9 @@ export function List({ of, title, columns = [], sort, place, only = {}, tools, e
     </div>
     <${Pending} answer=${answer} />
     <${Unanswered} answer=${answer} missing="rows" />
-    ${answer.data && !total && !silent && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
+    ${answer.data && !total && !silent && html`<p class="quiet">${place.search ? "No matches." : empty}</p>`}
     <${table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />
-    ${age >= 10 && html`<p class="quiet">Counted ${span(age)} ago. The more streams there are, the less often.</p>`}
+    ${age >= 10 && html`<p class="quiet">Updated ${span(age)} ago. Servers with many streams update less often.</p>`}
   </section>`;
 }

@@ -82,7 +82,7 @@ function Content({ choice, pairs }) {
   const [offset, go] = useState(0);
   const [, isMeant, links] = read(choice);
   const own = pairs.filter(isMeant).sort((one, other) => Number(one.kind === "leaf") - Number(other.kind === "leaf") || byState(one, other));
-  return html`${!own.length && html`<p class="quiet">No server that answers has such a link.</p>`}
+  return html`${!own.length && html`<p class="quiet">No responding server has such a link.</p>`}
     <${Table} columns=${pairColumns(!links)} rows=${own.slice(offset, offset + PAGE_ROWS)} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${own.length} go=${go} />
     ${links && html`<${Links} only=${links} />`}`;

@@ -37,8 +37,8 @@ const store = (title, kind) => ({
 /** @type {(server: Row) => View} */
 function stateOf({ missing, isSilent, isDuplicate, leads_catalog: leads }) {
   if (missing) return html`<span class="critical">down${missing.since && ` since ${time(missing.since)}: ${plain(missing.reason)}`}</span>`;
-  if (isSilent) return html`<span class="warning">does not answer in time</span>`;
-  return isDuplicate ? html`<span class="critical">duplicate name</span>` : html`<span class="good">up</span>${leads && html` <span class="quiet">(leads the catalog)</span>`}`;
+  if (isSilent) return html`<span class="warning">not responding</span>`;
+  return isDuplicate ? html`<span class="critical">duplicate name</span>` : html`<span class="good">up</span>${leads && html` <span class="quiet">(meta leader)</span>`}`;
 }
 
 /** @type {Column[]} */
@@ -53,8 +53,8 @@ const SERVERS = [
   figure("Out /s", FIGURES.out_msgs, count),
   figure("CPU", FIGURES.cpu, percent),
   figure("Memory", FIGURES.memory, bytes),
-  flush("Mean flush", "mean_seconds"),
-  flush("Longest flush", "longest_seconds"),
+  flush("Mean fsync", "mean_seconds"),
+  flush("Max fsync", "longest_seconds"),
   store("File store", "file"),
   store("Memory store", "memory"),
 ];
@@ -85,10 +85,10 @@ function Drawing({ servers, place }) {
         <span class="quiet" role="status">${search && `${leaves.length - pairs.length + found.length} of `}${some(leaves.length, "leaf node")}</span>`}
     </div>
     <${Pending} answer=${answer} />
-    <${Unanswered} answer=${answer} missing="own links" />
-    ${answer.data?.total > PAIRS_MAX && html`<p class="warning">${some(answer.data?.total - PAIRS_MAX, "leaf node")} did not fit into the picture. The list of all links has them.</p>`}
+    <${Unanswered} answer=${answer} missing="links" />
+    ${answer.data?.total > PAIRS_MAX && html`<p class="warning">${some(answer.data?.total - PAIRS_MAX, "leaf node")} did not fit into the diagram. See the list of all links.</p>`}
     ${answer.data && servers.length > 0 && html`<${TopologyPicture} servers=${servers} pairs=${found} silent=${answer.data.silent_servers ?? []} isSearched=${Boolean(search)} />`}
-    ${pairs.length > 0 && html`<p class="quiet legend">A line has the messages per second in both directions. Choose a box, or the figure on a route, to see its links.</p>`}
+    ${pairs.length > 0 && html`<p class="quiet legend">Each line shows the messages per second in both directions. Select a box or a route's rate to see its links.</p>`}
     ${answer.data && place.show && html`<${Details} choice=${place} pairs=${found} />`}
   </section>`;
 }
@@ -115,7 +115,7 @@ export function Topology({ place }) {
       <div class="row"><h2>Servers</h2>${leader && html`<div class="row end"><${Rebalance} account=${leader.system_account} /></div>`}</div>
       <${Pending} answer=${servers} />
       <${AlertTable} rows=${troubles.filter((/** @type {Row} */ trouble) => !trouble.cause)} />
-      <${Unanswered} answer=${servers} missing="figures" />
+      <${Unanswered} answer=${servers} missing="metrics" />
       <${Table} columns=${SERVERS} rows=${rows} />
     </section>
     <${AllLinks} place=${place} />`;

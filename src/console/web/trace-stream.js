@@ -86,18 +86,18 @@ function Consumers({ step, account, consumers, total }) {
 function limitsOf({ config, state }) {
   const refuses = config.discard === "new";
   return [
-    config.max_msg_size > 0 && `It refuses messages above ${bytes(config.max_msg_size)}, with their headers.`,
-    refuses && config.max_bytes > 0 && `It has room for ${bytes(Math.max(0, config.max_bytes - state.bytes))}, and refuses a message that does not fit.`,
-    refuses && config.max_msgs > 0 && state.messages >= config.max_msgs && "It has reached its max messages, and refuses new ones.",
+    config.max_msg_size > 0 && `It rejects messages above ${bytes(config.max_msg_size)}, with their headers.`,
+    refuses && config.max_bytes > 0 && `It has room for ${bytes(Math.max(0, config.max_bytes - state.bytes))}, and rejects a message that does not fit.`,
+    refuses && config.max_msgs > 0 && state.messages >= config.max_msgs && "It has reached its max messages, and rejects new ones.",
   ].filter(Boolean).join(" ");
 }
 
 /** @type {(step: Row, subject: string) => View} */
 function outcomeOf(step, subject) {
-  if (step.error === TOO_LARGE) return html`<span class="warning">takes this subject, but the trace's own headers are above its max message size. It may store a smaller message.</span>`;
+  if (step.error === TOO_LARGE) return html`<span class="warning">matches this subject, but the trace's own headers are above its max message size. It may store a smaller message.</span>`;
   if (step.error) return html`<span class="critical">would not store it: ${plain(step.error)}</span>`;
-  if (step.nointerest) return html`<span class="warning">would drop it: the stream has interest retention, and no consumer wants this subject</span>`;
-  if (!step.subject) return "takes this subject, but was still reading its files. Trace again to see whether it would store the message.";
+  if (step.nointerest) return html`<span class="warning">would drop it: the stream has interest retention, and no consumer matches this subject</span>`;
+  if (!step.subject) return "matches this subject, but was still reading its files. Trace again to see whether it would store the message.";
   return step.subject === subject ? "would store it" : html`would store it as <code>${plain(step.subject)}</code>`;
 }
 

@@ -80,19 +80,19 @@ function Steps({ way, report }) {
     ${steps.filter(step => step.type === "sm").map(({ to }) => html`<li>
       <strong>Mapping</strong> of ${code(ingress.subj)} ${to ? html`to ${code(to)}` : html`<span class="warning">drops it</span>`}
     </li>`)}
-    ${ingress.error && html`<li class="critical"><strong>Refused:</strong> ${plain(ingress.error)}</li>`}
+    ${ingress.error && html`<li class="critical"><strong>Rejected:</strong> ${plain(ingress.error)}</li>`}
     ${importsOf(report).map(step => importLine(report, step))}
     ${steps.filter(step => step.type === "js").map(step => html`<${StreamStep} way=${way} report=${report} step=${step} />`)}
     ${subscriptions.slice(0, SUBSCRIPTIONS_SHOWN).map(step => subscriptionLine(way, report, step))}
     ${steps.filter(isLink).map(step => linkLine(way, report, step))}
     ${left > 0 && html`<li class="warning">And ${some(left, "more step")}, too many to show.</li>`}
-    ${!ingress.error && !omitted && steps.every(step => step.type === "sm") && html`<li class="quiet">No stream, subscription, import or link takes it here.</li>`}
+    ${!ingress.error && !omitted && steps.every(step => step.type === "sm") && html`<li class="quiet">No stream, subscription, import or link matches it here.</li>`}
   </ul>`;
 }
 
 /** The result in a sentence, and its colour. @type {(user: string, trace: Trace) => [string, string]} */
 function verdictOf(user, { root, all, silent }) {
-  if (root.ingress.error) return [`The server would refuse this message from user ${plain(user)}.`, "critical"];
+  if (root.ingress.error) return [`The server would reject this message from user ${plain(user)}.`, "critical"];
   const steps = all.flatMap(report => report.steps);
   const streams = steps.filter(step => step.type === "js" && !step.error && !step.nointerest).length;
   const subscriptions = steps.filter(step => isSubscription(step) && !step.error).length;
@@ -113,7 +113,7 @@ function Result({ session, result }) {
   const { root, strays } = result;
   const way = { session, root, isHere: true, isBehindLeaf: false, hasCrossed: false };
   const [verdict, level] = verdictOf(session.user, result);
-  return html`<section aria-label="Way">
+  return html`<section aria-label="Message path">
     <div role="status"><h3 class=${level}>${verdict}</h3></div>
     <${StoppedStreams} key=${root.ingress.subj} trace=${result} />
     <p>Published to ${code(root.ingress.subj)} at server ${plain(root.server.name)}, in account ${accountName(root.ingress.acc)}:</p>

@@ -57,9 +57,9 @@ def region(page, name):
 
 
 async def follow(page, subject):
-    await region(page, "Follow").locator("[name=subject]").fill(subject)
-    await page.get_by_role("button", name="Follow").click()
-    await expect(region(page, "Follow")).to_contain_text("0 messages")
+    await region(page, "Subscribe").locator("[name=subject]").fill(subject)
+    await page.get_by_role("button", name="Subscribe").click()
+    await expect(region(page, "Subscribe")).to_contain_text("0 messages")
 
 
 async def publish(page, subject, verb, payload=SCRIPT):
@@ -72,7 +72,7 @@ async def on_streams_and_consumers(stage):
     broker = await stage.broker(HOSTILE, CONFIG)
     client = await stage.client(broker, user="admin", password="p")
     page = await stage.page(f"{broker.console}#/streams")
-    await act(page, "Log in", fields={"user": "admin", "password": "wrong"}, fails="refuses these credentials")
+    await act(page, "Log in", fields={"user": "admin", "password": "wrong"}, fails="rejected these credentials")
     await act(page, "Log in", fields={"user": "admin", "password": "p"})
     subject = f"{HOSTILE}.new"
     await act(page, "New stream", "Create", {"name": "a.b"}, fails="A name is needed")
@@ -82,7 +82,7 @@ async def on_streams_and_consumers(stage):
     await go(page, "Messages")
     await follow(page, subject)
     await publish(page, subject, "Publish")
-    await expect(region(page, "Follow").locator("article")).to_contain_text(SCRIPT)
+    await expect(region(page, "Subscribe").locator("article")).to_contain_text(SCRIPT)
     await page.get_by_role("button", name="Stop").click()
     await publish(page, subject, "Request", "second")
     await expect(region(page, "Publish")).to_contain_text('"seq": 2')
@@ -91,7 +91,7 @@ async def on_streams_and_consumers(stage):
     await go(page, "Streams")
     await page.get_by_role("link", name="<img").click()
     await expect(region(page, "Messages").locator("article")).to_contain_text([SCRIPT, "second"])
-    await act(page, "Edit", "Save", {"max_msgs": "7"}, says="destroys the messages beyond it")
+    await act(page, "Edit", "Save", {"max_msgs": "7"}, says="deletes the messages beyond it")
     await expect(region(page, "Stream")).to_contain_text("2 of 7")
     await act(page, "New consumer", "Create", {"durable_name": HOSTILE, "metadata": "dead"})
     consumer = region(page, "Consumers").get_by_role("link", name="<img")
@@ -121,8 +121,8 @@ async def on_streams_and_consumers(stage):
     letters = page.locator("article")
     await expect(letters.first).to_contain_text(f"after 1 delivery: terminated, {SCRIPT}")
     await stage.inspect(page, "letters")
-    await act(page, "Send again", within=letters.last, fails="does not take the subject")
-    await act(page, "Send again", within=letters.first)
+    await act(page, "Republish", within=letters.last, fails="does not store the subject")
+    await act(page, "Republish", within=letters.first)
     await expect(letters).to_have_count(1)
     again = (await api(client, f"STREAM.MSG.GET.{HOSTILE}", {"seq": 3}))["message"]
     assert base64.b64decode(again["data"]).decode() == SCRIPT and SCRIPT in base64.b64decode(again["hdrs"]).decode()
@@ -130,10 +130,10 @@ async def on_streams_and_consumers(stage):
     await go(page, "Consumers")
     await page.get_by_role("link", name="<img").first.click()
     await act(page, "Delete", "Delete consumer", says="It has 2 messages left")
-    await act(page, "Delete", "Delete message", within=region(page, "Messages"), says="destroys message #2")
+    await act(page, "Delete", "Delete message", within=region(page, "Messages"), says="deletes message #2")
     assert (await state(client, HOSTILE))["messages"] == 1
     await expect(region(page, "Stream")).to_contain_text("1 of 7")
-    await act(page, "Purge", "Purge stream", says="destroys the 1 message (")
+    await act(page, "Purge", "Purge stream", says="deletes the 1 message (")
     assert [(await state(client, HOSTILE))[field] for field in ["messages", "consumer_count"]] == [0, 0]
     await act(page, "Delete", "Delete stream", says="in account SHOP")
     assert await state(client, HOSTILE) is None
@@ -151,7 +151,7 @@ async def on_blocked_keys(stage):
     await act(page, "New consumer", "Create", {"durable_name": "C", "order_by": "s.*.>"})
     await region(page, "Consumers").get_by_role("link", name="C", exact=True).click()
     await expect(region(page, "Consumer")).to_contain_text(re.compile(r"Order by key\s*s\.\*\.>"))
-    await expect(region(page, "Blocked keys")).to_contain_text("No key holds back a message")
+    await expect(region(page, "Blocked keys")).to_contain_text("No blocked keys")
     await act(page, "Edit", "Save", {"ack_wait": "1h"})
 
     # The stream's page would begin with the last 20 messages.
@@ -161,7 +161,7 @@ async def on_blocked_keys(stage):
     await client.publish("$JS.API.CONSUMER.MSG.NEXT.S.C", b"9", reply="pulled")
     for _ in range(2):
         await pulled.next_msg(timeout=PATIENCE_S)
-    await expect(region(page, "Consumer")).to_contain_text(re.compile(r"Of these, deferred\s*31"))
+    await expect(region(page, "Consumer")).to_contain_text(re.compile(r"Deferred\s*31"))
     keys = region(page, "Blocked keys")
     shown = HOSTILE.replace("\u202e", "\ufffd")
     for title, cells in [("Key", [f"s.{shown}.>", "s.b.>"]), ("Deliveries", ["1", "1"]), ("Deferred", ["30", "1"])]:
@@ -213,8 +213,8 @@ async def on_limits(stage):
     assert [config[key] for key in ["max_bytes", "max_age", "max_msgs"]] == [2**20, 5400 * 10**9, 2000], config
     for field, text in [("max_bytes", "1 gigabyte"), ("max_bytes", "1,5GB"), ("max_msgs", "1.5"), ("max_age", "1M")]:
         await act(page, "Edit", "Save", {field: text}, fails=f'"{text}" is not')
-    await act(page, "Edit", "Save", {"max_bytes": "1"}, fails="destroys 10 of the stream's 10 messages")
-    await act(page, "Edit", "Save", {"max_age": "100ms"}, fails="destroys 10 of")
+    await act(page, "Edit", "Save", {"max_bytes": "1"}, fails="deletes 10 of the stream's 10 messages")
+    await act(page, "Edit", "Save", {"max_age": "100ms"}, fails="deletes 10 of")
     assert (await state(client, "S"))["messages"] == 10
 
     await page.get_by_role("button", name="Edit").click()
@@ -222,7 +222,7 @@ async def on_limits(stage):
     for limit, lost in [("2", 8), ("4", 6)]:
         await dialog.locator("[name=max_msgs]").fill(limit)
         await dialog.get_by_role("button", name="Save", exact=True).click()
-        await expect(dialog.get_by_role("alert")).to_contain_text(f"destroys {lost} of the stream's 10 messages")
+        await expect(dialog.get_by_role("alert")).to_contain_text(f"deletes {lost} of the stream's 10 messages")
     await stage.inspect(page, "lower-limit")
     await dialog.get_by_role("button", name="Save anyway").click()
     await expect(dialog).to_have_count(0)
@@ -252,7 +252,7 @@ async def while_a_server_is_late(stage):
     page = await logged_in(stage, broker, "admin", "consumer?acc=SHOP&stream=S&consumer=C")
     await page.get_by_role("button", name="Pause").click()
     await page.route(lambda url: "stream=S" in url, lambda route: route.fulfill(json={"rows": [], "total": 0, "silent": 1}))
-    await expect(page.locator("main")).to_contain_text("No new figures: no answer from 1 server")
+    await expect(page.locator("main")).to_contain_text("Update failed: no answer from 1 server")
     await page.get_by_role("dialog").get_by_role("button", name="Pause").click()
     await expect(page.get_by_role("dialog")).to_have_count(0)
     assert (await api(client, "CONSUMER.INFO.S.C"))["paused"]
@@ -329,7 +329,7 @@ async def of_users_who_may_not(stage):
     assert "message 0" not in await page.content()
     page = await logged_in(stage, broker, "reader", place)
     await expect(region(page, "Messages")).to_contain_text("message 0")
-    for label, verb in [("Edit", "Save"), ("Purge", "Purge stream"), ("Delete", "Delete stream"), ("Send again", "Send again")]:
+    for label, verb in [("Edit", "Save"), ("Purge", "Purge stream"), ("Delete", "Delete stream"), ("Republish", "Republish")]:
         await act(page, label, verb, fails=REFUSED)
     await act(page, "Delete", "Delete message", within=region(page, "Messages"), fails=REFUSED)
     await act(page, "New consumer", "Create", {"durable_name": "D"}, fails=REFUSED)
@@ -345,9 +345,9 @@ async def of_users_who_may_not(stage):
     for verb in ["Publish", "Request"]:
         await publish(page, verb, verb)
         await expect(region(page, "Publish").get_by_role("alert")).to_contain_text(re.compile(f"{REFUSED}.*{verb}\""))
-    await region(page, "Follow").locator("[name=subject]").fill("s")
-    await page.get_by_role("button", name="Follow").click()
-    await expect(region(page, "Follow").get_by_role("alert")).to_contain_text(REFUSED)
+    await region(page, "Subscribe").locator("[name=subject]").fill("s")
+    await page.get_by_role("button", name="Subscribe").click()
+    await expect(region(page, "Subscribe").get_by_role("alert")).to_contain_text(REFUSED)
 
     page = await logged_in(stage, broker, "mute", place)
     await expect(region(page, "Messages").get_by_role("alert")).to_contain_text(REFUSED)

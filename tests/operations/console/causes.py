@@ -110,11 +110,11 @@ async def of_consumers(stage, brokers, places):
 
     await go(page, "Consumers")
     await page.get_by_role("link", name="billing").click()
-    await expect(region(page, "Pending acks").locator("tbody tr").first).to_contain_text(re.compile(r"^#42\d+its ack"))
+    await expect(region(page, "Pending acks").locator("tbody tr").first).to_contain_text(re.compile(r"^#42\d+ack"))
     await expect(region(page, "Clients").locator("tbody tr")).to_have_text([re.compile("worker <img")])
     await inspect_both(stage, page, f"stuck-consumer-{size}")
     await region(page, "Clients").get_by_role("link").click()
-    await expect(region(page, "Its consumers").locator("tbody td:first-child")).to_have_text(["billing", "fraud"])
+    await expect(region(page, "Consumers").locator("tbody td:first-child")).to_have_text(["billing", "fraud"])
     await expect(region(page, "Connection")).to_contain_text("Log in to the system account to close it")
     connection = page.url.partition("#/")[2]
     await page.get_by_role("link", name="billing").click()
@@ -122,7 +122,7 @@ async def of_consumers(stage, brokers, places):
     assert (await must(client, "CONSUMER.INFO.ORDERS.billing"))["ack_floor"]["stream_seq"] >= 50
 
     page = await logged_in(stage, brokers[0], "sys", connection)
-    await expect(region(page, "Its consumers")).to_contain_text("billing")
+    await expect(region(page, "Consumers")).to_contain_text("billing")
     await inspect_both(stage, page, f"connection-{size}")
     await act(page, "Close", "Close connection")
     await expect(region(page, "Connection")).to_contain_text("Kicked")

@@ -111,7 +111,7 @@ async def traces_on_one_server(stage):
     await add_stream(bank, "PAYMENTS", "pay")
 
     page = await logged_in(stage, broker, "admin", "trace")
-    way = region(page, "Way")
+    way = region(page, "Message path")
     await trace(page, "old.7")
     await says(
         way, "It would reach 2 streams, 2 subscriptions and 2 other accounts.", "Mapping of old.7 to orders.new.7",
@@ -149,9 +149,9 @@ async def traces_on_one_server(stage):
 
     page = await logged_in(stage, broker, "narrow", "trace")
     await trace(page, "orders.paid.1")
-    await says(region(page, "Way"), "would refuse this message from user narrow", 'Permissions Violation for Publish to "orders.paid.1"')
+    await says(region(page, "Message path"), "would reject this message from user narrow", 'Permissions Violation for Publish to "orders.paid.1"')
     await trace(page, "orders.new.1")
-    await says(region(page, "Way"), "Its consumers are not known: Permissions Violation")
+    await says(region(page, "Message path"), "Its consumers are not known: Permissions Violation")
     for user, text in [
         ("granted", "no grant to write"),
         ("untraced", re.compile("trace itself is not permitted.*to publish to _INBOX.>")),
@@ -202,7 +202,7 @@ async def traces_over_links(stage):
     await until_answered(await stage.client(west, **admin), "_INBOX.ready.trace")
 
     page = await logged_in(stage, a, "admin", "trace?subject=orders.new.7")
-    way = region(page, "Way")
+    way = region(page, "Message path")
     await page.get_by_role("button", name="Trace").click()
     await says(way, "It would reach 2 streams and 3 subscriptions.", "Consumer billing")
     await says(way.locator("li", has_text="Route to server b"), "worker-0", re.compile("Leaf node link to server shop-7.*Consumer till.*worker-2"))
@@ -350,6 +350,6 @@ async def formatted_json(stage):
     await go(page, "Messages")
     await follow(page, "s")
     await publish(page, "s", "Publish", raw)
-    assert await region(page, "Follow").locator(".payload").text_content() == FORMATTED
+    assert await region(page, "Subscribe").locator(".payload").text_content() == FORMATTED
     await page.get_by_role("link", name="Where did it go?").click()
     await expect(region(page, "Trace").locator("[name=subject]")).to_have_value("s")

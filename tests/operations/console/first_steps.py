@@ -59,7 +59,7 @@ async def with_users(stage):
     page = await stage.page(broker.own_console)
     await expect(steps_of(page)).to_contain_text("Log in to create a stream")
     await act(page, "Log in", fails="needs credentials")
-    await act(page, "Log in", fields={"user": "ann", "password": "wrong"}, fails="refuses these credentials")
+    await act(page, "Log in", fields={"user": "ann", "password": "wrong"}, fails="rejected these credentials")
     await act(page, "Log in", fields={"user": "ann", "password": "p"})
     await add_stream(await stage.client(broker, user="ann", password="p"), "OTHER", "hello.*")
     await steps_of(page).get_by_role("button", name="Create stream").click()

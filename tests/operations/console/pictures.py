@@ -166,7 +166,7 @@ async def picture_of_servers_that_list_no_links(stage):
     await page.route(lambda url: "of=pairs" in url, only_of_a)
     await expect(lines(page, "fine")).to_have_count(2)
     await expect(lines(page, "down")).to_have_count(0)
-    await expect(region(page, "Topology")).to_contain_text("No answer from 2 servers (b, c), whose own links are missing.")
+    await expect(region(page, "Topology")).to_contain_text("No answer from 2 servers (b, c), so some links may be missing.")
     await page.unroute_all(behavior="wait")
 
 

@@ -222,7 +222,7 @@ async def as_the_server_reads_them(stage):
       {"name": "TYPO", "max_msg": 5, "sources": [{"name": "FULL"}, {"name": "TWICE", "opt_start_seq": -1}]},
       {"name": "YOUNG", "max_age": 3600}
     ]""")
-    await expect(row(dialog, "Stream FULL")).to_contain_text("destroys 95 of the stream's 100 messages")
+    await expect(row(dialog, "Stream FULL")).to_contain_text("deletes 95 of the stream's 100 messages")
     await expect(dialog.get_by_role("status")).to_have_text("6 failed, 3 different, 1 new, 1 same")
     await expect(dialog).to_contain_text('Line 3 repeats the key "max_msgs"')
     for title, text in [
@@ -263,7 +263,7 @@ async def in_an_editor(stage):
     config = json.dumps((await api(client, "STREAM.INFO.FULL"))["config"])
     page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=FULL")
     for label, verb, text, why in [
-        ("Edit", "Save", config.replace('"max_msgs": -1', '"Max_Msgs": 5'), "destroys 95 of the stream's 100 messages"),
+        ("Edit", "Save", config.replace('"max_msgs": -1', '"Max_Msgs": 5'), "deletes 95 of the stream's 100 messages"),
         ("Edit", "Save", config.replace('"old"', '"New"'), 'discard must be "old" or "new", not "New".'),
         ("New consumer", "Create", '{"durable_name": "C", "Ack_Wait": 30}', "ack_wait is 30 ns"),
         ("New consumer", "Create", '{"durable_name": "C", "replay_policy": "fast"}', 'replay_policy must be "instant" or "original"'),
@@ -384,7 +384,7 @@ async def exported_and_imported(stage):
     for text in ["Stream SHORT", "Consumer worker"]:
         await row(dialog, text).get_by_role("checkbox").check()
     await press(dialog, "Import")
-    await expect(dialog.get_by_role("alert")).to_contain_text("destroys 3 of the stream's 5 messages")
+    await expect(dialog.get_by_role("alert")).to_contain_text("deletes 3 of the stream's 5 messages")
     assert (await state(other, "SHORT"))["messages"] == 5
     await stage.inspect(page, "import")
     await resize(page, "narrow")

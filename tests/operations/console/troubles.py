@@ -228,7 +228,7 @@ async def of_links_and_certificates(stage):
     page = await stage.page(seed.console)
     await shows(page, f"certificate of seed for WebSocket expires in 10 days: its file is {certificate}", "leaf link from seed to .* is down: .*refused")
     # Without JetStream and without a route to it, a server is missed because it was there.
-    await expect(page.locator("main")).to_contain_text("Traffic of 2 servers")
+    await expect(page.locator("main")).to_contain_text("Traffic across 2 servers")
     other.kill()
     await expect(trouble(page, "Server other is missing").locator(".badge")).to_have_text("critical")
     await must_not_be_green(page)
