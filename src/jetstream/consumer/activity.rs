@@ -26,8 +26,16 @@ pub(super) struct Activity {
     last_retry: Option<Retry>,
     /// When a client last sent a nak.
     last_nak: Now,
+    last_pull: Option<Pull>,
     /// What earlier leaders of the stream have done.
     pub(super) earlier: LastActive,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pull {
+    at: Now,
+    /// Whether the consumer had messages to deliver at that time.
+    had_backlog: bool,
 }
 
 /// Why a message is to be delivered again.
@@ -57,6 +65,7 @@ impl Activity {
             last_progress: created.now,
             last_retry: None,
             last_nak: Now::ZERO,
+            last_pull: None,
             earlier: [None; 2],
         }
     }
@@ -100,6 +109,20 @@ impl Activity {
         self.last = now;
         self.last_delivery = now;
         self.has_delivered = true;
+    }
+
+    pub(super) fn pulled(&mut self, at: Now, had_backlog: bool) {
+        self.last_pull = Some(Pull { at, had_backlog });
+    }
+
+    /// When a client last pulled successfully, which includes finding no messages. `None` if the
+    /// consumer has never had a client, or if the last pull got nothing despite a backlog.
+    pub(super) fn last_successful_pull(&self, has_ever_delivered: bool) -> Option<Now> {
+        match self.last_pull {
+            Some(pull) if pull.had_backlog && pull.at > self.last_delivery => None,
+            Some(pull) if !pull.had_backlog => Some(pull.at.max(self.last_delivery)),
+            _ => has_ever_delivered.then_some(self.last_delivery),
+        }
     }
 
     /// A client has settled a message.

@@ -34,6 +34,7 @@ impl Consumer {
         let Side::Pull(requests) = &mut self.side else {
             return say_status(outputs, reply, Status::PushBased);
         };
+        self.activity.pulled(time.now, ahead > 0);
         let request = PullRequest::read(body);
         let checked = request.and_then(|request| request.check(&self.config).map(|()| request));
         let request = match checked {

@@ -121,7 +121,7 @@ pub use output::{Action, Output};
 pub use plain_ack::{AckPrefix, PlainAck};
 pub use requests::Interest;
 pub use restart::ClientAck;
-pub use stall::PendingMessage;
+pub use stall::{BATCH_INTERVAL_MAX, PendingMessage};
 pub use status::{Status, Unfilled};
 pub use trunkline_api::consumer_config as config;
 pub use trunkline_api::progress::{

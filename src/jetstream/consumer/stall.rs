@@ -12,6 +12,9 @@ use trunkline_log::{Log, Sequence};
 /// A consumer that is short of clients or of acks for less than this is only busy, however short
 /// its own times are.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// A batch worker pulls, finishes its messages and disconnects. It counts as missing only if it has
+/// not returned within this time.
+pub const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
 /// A message holds the ack floor back from this delivery on. One retry is usual.
 const DELIVERIES_TO_STALL: u32 = 3;
 
@@ -65,7 +68,7 @@ impl Consumer {
         // Clients that work on their messages do not pull meanwhile.
         let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= patience {
-            Some(Stall::NoClient)
+            (!self.is_between_batches(now)).then_some(Stall::NoClient)
         } else if has_work && is_window_closed && delivered.min(acked) >= patience {
             Some(Stall::FlowControl)
         } else if has_work && self.is_full() && is_overdue {
@@ -82,6 +85,15 @@ impl Consumer {
         } else {
             floor_stall
         }
+    }
+
+    /// Whether a pull consumer's last client left recently, with all its messages acknowledged.
+    fn is_between_batches(&self, now: Now) -> bool {
+        let has_ever_delivered = self.progress.delivered().consumer_sequence > 0;
+        let last_pull = self.activity.last_successful_pull(has_ever_delivered);
+        matches!(self.side, Side::Pull(_))
+            && self.progress.pending().first().is_none()
+            && last_pull.is_some_and(|at| now.since(at) < BATCH_INTERVAL_MAX)
     }
 
     /// Whether a message has had more deliveries than are usual, and than `backoff` plans.

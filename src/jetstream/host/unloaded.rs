@@ -3,10 +3,11 @@
 
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
-use crate::consumer::{Moment, Stall};
+use crate::consumer::{BATCH_INTERVAL_MAX, Moment, Stall};
 use crate::stream::{Stream, UnloadedStream};
 use std::cell::Cell;
 use std::sync::Arc;
+use trunkline_base::clock::Now;
 use trunkline_log::tap::{Archived, Chunk};
 use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 
@@ -80,7 +81,11 @@ impl Unloaded {
             let mut info = stream.consumer_info_at(name, time)?;
             info.num_pending = UnloadedStream::left_for(name, state, &states)?;
             // A pull would have loaded the stream.
-            info.stall = (info.num_pending > 0).then_some(Stall::NoClient);
+            let may_be_between_batches = !info.config.is_push()
+                && info.delivered.consumer_seq > 0
+                && time.now.since(Now::ZERO) < BATCH_INTERVAL_MAX;
+            let is_stalled = info.num_pending > 0 && !may_be_between_batches;
+            info.stall = is_stalled.then_some(Stall::NoClient);
             Some(info)
         });
         infos.collect()
