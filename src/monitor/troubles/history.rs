@@ -116,7 +116,7 @@ fn slow(shards: &[ShardCounts]) -> [u64; 2] {
 fn drops_of(
     counters: &Counters,
     services: ServiceCounters,
-) -> [(u64, &'static str, &'static str); 5] {
+) -> [(u64, &'static str, &'static str); 6] {
     // No `..`, so that a new counter must be judged here.
     let Counters {
         dropped_link_full,
@@ -141,8 +141,15 @@ fn drops_of(
         requests_refused,
         responses_congested,
         deliveries_cut_off,
+        responses_late,
     } = services;
     [
+        (
+            responses_late,
+            "response_threshold",
+            "they were responses to another account, and arrived after the response_threshold of \
+             their export",
+        ),
         (
             deliveries_cut_off,
             "singleton_export",

@@ -15,6 +15,7 @@
 //! | `named_accounts` | requests to JetStream that a leaf node sends through the system account |
 //! | `import_path` | the accounts that a message has come through |
 //! | `replies` | the responses that a shard awaits |
+//! | `expired_replies` | recognises a response that arrives too late |
 //! | `refusals` | "no responders" for requests to JetStream |
 //! | `latency` | measurements of services |
 //! | `remote_latency`, `recent` | measurements whose responder is on another server |
@@ -39,6 +40,7 @@
 //!
 //! [`RELAYED_PARCELS_MAX`]: trunkline_base::limits::RELAYED_PARCELS_MAX
 
+mod expired_replies;
 mod import_path;
 mod latency;
 mod named_accounts;
@@ -117,6 +119,8 @@ pub struct ServiceCounters {
     pub responses_congested: u64,
     /// Deliveries for a pull that were dropped, because its export allows only one response.
     pub deliveries_cut_off: u64,
+    /// Responses that were dropped, because they arrived after the export's `response_threshold`.
+    pub responses_late: u64,
 }
 
 impl Services {

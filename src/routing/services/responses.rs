@@ -138,6 +138,7 @@ impl Services {
         let Some(key) = self.replies.find(exporter, message.subject) else {
             let is_cut_off = message.subject == self.cut_pull && is_ack(message.reply());
             self.counters.deliveries_cut_off += u64::from(is_cut_off);
+            self.counters.responses_late += u64::from(self.replies.has_expired(message.subject));
             return false;
         };
         let Some(awaited) = self.replies.get_mut(key) else {

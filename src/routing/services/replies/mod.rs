@@ -11,6 +11,7 @@
 //! - The number and the bytes of the entries have limits, for each importing account and for all
 //!   together. At a limit no new response is awaited; the entries that are there stay.
 
+use super::expired_replies::ExpiredReplies;
 use super::latency::Measured;
 use super::refusals::Asked;
 use crate::account::ExportId;
@@ -65,6 +66,7 @@ pub(super) struct Replies {
     bytes: usize,
     /// The subjects and importing accounts of removed pulls, until the shards are told.
     ended_pulls: Vec<(Vec<u8>, AccountId)>,
+    expired: ExpiredReplies,
 }
 
 /// A response that is awaited.
@@ -135,6 +137,7 @@ impl Replies {
             bytes_of: Vec::new(),
             bytes: 0,
             ended_pulls: Vec::new(),
+            expired: ExpiredReplies::default(),
         }
     }
 
@@ -318,7 +321,19 @@ impl Replies {
     /// Removes an entry whose time is over.
     pub(super) fn expired(&mut self, now: Now) -> Option<Awaited> {
         let key = self.earliest()?;
-        (self.expiry(key) <= now).then(|| self.remove(key))?
+        if self.expiry(key) > now {
+            return None;
+        }
+        // A long pull ends with a status message, which nobody misses.
+        if !self.entries[key].awaited.is_pull {
+            self.expired.insert(self.subject(key), now);
+        }
+        self.remove(key)
+    }
+
+    /// Whether `subject` belongs to an entry that expired recently.
+    pub(super) fn has_expired(&self, subject: &[u8]) -> bool {
+        self.expired.contains(subject)
     }
 
     /// The entries whose reply matches `pattern`. Returns some or none of them when there are too

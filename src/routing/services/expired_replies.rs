@@ -1,0 +1,37 @@
+//! The reply subjects that recently reached their `response_threshold`. *Off the hot path.*
+//!
+//! A response to an unknown reply subject is usually harmless: it is the second response to a
+//! request that several services received. This set identifies the ones that arrived too late.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+/// Maximum number of subjects. A full set keeps its entries, because replacing them at a high
+/// request rate would evict every subject before its response arrives.
+const CAPACITY: usize = 1024;
+/// A full set is cleared once its oldest entry has this age.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct ExpiredReplies {
+    subjects: BTreeSet<Vec<u8>>,
+    oldest: Option<Now>,
+}
+
+impl ExpiredReplies {
+    pub(super) fn insert(&mut self, subject: Vec<u8>, now: Now) {
+        if self.subjects.len() == CAPACITY {
+            if self.oldest.is_some_and(|at| now.since(at) < KEPT_FOR) {
+                return;
+            }
+            *self = ExpiredReplies::default();
+        }
+        self.oldest.get_or_insert(now);
+        self.subjects.insert(subject);
+    }
+
+    pub(super) fn contains(&self, subject: &[u8]) -> bool {
+        self.subjects.contains(subject)
+    }
+}
