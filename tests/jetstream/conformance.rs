@@ -107,7 +107,8 @@ fn join(server: &Server, user: &str) -> RawClient {
         "" => String::new(),
         user => format!(r#","user":"{user}","pass":"p""#),
     };
-    let options = r#""verbose":false,"headers":true,"no_responders":true"#;
+    // Like the client libraries, it is not pedantic, so a rollup may have wildcards in its subject.
+    let options = r#""verbose":false,"pedantic":false,"headers":true,"no_responders":true"#;
     let mut client = server.join(&format!("{{{options}{credentials}}}"));
     let subscribe = format!("SUB reply.{user}_.* 1\r\nSUB push 2\r\nSUB fast.> 4\r\n");
     client.send(subscribe.as_bytes()).expect("the server reads");
