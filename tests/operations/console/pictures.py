@@ -274,7 +274,7 @@ async def picture_of_1000_consumers(stage):
         await must(client, f"STREAM.CREATE.COPY{number}", {"name": f"COPY{number}", "storage": "memory", "mirror": {"name": "JOBS"}})
     await must(client, "STREAM.CREATE.ALL", {"name": "ALL", "storage": "memory", "sources": [{"name": f"COPY{number}"} for number in range(6)]})
     page = await stage.page(f"{broker.console}#/stream?acc=%24G&stream=JOBS")
-    await expect(box(page, "994 more consumers")).to_contain_text("994 behind in all")
+    await expect(box(page, "994 more consumers")).to_contain_text("994 behind in total")
     await expect(box(page, "^Consumer").locator("b")).to_have_text([f"worker-{number}" for number in range(994, 1000)])
     for text in ["2 more copies", "3 more subjects", "Republished to seen"]:
         await expect(box(page, text)).to_be_visible()
