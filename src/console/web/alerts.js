@@ -1,7 +1,7 @@
 // The alert table. Routes and JSON call an alert a "trouble".
 
 import { html, useState } from "./vendor/views.js";
-import { link, Resource } from "./address.js";
+import { href, link, Resource } from "./address.js";
 import { count, plain, time } from "./format.js";
 import { accountName, useList } from "./polling.js";
 import { keyOf, List, Pending, Timestamp } from "./table.js";
@@ -44,7 +44,11 @@ function Progress({ alert: { account, stream, reached } }) {
 function causeLink({ kind, account: acc, stream, consumer, sequence, server, cid, overtaken, failure, lost }) {
   if (HISTORY_KINDS.includes(kind)) return link("History", "history", { acc, stream, consumer });
   if (sequence) return link(`Message #${sequence}`, "stream", { acc, stream, from: sequence });
-  if (lost) return link("Ledger", consumer ? "consumer" : "stream", { acc, stream, consumer });
+  if (lost) {
+    const page = consumer ? "consumer" : "stream";
+    const isCurrentPage = location.hash === href(page, { acc, stream, consumer });
+    return !isCurrentPage && link("Ledger", page, { acc, stream, consumer });
+  }
   if (failure) return link("Affected clients", "failures", { acc, stream, consumer, failure });
   if (cid) return link(`Connection ${cid}`, "connection", { server, cid });
   if (overtaken) return link("Affected consumer", "consumer", { acc, stream, consumer: overtaken });

@@ -42,13 +42,10 @@ const summaryOf = ({ summary, count, last_time, changes = [] }) => html`
 function actorOf({ by, account, server }) {
   if (!by) return html`<span class="quiet">Server ${plain(server).slice(0, 20)}</span>`;
   const { user, name, lang, host, cid } = by;
-  const details = [
-    name && user && name, lang, host,
-    cid && `connection ${cid}${by.server ? ` on ${by.server.slice(0, 20)}` : ""}`,
-    by.account && by.account !== account && `account ${accountName(by.account)}`,
-  ];
-  return html`<p>${plain(user || name) || (cid || host ? "Anonymous client" : "Remote client")}</p>
-    <div class="quiet detail">${plain(details.filter(Boolean).join(", "))}</div>`;
+  const details = [user && name, lang, host, by.account && by.account !== account && `account ${accountName(by.account)}`];
+  const connection = cid ? plain(`Connection ${cid} on ${by.server}`) : undefined;
+  return html`<p title=${connection}>${plain(user || name) || (cid || host ? "Anonymous client" : "Remote client")}</p>
+    <div class="quiet detail" title=${connection}>${plain(details.filter(Boolean).join(", "))}</div>`;
 }
 
 /** @type {(event: Row) => View} */
