@@ -4,7 +4,7 @@ import re
 
 from causes import region
 from playwright.async_api import expect
-from stage import HOSTILE, SCRIPT, act, add_consumer, add_stream, go, must
+from stage import HOSTILE, PATIENCE_S, SCRIPT, act, add_consumer, add_stream, go, must
 from troubles import inspect_both, shows, trouble
 
 CONFIG = """
@@ -87,7 +87,9 @@ async def of_deleted_and_expired_consumers(stage):
     await add_consumer(client, "EVENTS", "mailer", filter_subject="events.mail")
     for subject in ["events.audit"] * 18 + ["events.mail"] * 5:
         await client.request(subject, b"event")
-    await (await client.request("$JS.API.CONSUMER.MSG.NEXT.EVENTS.mailer", b"1")).ack_sync()
+    mailer = await client.jetstream().pull_subscribe_bind("mailer", "EVENTS")
+    [mail] = await mailer.fetch(timeout=PATIENCE_S)
+    await mail.ack_sync(timeout=PATIENCE_S)
     await add_consumer(client, "EVENTS", "mailer", filter_subject="events.mail", ack_wait=90 * 10**9)
     await must(client, "CONSUMER.DELETE.EVENTS.audit")
     await add_stream(client, "LOG", "log", 20)
