@@ -210,15 +210,17 @@ async def of_known_troubles(stage):
     for number in range(4):
         await add_consumer(client, "LOG", f"z{number}", filter_subject="typo")
     page = await stage.page(broker.own_console)
-    await shows(page, "^5 alerts", "Dismiss")
+    await shows(page, "^6 alerts", "JOBS was purged", "Dismiss")
     await inspect_both(stage, page, "troubles-with-actions")
 
-    await trouble(page, "JOBS").get_by_role("link", name="Runbook").click()
+    await trouble(page, "max_msgs_per_subject").get_by_role("link", name="Runbook").click()
     await expect(region(page, "Runbook")).to_contain_text(re.compile(r"Raise the limit that\s+the\s+\w+\s+names"))
     await inspect_both(stage, page, "remedy")
     await page.go_back()
 
-    await act(page, "Dismiss")
+    await act(page, "Dismiss", within=trouble(page, "max_msgs_per_subject"))
+    await shows(page, "^5 alerts")
+    await act(page, "Dismiss", within=trouble(page, "was purged"))
     await shows(page, "^4 alerts")
     await page.get_by_role("button", name="3 similar alerts").click()
     await act(page, "Silence all 4", fields={"time": "8 hours"})
