@@ -76,6 +76,7 @@ async def of_a_healthy_system(stage, brokers, client):
         await client.request("$KV.locks.b", b"once", headers={"Nats-Msg-Id": "1"})
         await client.request("$JS.API.DIRECT.GET.KV_locks.$KV.locks.none")
         await client.request("$JS.API.CONSUMER.INFO.KV_locks.none")
+        await client.request("$JS.API.CONSUMER.INFO.KV_locks.idle")
         await client.request("$JS.API.CONSUMER.MSG.NEXT.KV_locks.idle", b'{"batch":1,"no_wait":true}')
     page = await stage.page(f"{brokers[0].console}#/failures")
     await page.get_by_label("Include expected failures").check()
