@@ -42,6 +42,20 @@ impl Interest {
         known.map_or(ShardSet::EMPTY, |known| known.answer.shards())
     }
 
+    /// Like [`Self::peers_for`], but including the shards that only have members of queue groups.
+    pub fn possible_peers_for(&mut self, scope: Scope, subject: &[u8]) -> ShardSet {
+        let Some(known) = self.answer(scope, subject, &mut Memo::default()) else {
+            return ShardSet::EMPTY;
+        };
+        let mut shards = known.answer.shards();
+        if let Recipients::Many(fanout) = known.answer.recipients() {
+            for (shard, _) in fanout.groups.iter().flat_map(|group| &group.elsewhere) {
+                shards.insert(*shard);
+            }
+        }
+        shards
+    }
+
     /// The plain subscription of a connection that gets messages of `subject` in its account.
     pub fn subscription_for(
         &mut self,

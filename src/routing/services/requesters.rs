@@ -27,9 +27,10 @@ impl Services {
         requester: Requester,
     ) {
         let steps = price::LOOK_UP + bytes_of(&requester.info) / price::HEADER_BYTES;
+        // In a cluster, the API subscribes as a queue group.
         for peer in router
             .interest
-            .peers_for(Scope::published(account), subject)
+            .possible_peers_for(Scope::published(account), subject)
             .iter()
         {
             router.charge(steps);
