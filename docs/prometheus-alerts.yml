@@ -30,6 +30,10 @@ groups:
         labels: {level: critical}
         annotations:
           summary: "Messages of {{ or $labels.stream_name $labels.account \"a server\" }} are lost: {{ $labels.failure }}"
+      - alert: TrunklineWorkDiscarded
+        expr: max without (instance, server_name) (trunkline_trouble{kind=~"discarded|consumer_expired"})
+        annotations:
+          summary: "Unfinished work in {{ $labels.stream_name }} was discarded: see its history"
       # A refusal stays a trouble for a minute, so a failover alone does not raise this.
       - alert: TrunklineWorkRefused
         expr: max without (about, instance, server_name) (trunkline_trouble{kind=~"refused|disconnected", level!="notice"})

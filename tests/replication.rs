@@ -55,6 +55,7 @@ mod cases {
     mod files;
     mod founders;
     mod groups;
+    mod history;
     mod imports;
     mod jepsen;
     mod key_order;

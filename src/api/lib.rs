@@ -8,6 +8,7 @@
 //! | `config_readers` | reads them from JSON, once for all crates |
 //! | `advisory` | what the server tells of streams and consumers |
 //! | `ledger` | what has become of the messages of a stream or a consumer |
+//! | `history` | the events in the history of a stream |
 //! | `errors` | codes and texts |
 //! | `failures` | errors and statuses as the monitor counts them |
 //! | `backup` | the formats of backups, among them the files of nats-server |
@@ -27,6 +28,7 @@ pub mod config_readers;
 pub mod consumer_config;
 pub mod errors;
 pub mod failures;
+pub mod history;
 pub mod json;
 pub mod ledger;
 pub mod patterns;

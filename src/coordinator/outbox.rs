@@ -5,6 +5,7 @@
 //! others to use it.
 
 use std::collections::{BTreeSet, VecDeque};
+use trunkline_api::history::Event;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::log::Level;
 use trunkline_jetstream::cluster::FromCoordinator;
@@ -24,6 +25,8 @@ pub(super) type HostId = (AccountId, ShardId);
 #[derive(Debug)]
 pub enum Output {
     Log(Level, String),
+    /// An event for the history of a stream.
+    History(Box<Event>),
     /// A subscription in the system account begins or ends.
     Interest(InterestChange),
     Command(Address, FromCoordinator),
@@ -37,6 +40,7 @@ pub enum Output {
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     log: VecDeque<(Level, String)>,
+    events: VecDeque<Event>,
     interests: VecDeque<InterestChange>,
     commands: VecDeque<(Address, FromCoordinator)>,
     messages: VecDeque<(String, Vec<u8>)>,
@@ -58,6 +62,10 @@ impl Outbox {
         if self.logged.len() < LOGGED_MAX && self.logged.insert(text.to_owned()) {
             self.log(Level::Error, text.to_owned());
         }
+    }
+
+    pub(super) fn record(&mut self, events: impl IntoIterator<Item = Event>) {
+        self.events.extend(events);
     }
 
     pub(super) fn change_interest(&mut self, change: InterestChange) {
@@ -91,6 +99,8 @@ impl Outbox {
     pub(super) fn poll(&mut self) -> Option<Output> {
         if let Some((level, text)) = self.log.pop_front() {
             Some(Output::Log(level, text))
+        } else if let Some(event) = self.events.pop_front() {
+            Some(Output::History(Box::new(event)))
         } else if let Some(change) = self.interests.pop_front() {
             Some(Output::Interest(change))
         } else if let Some((to, command)) = self.commands.pop_front() {

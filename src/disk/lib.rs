@@ -28,6 +28,7 @@
 //! | `raft_logs` | the Raft logs of earlier formats |
 //! | `server_name` | the server to which such a store belongs |
 //! | [`silences_file`] | the troubles that users have silenced |
+//! | [`history_file`] | the history of streams |
 //! | [`archive_files`] | what the store keeps for the archive |
 //! | [`streaming_files`] | recognises the directory of nats-streaming-server |
 //! | [`offline`] | checks, repairs, detaches and downgrades the store of a stopped server |
@@ -42,6 +43,7 @@ pub mod faults;
 pub mod figures;
 mod foreign_stores;
 mod format;
+pub mod history_file;
 mod index_files;
 mod job;
 mod layers;

@@ -47,6 +47,7 @@ impl StoreDirectory {
                 || server_name::is_file(&name)
                 || archive_files::is_file(&name)
                 || super::silences_file::is_file(&name)
+                || super::history_file::is_file(&name)
                 || keys::is_file(&name)
             {
                 continue;

@@ -42,12 +42,19 @@ pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
 
 /// A crash leaves the whole line, or what was there before.
 pub fn write_line(store: &Path, name: &str, line: &str) -> io::Result<()> {
+    replace(store, name, format!("{line}\n").as_bytes())
+}
+
+/// Atomically replaces a file in the store's directory.
+pub(super) fn replace(store: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let unfinished = store.join(format!("{name}.new"));
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(&unfinished)?;
-    file.write_all(format!("{line}\n").as_bytes())?;
-    file.sync_all()?;
+    file.write_all(content)
+        .and_then(|()| file.sync_all())
+        // On a full disk, the partial file would keep the space that it has taken.
+        .inspect_err(|_| _ = fs::remove_file(&unfinished))?;
     fs::rename(unfinished, store.join(name))?;
     File::open(store)?.sync_all()
 }

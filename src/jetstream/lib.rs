@@ -43,8 +43,8 @@ pub mod stream;
 mod unheard;
 
 pub use trunkline_api::{
-    admission, advisory, backup, config, config_readers, errors, failures, json, ledger, patterns,
-    portable, schedule,
+    admission, advisory, backup, config, config_readers, errors, failures, history, json, ledger,
+    patterns, portable, schedule,
 };
 
 // The paths that these had inside this crate, for code outside this repository.

@@ -1,5 +1,6 @@
 //! What the pages may ask. *Control path.*
 
+use super::events::History;
 use super::reply::Refusal;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
@@ -36,6 +37,7 @@ pub struct MonitorContext {
     watchers: Rc<Cell<usize>>,
     distant_servers: Rc<Cell<usize>>,
     pub trends: Rc<Trends>,
+    pub history: Rc<History>,
 }
 
 /// The processor time of the process when a page last showed it.
@@ -74,6 +76,7 @@ impl MonitorContext {
             watchers: Rc::default(),
             distant_servers: Rc::default(),
             trends: Rc::default(),
+            history: Rc::default(),
             server_state,
             newest,
         }

@@ -33,6 +33,7 @@
 //! | `totals`, `dials`, `slow_consumers` | figures that several pages show |
 //! | `health` | the rules of `/healthz` |
 //! | `troubles` | what is wrong with the server, and the history that this needs |
+//! | `events` | the history of streams |
 //! | `go_json` | times, numbers and durations as Go writes them |
 //! | `own_fields` | the fields that `strict_compatibility` leaves out |
 //! | `pages` | one file per page |
@@ -44,6 +45,7 @@ mod answers;
 pub mod archive_status;
 pub mod context;
 pub mod dials;
+pub mod events;
 mod exposition;
 pub mod go_json;
 pub mod health;
@@ -211,6 +213,7 @@ impl Starting {
         server_state: ServerState,
         companion: Option<CompanionTask>,
         relayed: Option<PageRequests>,
+        history: Option<events::HistorySource>,
     ) -> Running {
         let (server_state, current) = watch::channel(Arc::new(server_state));
         // A thread that has ended has logged why.
@@ -218,6 +221,7 @@ impl Starting {
             server_state: current,
             companion,
             relayed,
+            history,
         });
         Running {
             _until: self.until,

@@ -56,6 +56,8 @@ pub(super) struct Started {
     pub(super) server_state: watch::Receiver<Arc<ServerState>>,
     pub(super) companion: Option<CompanionTask>,
     pub(super) relayed: Option<PageRequests>,
+    /// `None` without JetStream.
+    pub(super) history: Option<super::events::HistorySource>,
 }
 
 /// Starts the thread.
@@ -91,6 +93,9 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
         return;
     };
     let context = Rc::new(MonitorContext::new(started.server_state, &site));
+    if let Some(source) = started.history {
+        super::events::start(&context, source);
+    }
     site.open(Rc::clone(&context));
     // The console of another server may show this one.
     if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {

@@ -31,6 +31,8 @@ pub struct Environment {
     pub clock: Clock,
     pub idle_policy: IdlePolicy,
     pub account_changes: AccountChanges,
+    /// Carries the events of streams to the monitor.
+    pub history: tokio::sync::mpsc::Sender<Box<trunkline_jetstream::history::Event>>,
     pub listener_policies: ListenerPolicies,
     /// With `placement: pack`.
     pub loads: Option<Loads>,

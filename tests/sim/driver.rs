@@ -461,6 +461,7 @@ impl World {
                 | Effect::Linked(_)
                 | Effect::AccountWanted(_)
                 | Effect::Deserted
+                | Effect::History(_)
                 | Effect::AccountChanged(_)
                 | Effect::File(_)
                 | Effect::WalWrite(_)

@@ -615,6 +615,7 @@ impl Host {
                 | Effect::Frame(..)
                 | Effect::AccountWanted(_)
                 | Effect::Deserted
+                | Effect::History(_)
                 | Effect::AccountChanged(_) => {}
             }
         }

@@ -45,7 +45,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "consumer_config",
             "config_readers progress",
             "portable requests",
-            "advisory backup failures",
+            "advisory backup failures history",
         ],
     ),
     (

@@ -195,6 +195,7 @@ table! {
     UserInfo ["$SYS.REQ.USER.INFO"] => AnyAccount, Required, Services, Response;
     Flush ["$TRUNKLINE.FLUSH"] => AnyAccount, Required, Flushes, Response;
     Silence ["$TRUNKLINE.SILENCE"] => AnyAccount, Required, Services, Silences;
+    History ["$TRUNKLINE.HISTORY"] => AnyAccount, Required, Services, Response;
 }
 
 impl Request {

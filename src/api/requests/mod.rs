@@ -287,13 +287,37 @@ impl<'a> Call<'a> {
 ///
 /// [`AUDIT_SUBJECT`]: super::advisory::AUDIT_SUBJECT
 pub fn may_be_audited(subject: &[u8]) -> bool {
-    let asked = subject.strip_prefix(b"$JS.").and_then(|rest| {
-        let with_domain = || split_token(rest)?.1.strip_prefix(b"API.");
-        rest.strip_prefix(b"API.").or_else(with_domain)
-    });
-    asked.is_some_and(|asked| {
-        !asked.starts_with(b"CONSUMER.MSG.NEXT.") && !asked.starts_with(b"DIRECT.GET.")
+    after_api_prefix(subject).is_some_and(|request| {
+        !request.starts_with(b"CONSUMER.MSG.NEXT.") && !request.starts_with(b"DIRECT.GET.")
     })
+}
+
+/// Whether a request can add an event to a stream's history, which names the requesting client.
+pub fn may_enter_history(subject: &[u8]) -> bool {
+    const CHANGES: [&[u8]; 13] = [
+        b"STREAM.CREATE.",
+        b"STREAM.RESTORE.",
+        b"STREAM.UPDATE.",
+        b"STREAM.DELETE.",
+        b"STREAM.PURGE.",
+        b"STREAM.MSG.DELETE.",
+        b"STREAM.LEADER.STEPDOWN.",
+        b"CONSUMER.CREATE.",
+        b"CONSUMER.DURABLE.CREATE.",
+        b"CONSUMER.DELETE.",
+        b"CONSUMER.PAUSE.",
+        b"CONSUMER.RESET.",
+        b"CONSUMER.LEADER.STEPDOWN.",
+    ];
+    after_api_prefix(subject)
+        .is_some_and(|request| CHANGES.iter().any(|it| request.starts_with(it)))
+}
+
+/// Strips `$JS.API.` or `$JS.<domain>.API.` from a subject.
+fn after_api_prefix(subject: &[u8]) -> Option<&[u8]> {
+    let rest = subject.strip_prefix(b"$JS.")?;
+    let with_domain = || split_token(rest)?.1.strip_prefix(b"API.");
+    rest.strip_prefix(b"API.").or_else(with_domain)
 }
 
 /// An answer of the type `kind`: an error if there is one, and the fields of `T`. Of those, an

@@ -17,6 +17,7 @@ const ROWS_MAX: usize = 20_000;
 pub(super) enum List {
     Troubles,
     Failures,
+    History,
     Servers,
     Links,
     /// The links between two servers as one row.
@@ -42,6 +43,7 @@ pub(super) enum List {
 const LISTS: &[(&str, List, &[&str])] = &[
     ("troubles", List::Troubles, &["trouble"]),
     ("failures", List::Failures, &["count", "last"]),
+    ("history", List::History, &["time"]),
     ("servers", List::Servers, &["name"]),
     (
         "links",

@@ -11,6 +11,7 @@
 //! | `listing` | the order of rows, parts, and their merge |
 //! | `parts` | this server's part of each list |
 //! | `accounts`, `failures` | its accounts with their limits; its refused and lost work |
+//! | `history` | the events of streams |
 //! | `pairs` | its links, added up for each other server |
 //! | `flow`, `copies` | what reads from one stream: its consumers in sum, its mirrors and sources |
 //! | `peers` | the parts of the other servers |
@@ -19,6 +20,7 @@ mod accounts;
 mod copies;
 mod failures;
 mod flow;
+mod history;
 mod listing;
 mod pairs;
 mod parts;
@@ -45,17 +47,23 @@ pub(super) fn names_clients(query: &Query) -> bool {
         List::Failures,
     ];
     Wanted::read(query).is_ok_and(|it| of_clients.contains(&it.list))
+        || query.boolean("clients").unwrap_or(true)
         || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()
 }
 
 /// `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let wanted = Wanted::read(query)?;
-    let (own, (others, silent)) = futures_lite::future::zip(
-        parts::own(context, &wanted, query),
-        peers::ask(context, query),
-    )
-    .await;
+    let of_peers = async {
+        // Each server has the whole history.
+        if wanted.list == List::History {
+            Default::default()
+        } else {
+            peers::ask(context, query).await
+        }
+    };
+    let (own, (others, silent)) =
+        futures_lite::future::zip(parts::own(context, &wanted, query), of_peers).await;
     let offline = parts::offline(context, &wanted, query).await?;
     let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent.len());
     page["silent_servers"] = json!(peers::names(context, &silent).await?);

@@ -4,7 +4,7 @@
 //! stream or a consumer has its whole state and configuration, as they are now.
 
 use super::listing::{List, Part, Wanted, largest_first};
-use super::{accounts, copies, failures, flow, pairs};
+use super::{accounts, copies, failures, flow, history as events, pairs};
 use crate::summaries::edges::Link;
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
@@ -38,6 +38,7 @@ pub(super) async fn own(
         List::Servers => return server(context, query).await,
         List::Links => return links(context, wanted, query).await,
         List::Failures => return failures::part(context, wanted, query).await,
+        List::History => return events::part(context, wanted, query),
         List::Pairs => return pairs::part(context, wanted).await,
         List::Connections | List::ClientsOfConsumer => {
             return connections(context, wanted, query).await;

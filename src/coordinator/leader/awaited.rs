@@ -109,7 +109,7 @@ impl AwaitedAnswers {
                 }
                 true
             }
-            Outcome::Removal(numbers, _) => {
+            Outcome::Removal(numbers, ..) => {
                 let mut holders = numbers
                     .iter()
                     .filter_map(|it| streams.get(it))

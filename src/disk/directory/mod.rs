@@ -399,6 +399,13 @@ impl StoreDirectory {
         Ok(StoreDirectory { key, ..store })
     }
 
+    pub fn history_file(&self) -> super::history_file::HistoryFile {
+        super::history_file::HistoryFile {
+            store: self.path().to_owned(),
+            key: self.key.clone(),
+        }
+    }
+
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -95,6 +95,21 @@ impl StoreKey {
         Ok(self.cipher_of(header).expect("it has the name of this key"))
     }
 
+    /// Encrypts the whole content of a new file, and prepends its header.
+    pub(crate) fn encrypt_file(&self, mut content: Vec<u8>) -> io::Result<Vec<u8>> {
+        let cipher = self.new_cipher(false)?;
+        cipher.apply(0, &mut content);
+        Ok([cipher.header.to_bytes(), content].concat())
+    }
+
+    /// The content of a whole file. `None` unless it has an intact header with this key's name.
+    pub(crate) fn decrypt_file(&self, stored: &[u8]) -> Option<Vec<u8>> {
+        let cipher = self.cipher_of(Header::read(stored)?)?;
+        let mut content = stored[HEADER_BYTES as usize..].to_vec();
+        cipher.apply(0, &mut content);
+        Some(content)
+    }
+
     /// Whether the file may get further commit batches.
     pub(super) fn is_open(&self, header: Header) -> bool {
         header.id.starts_with(&self.run) && !self.closed().contains(&header.id)

@@ -39,6 +39,9 @@ pub struct ClientRequest {
     pub body: Base64Bytes,
     /// Who asks, if the request is reported with its answer.
     pub audited: Option<Box<ClientInfo>>,
+    /// The client to name in the stream's history. Servers before 0.7 do not send it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub actor: Option<Box<crate::history::Actor>>,
     /// Those of the account. The catalog's leader may not have loaded it.
     pub limits: Vec<i64>,
     pub counts: ApiCounts,

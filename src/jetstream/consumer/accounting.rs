@@ -24,6 +24,11 @@ impl Consumer {
         self.progress.ledger().has_lost_work()
     }
 
+    /// The lost messages that no advisory has reported yet, with their latest cause.
+    pub fn unreported_loss(&self) -> Option<(Cause, u64)> {
+        self.progress.ledger().unreported_loss()
+    }
+
     /// The value of the state with its lost work, if it has lost any.
     pub fn lost_work_state(&self) -> Option<Vec<u8>> {
         self.progress.ledger().state()

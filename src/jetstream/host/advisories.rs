@@ -4,6 +4,7 @@
 use super::view::StreamView;
 use crate::advisory::{Advisory, ClusterEvent, Loss};
 use crate::consumer::{Event, Interest};
+use crate::history::Action;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
 impl StreamView<'_> {
@@ -35,6 +36,7 @@ impl StreamView<'_> {
             .as_open_mut()
             .and_then(|it| it.stream.take_new_losses());
         for loss in losses.iter().flat_map(|it| it.all()) {
+            self.record_now(Action::MessagesLost, None);
             let (stream, loss) = (&self.slot.name, &Loss::from(loss));
             self.context
                 .responder
@@ -43,6 +45,7 @@ impl StreamView<'_> {
         while let Some(open) = self.slot.as_open_mut()
             && let Some((name, event)) = open.stream.next_event()
         {
+            open.stream.record_lost_work(&name, &event);
             let stream = open.stream.config().name.clone();
             let consumer = open.stream.consumers().get(&name);
             let pause_until = consumer.and_then(|consumer| consumer.config().pause_until);

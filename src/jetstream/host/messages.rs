@@ -12,6 +12,7 @@ use crate::catalog::{Entry, Used};
 use crate::cluster::FromCoordinator;
 use crate::cluster::messages::HostCommand;
 use crate::config::StreamConfig;
+use crate::history::Actor;
 use crate::ids::StreamId;
 use crate::stream::Publication;
 use std::sync::Arc;
@@ -34,6 +35,8 @@ pub(super) struct Forwarded {
     pub(super) message: QueuedMessage,
     /// Who asks, if the request is reported with its answer.
     pub(super) audited: Option<Box<ClientInfo>>,
+    /// The client to name in the stream's history.
+    pub(super) actor: Option<Box<Actor>>,
 }
 
 #[derive(Debug)]
@@ -169,6 +172,7 @@ impl Forwarded {
         Forwarded {
             message: QueuedMessage::new(message),
             audited,
+            actor: None,
         }
     }
 }

@@ -96,6 +96,7 @@ mod failed;
 mod front;
 mod full;
 mod gets;
+mod history;
 mod inheriting;
 mod interests;
 mod late_flush;

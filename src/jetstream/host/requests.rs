@@ -22,6 +22,7 @@ use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
     STREAM_TOO_MANY_REQUESTS,
 };
+use crate::history::{Actor, changed_fields};
 use crate::ids::StreamId;
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;
@@ -103,6 +104,7 @@ impl StreamHost {
     /// Makes a change that the catalog has decided. Returns whether it is made, or `None` if that
     /// is not known yet.
     fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
+        let mut changes = Vec::new();
         let (result, action, request) = match change {
             Change::Create(entry, capacity, request) => {
                 self.context.usage.join(&self.context.limits, &capacity);
@@ -112,7 +114,13 @@ impl StreamHost {
                     request,
                 )
             }
-            Change::Update(config, request) => (self.update(id, *config), Action::Update, request),
+            Change::Update(config, request) => {
+                let key = self.streams.key_of(id);
+                if let Some(open) = key.and_then(|key| self.streams[key].as_open()) {
+                    changes = changed_fields(open.stream.config(), &config);
+                }
+                (self.update(id, *config), Action::Update, request)
+            }
             Change::Delete(request) => {
                 self.delete_for(id, request.as_ref(), clients);
                 return Some(true);
@@ -126,6 +134,7 @@ impl StreamHost {
         };
         match result {
             Ok(key) => {
+                self.view(key).record_change(&request, changes);
                 self.view(key).show(&request, true);
                 let name = &self.streams[key].name;
                 let advisory = Advisory::Stream { name, action };
@@ -181,6 +190,8 @@ impl StreamHost {
         self.view(key).end_background(true);
         self.moves.stay(&mut self.streams, &mut self.context, key);
         self.context.note_deletion(&self.streams[key]);
+        self.view(key)
+            .record_deletion(request.and_then(|it| it.actor.as_deref()));
         self.streams.delete(&mut self.context, key, deletion_reply);
         self.answer_surveys();
         let (name, action) = (&*self.streams[key].name, Action::Delete);
@@ -199,7 +210,10 @@ impl StreamView<'_> {
     ) {
         let message = request.message.get();
         match question {
-            Question::Request => self.request(&message, request.audited.as_deref(), clients),
+            Question::Request => {
+                let audited = request.audited.as_deref();
+                self.request_by(request.actor.as_deref(), &message, audited, clients);
+            }
             // Outside a cluster, nats-server shows `did_create` for a stream that was there, too.
             Question::Show => self.show(&request, true),
             Question::Load => {
@@ -208,6 +222,19 @@ impl StreamView<'_> {
                 self.context.send_to_front(ToFront::Returned(id, request));
             }
         }
+    }
+
+    /// Like [`StreamView::request`], and attributes the resulting history events to `actor`.
+    pub(super) fn request_by(
+        &mut self,
+        actor: Option<&Actor>,
+        message: &Publication<'_>,
+        audited: Option<&ClientInfo>,
+        clients: &mut dyn Interest,
+    ) {
+        self.set_requester(actor);
+        self.request(message, audited, clients);
+        self.set_requester(None);
     }
 
     /// Gives a request to its stream.
@@ -352,7 +379,7 @@ impl StreamTable {
     }
 }
 
-fn call_of(subject: &[u8]) -> Call<'_> {
+pub(super) fn call_of(subject: &[u8]) -> Call<'_> {
     Call::of(subject).expect("the front forwards only requests that it knows")
 }
 

@@ -4,10 +4,11 @@
 use super::audit::{self, Audited, Audits, DIGITS, TICKET};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
 use crate::answers::{Answer, Answers};
-use crate::api::{ApiCounts, Call, Kind, Server};
+use crate::api::{ApiCounts, Call, Kind, Server, may_enter_history};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
 use crate::failures::{self, Failures};
+use crate::history::{Actor, Event};
 use crate::json::Time;
 use crate::stream::{Outlet, Publication, refusal};
 use std::borrow::Cow;
@@ -33,6 +34,8 @@ pub(super) struct Responder {
     /// Its part of the account's counts.
     pub(super) requests: ApiCounts,
     pub(super) failures: Failures,
+    /// History events that do not wait for the log of a stream.
+    pub(super) events: Vec<Event>,
     /// What an operator should know.
     pub(super) troubles: Vec<String>,
     /// The work of its owner.
@@ -61,6 +64,7 @@ impl Responder {
             audits: Audits::default(),
             requests: ApiCounts::default(),
             failures: Failures::default(),
+            events: Vec::new(),
             troubles: Vec::new(),
             meter: Meter::default(),
         }
@@ -189,6 +193,10 @@ impl Responder {
             let failures = self.failures.take();
             failures.into_iter().for_each(|one| outlet.count(one));
         }
+        if !self.events.is_empty() {
+            let events = std::mem::take(&mut self.events);
+            events.into_iter().for_each(|event| outlet.record(event));
+        }
         while let Some(answer) = self.answers.pop(Position::default()) {
             outlet.send(&answer.into());
         }
@@ -206,6 +214,16 @@ impl Responder {
     ) -> Option<Box<ClientInfo>> {
         let is_audited = call.is_counted() && clients.exists(AUDIT_SUBJECT.as_bytes());
         is_audited.then(|| Box::new(self.client_of(message.headers, clients)))
+    }
+
+    /// The client of a request, if the request can add an event to the history.
+    pub(super) fn actor(
+        &self,
+        message: &Publication<'_>,
+        clients: &dyn Interest,
+    ) -> Option<Box<Actor>> {
+        may_enter_history(message.subject.as_bytes())
+            .then(|| Box::new(Actor::from(&self.client_of(message.headers, clients))))
     }
 
     /// Where the answer to a request goes: to its reply subject, or to a ticket if it is reported.

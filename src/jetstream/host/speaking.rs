@@ -3,6 +3,7 @@
 use super::audit::{is_ticket, reply_in};
 use super::responder::Responder;
 use super::stream_host::StreamHost;
+use crate::history::Event;
 use crate::stream::{Outgoing, Outlet};
 use trunkline_base::budget::price;
 use trunkline_base::failures::{Failure, kept};
@@ -40,6 +41,10 @@ impl<O: Outlet> Outlet for Speaker<'_, O> {
         self.stream.clone_into(&mut failure.whom.stream);
         failure.example.inbox = kept(reply_in(failure.example.inbox.as_bytes()));
         self.outlet.count(failure);
+    }
+
+    fn record(&mut self, event: Event) {
+        self.outlet.record(event);
     }
 }
 

@@ -27,7 +27,8 @@
 //! | [`service`], `offline` | the interface for other crates; a stream that does not run |
 //!
 //! [`Stream`] owns the parts, and does the work that spans them in `api`, `gets`, `jobs`,
-//! `update`, `outgoing`, `disk`, `replica`, `unanswered`, `restart`, `tapping` and `transfers`.
+//! `update`, `outgoing`, `history`, `disk`, `replica`, `unanswered`, `restart`, `tapping` and
+//! `transfers`.
 //!
 //! Invariants
 //! - Nothing is said to a client before the log is durable up to what it states. Only while the
@@ -46,6 +47,7 @@ mod effects;
 mod follower;
 mod gets;
 mod headers;
+mod history;
 mod intake;
 mod jobs;
 mod messages;
@@ -372,7 +374,7 @@ impl Stream {
             // They leave first: this work may remove their messages.
             return Rest::More;
         }
-        let rest = self.run_slice(quota);
+        let rest = self.run_slice(quota).or(self.core.count_removals());
         if rest == Rest::More {
             self.core.log.meter.count(price::SLICE);
         }

@@ -13,6 +13,7 @@ impl Stream {
     /// consumer has heard that one has reached no client.
     #[inline]
     pub fn drain(&mut self, outlet: &mut impl Outlet) -> bool {
+        self.core.drain_history(outlet);
         self.drain_answers(outlet);
         self.drain_consumers(outlet)
     }

@@ -1,6 +1,7 @@
 //! Where the messages of streams leave. *Hot path.*
 
 use super::messages::Outgoing;
+use crate::history::Event;
 use trunkline_base::failures::Failure;
 
 /// Takes the messages of an account for its clients, in order.
@@ -13,6 +14,9 @@ pub trait Outlet {
 
     /// Counts work that was refused, dropped or given up.
     fn count(&mut self, failure: Failure);
+
+    /// Adds an event to the history.
+    fn record(&mut self, event: Event);
 }
 
 impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
@@ -23,4 +27,6 @@ impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
 
     /// A closure takes messages only.
     fn count(&mut self, _failure: Failure) {}
+
+    fn record(&mut self, _event: Event) {}
 }

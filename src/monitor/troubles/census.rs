@@ -4,6 +4,7 @@
 //! stream is counted by its leader, or without one by the first of its servers that is up.
 
 use super::backlog::{self, Room};
+use super::event_rules;
 use super::failures;
 use super::ledger_rules;
 use super::letters::{self, Letters};
@@ -251,6 +252,8 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
         let (failed, now) = (failures::recent(context).await?, context.clock());
         census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
         let own = &context.server_state.info.server_name;
+        let discards = event_rules::troubles(&context.events(), context.since_epoch());
+        census.troubles.extend(discards);
         census.show_losses_in_rows(context);
         census.judge_shares();
         let is_failing = |whom: &Whom, attempt| census.is_failing(whom, attempt);
@@ -435,8 +438,13 @@ impl Census {
     fn show_losses_in_rows(&mut self, context: &MonitorContext) {
         let mut losses: HashMap<String, Trouble> = HashMap::new();
         let is_shown = |one: &&Trouble| one.lost.is_some() && !context.is_dismissed(one);
+        let consumers = by_key(&self.consumers);
         for one in self.troubles.iter().filter(is_shown) {
-            let key = row_key(&one.account, &one.stream, &one.consumer);
+            let mut key = row_key(&one.account, &one.stream, &one.consumer);
+            if !consumers.contains_key(&*key) {
+                // The stream's row shows the losses of a consumer that no longer exists.
+                key = row_key(&one.account, &one.stream, "");
+            }
             if losses.get(&key).is_none_or(|other| one.level < other.level) {
                 losses.insert(key, one.clone());
             }

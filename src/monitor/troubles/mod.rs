@@ -8,6 +8,7 @@
 //! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
 //! | `stream_rules`, `archive_rules` | the same for a stream, a consumer or the archive |
 //! | `ledger_rules` | work that a stream or a consumer has lost |
+//! | `event_rules` | work that a request or an expired consumer has discarded |
 //! | `shares` | work of which most, or nearly all, fails |
 //! | `failures` | work that is refused, dropped or given up, whatever the reason |
 //! | `restarts`, `silences` | troubles that are planned, and those that users know of |
@@ -21,6 +22,7 @@ pub mod account_limits;
 mod archive_rules;
 mod backlog;
 pub mod census;
+mod event_rules;
 pub mod failures;
 pub mod flushes;
 pub mod history;
@@ -35,11 +37,17 @@ pub mod stream_rules;
 
 use super::context::MonitorContext;
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
+use trunkline_base::clock::Now;
 use trunkline_log::{FileError, StreamDirectory};
+
+/// The rules are evaluated once in this many steps even if nobody asks, so that an alert has its
+/// start time when a console opens.
+const STEPS_PER_EVALUATION: u64 = 6;
 
 /// The figures that are kept between requests.
 #[derive(Debug, Default)]
@@ -48,16 +56,22 @@ pub struct Trends {
     pub history: RefCell<history::History>,
     pub restarts: RefCell<restarts::Restarts>,
     pub silences: RefCell<silences::Silences>,
+    /// When each active alert was first seen, by its key.
+    first_seen: RefCell<HashMap<String, Now>>,
 }
 
 /// Keeps the history and the trends, so that a page has them when it opens.
 pub(super) async fn record(context: Rc<MonitorContext>) {
     let step = Duration::from_secs(history::STEP_SECONDS);
-    loop {
+    for round in 0_u64.. {
         // A shard that does not answer leaves a gap.
         let context = context.current();
         let _ = history::record(&context).await;
-        let _ = census::take(&context, census::Urgency::Background).await;
+        if let Ok(census) = census::take(&context, census::Urgency::Background).await
+            && round % STEPS_PER_EVALUATION == STEPS_PER_EVALUATION - 1
+        {
+            let _ = rules::find(&context, &census).await;
+        }
         drop(context);
         tokio::time::sleep(step).await;
     }

@@ -51,6 +51,9 @@ pub struct Trouble {
     pub(crate) consumer: String,
     /// The rest of a sentence about that.
     pub text: String,
+    /// When the alert became active, as far as this server knows. Only [`find`] sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) started_at: Option<Time>,
     /// The name of the missing server that it follows from, or `restart`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
@@ -107,6 +110,7 @@ impl Trouble {
             text: text.into(),
             cause,
             server,
+            started_at: None,
             since: None,
             reason,
             cid: None,
@@ -237,7 +241,21 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
 
     all.sort_cold_by_key(|one| (one.level, one.key()));
     all.dedup_by_key(|one| one.key());
+    set_start_times(context, &mut all);
     Ok(all)
+}
+
+/// An alert without a start time of its own starts when it is first seen.
+fn set_start_times(context: &MonitorContext, all: &mut [Trouble]) {
+    let mut first_seen = context.trends.first_seen.borrow_mut();
+    let before = std::mem::take(&mut *first_seen);
+    for trouble in all {
+        let key = trouble.key();
+        let at = before.get(&key).copied().unwrap_or_else(|| context.clock());
+        first_seen.insert(key, at);
+        let own = trouble.started_at.or(trouble.since);
+        trouble.started_at = Some(own.unwrap_or_else(|| Time(context.time_of_day(at))));
+    }
 }
 
 /// Only a missing server that is shown stands for the troubles that follow from it. One that is

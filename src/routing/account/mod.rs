@@ -60,7 +60,7 @@ pub use error::AccountError;
 pub use export::{ExportId, ServiceExport};
 pub use service::{ServiceImport, ServiceImports};
 pub use stream::StreamImport;
-pub use system_services::{SILENCE, importable_system_services};
+pub use system_services::{HISTORY, SILENCE, importable_system_services};
 
 /// All accounts of a server. A clone shares them, and is cheap.
 #[derive(Clone, Debug, Default)]

@@ -35,7 +35,7 @@ pub(super) struct Service {
     share: bool,
 }
 
-static SERVICES: [Service; 6] = [
+static SERVICES: [Service; 7] = [
     Service {
         exported: "$SYS.REQ.ACCOUNT.*.CONNZ",
         responses: ResponseKind::Stream,
@@ -80,10 +80,19 @@ static SERVICES: [Service; 6] = [
         local: &[SILENCE],
         share: true,
     },
+    // The same applies to this one.
+    Service {
+        exported: "$SYS.REQ.HISTORY.*",
+        responses: ResponseKind::Singleton,
+        account_token_position: 4,
+        local: &[HISTORY],
+        share: true,
+    },
 ];
-/// The only three of these services that the system account imports too.
+/// The only four of these services that the system account imports too.
 const FLUSH: &str = "$TRUNKLINE.FLUSH";
 pub const SILENCE: &str = "$TRUNKLINE.SILENCE";
+pub const HISTORY: &str = "$TRUNKLINE.HISTORY";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 /// The beginning of all subjects in the importing accounts.
 const PREFIX: &[u8] = b"$";
@@ -188,7 +197,7 @@ impl Accounts {
         let all = self
             .system_imports()
             .iter()
-            .filter(|(service, _)| service.local != [SILENCE]);
+            .filter(|(service, _)| !matches!(service.local, [SILENCE | HISTORY]));
         let asked = all.filter_map(|(service, import)| {
             let local = service
                 .local
@@ -206,7 +215,8 @@ impl Accounts {
     pub fn system_exports(&self) -> impl Iterator<Item = (&'static str, ResponseKind)> {
         let system = self.get(self.system);
         SERVICES.iter().filter_map(move |service| {
-            let has = system?.exports.has_added(service.exported) && service.local != [SILENCE];
+            let has = system?.exports.has_added(service.exported)
+                && !matches!(service.local, [SILENCE | HISTORY]);
             has.then_some((service.exported, service.responses))
         })
     }
@@ -222,7 +232,7 @@ impl Accounts {
     ) -> Option<Vec<u8>> {
         let here = import.here();
         let is_asked = account != self.system
-            || [USER_INFO, FLUSH, SILENCE]
+            || [USER_INFO, FLUSH, SILENCE, HISTORY]
                 .map(str::as_bytes)
                 .contains(&here);
         if !is_asked || asking.services.has_literal(here) || !is_token(&asking.name) {
@@ -241,7 +251,7 @@ impl Accounts {
 pub fn importable_system_services() -> impl Iterator<Item = model::Export> {
     let importable = SERVICES
         .iter()
-        .filter(|service| !matches!(service.local, [FLUSH | SILENCE]));
+        .filter(|service| !matches!(service.local, [FLUSH | SILENCE | HISTORY]));
     importable.map(|service| model::Export {
         subject: service.exported.to_owned(),
         accounts: None,

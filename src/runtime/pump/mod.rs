@@ -86,6 +86,7 @@ pub(super) struct Pump {
     link_news: UnboundedSender<(ClientNumber, LinkNews)>,
     store: Option<Store>,
     account_changes: AccountChanges,
+    history: tokio::sync::mpsc::Sender<Box<trunkline_jetstream::history::Event>>,
     moving: Moving,
     idle: Idle,
     trimming: Trimming,
@@ -118,6 +119,7 @@ impl Pump {
             clock,
             idle_policy,
             account_changes,
+            history,
             listener_policies,
             loads,
         } = environment;
@@ -136,6 +138,7 @@ impl Pump {
             lookup_jobs,
             link_news,
             account_changes,
+            history,
             moving: Moving::default(),
             idle: Idle::new(idle_policy),
             trimming: Trimming::default(),
@@ -366,6 +369,8 @@ impl Pump {
                 self.moving.post(&self.io, to, Directive::Complete(rest));
             }
             Effect::AccountChanged(change) => self.account_changes.note(change),
+            // A shard never waits for the monitor, so a full channel loses the event.
+            Effect::History(event) => _ = self.history.try_send(event),
             Effect::AccountWanted(key) => self.reports.send(Report::AccountOfStream(key)),
             // The thread has gone when the server stops.
             Effect::Link(number, news) => drop(self.link_news.send((number, news))),

@@ -149,6 +149,7 @@ impl<'a> Broker<'a> {
         let Spawned {
             bells,
             account_changes,
+            history,
             shards,
             ticker,
             lookup_jobs,
@@ -244,8 +245,14 @@ impl<'a> Broker<'a> {
             route_address: ports.routes,
             mesh: broker.peers.with_addresses(MeshStatus::default()),
         };
-        let console_pages =
-            broker.start_services(monitor, server_state, sender, account_changes, events)?;
+        let console_pages = broker.start_services(
+            monitor,
+            server_state,
+            sender,
+            account_changes,
+            history,
+            events,
+        )?;
         broker.join_cluster()?;
         broker.send_to_all(|| Directive::Accept);
         broker.start_http(relayed, console_pages)?;
@@ -328,6 +335,7 @@ impl<'a> Broker<'a> {
         server_state: monitor::ServerState,
         sender: Sender<Message>,
         account_changes: AccountChanges,
+        history: Option<monitor::events::HistorySource>,
         events: Sequence,
     ) -> Result<Option<monitor::RelayedPages>, String> {
         let settings = &self.running.settings;
@@ -355,12 +363,12 @@ impl<'a> Broker<'a> {
         let (console_pages, relayed) = relay.unzip();
         let monitor = match monitor {
             Some(monitor) => monitor,
-            None if companion.is_some() || relayed.is_some() => {
+            None if companion.is_some() || relayed.is_some() || history.is_some() => {
                 monitor::start(None, &settings.options, console::routes(), self.logger)?
             }
             None => return Ok(None),
         };
-        self.monitor = Some(monitor.run(server_state, companion, relayed));
+        self.monitor = Some(monitor.run(server_state, companion, relayed, history));
         self.services = services;
         match &self.services {
             Some(services) if !services.wait_until_ready() => {

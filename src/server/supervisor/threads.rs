@@ -21,6 +21,7 @@ use trunkline_disk::recovery::{Recovered, recover};
 use trunkline_disk::workers::StoreWorkers;
 use trunkline_jetstream::restored::Restored;
 use trunkline_migration::streaming_server::old_channels;
+use trunkline_monitor::events::{self, HistorySource};
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::{self, Unpinned};
@@ -47,6 +48,8 @@ use trunkline_wal::Replay;
 pub(super) struct Spawned {
     pub(super) bells: Doorbells,
     pub(super) account_changes: AccountChanges,
+    /// With JetStream.
+    pub(super) history: Option<HistorySource>,
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
     pub(super) lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
@@ -104,6 +107,11 @@ pub(super) fn spawn(
         .transpose()?
         .into_iter()
         .flatten();
+    let (to_history, from_shards) = tokio::sync::mpsc::channel(events::CHANNEL_CAPACITY);
+    let history = store.as_ref().map(|store| HistorySource {
+        events: from_shards,
+        file: store.directory.history_file(),
+    });
     let (store, found) = store
         .map(|store| store.start(&bells, settings, logger))
         .transpose()?
@@ -135,6 +143,7 @@ pub(super) fn spawn(
             linger: Duration::from_micros(u64::from(options.linger_us)),
         },
         account_changes: account_changes.clone(),
+        history: to_history,
         listener_policies,
         loads: (options.placement == Placement::Pack).then(|| Loads::new(count, usable_cores)),
     };
@@ -192,6 +201,7 @@ pub(super) fn spawn(
     Ok(Spawned {
         bells,
         account_changes,
+        history,
         shards,
         ticker,
         lookup_jobs,

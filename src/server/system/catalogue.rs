@@ -40,6 +40,8 @@ pub(super) enum Service {
     Flush,
     /// Silences a trouble. Only Trunkline has it.
     Silence,
+    /// The history of an account's streams. Only Trunkline has it.
+    History,
     /// The JetStream API, which says that the system account has no JetStream.
     NoJetstream,
     /// About the tokens of accounts, in operator mode.
@@ -69,6 +71,7 @@ impl Service {
             Service::UserInfo => Request::UserInfo,
             Service::Flush => Request::Flush,
             Service::Silence => Request::Silence,
+            Service::History => Request::History,
             Service::NoJetstream if purge::account_in(subject).is_some() => Request::PurgeAccount,
             // It only reports that the system account has no streams.
             Service::NoJetstream => Request::ServerReport,
@@ -199,6 +202,7 @@ const OTHERS: &[(&str, Service)] = &[
     ("$SYS.REQ.USER.*.INFO", Service::UserInfo),
     (console::SUBJECT, Service::Console),
     ("$SYS.REQ.SILENCE.*", Service::Silence),
+    ("$SYS.REQ.HISTORY.*", Service::History),
 ];
 
 /// The options of a request for a monitoring page.

@@ -92,7 +92,7 @@ impl Cluster {
                 let number = token(3).parse().unwrap_or(0);
                 publish(self.sums.add(number, count).map(answer_of), conversation);
             }
-            PeerEvent::TroubleNotes => trouble_notes::hear(&message.body, context),
+            PeerEvent::TroubleNotes => trouble_notes::hear(&message.body, context, conversation),
             PeerEvent::Measurement => {}
         }
         self.apply_counts(context);

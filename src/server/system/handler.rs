@@ -176,6 +176,7 @@ impl RequestHandler {
                 refusal(&call, NOT_ENABLED_FOR_ACCOUNT)
             }
             Service::Silence => return Some(super::silences::answer(self, message).await),
+            Service::History => return Some(super::history::answer(self, message).await),
             Service::Tokens(service) => return claims::answer(self, service, message).await,
             _ => return self.answer_in_envelope(service, message).await,
         };
@@ -283,6 +284,7 @@ impl RequestHandler {
             | Service::UserInfo
             | Service::Flush
             | Service::Silence
+            | Service::History
             | Service::NoJetstream
             | Service::Peer(_)
             | Service::OfferedToken

@@ -25,6 +25,7 @@
 //! | `waiting` | requests that wait for their answer |
 //! | `user` | the answer about a user's own permissions |
 //! | `silences`, `trouble_notes` | silenced troubles; their exchange, and that of planned stops |
+//! | `history` | serves the history of streams, and exchanges it with other servers |
 //! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
 //! | `reload` | asks the supervisor for a reload |
@@ -38,6 +39,7 @@ mod cluster;
 mod envelope;
 mod handler;
 mod heartbeat;
+mod history;
 mod options;
 mod peers;
 mod purge;
@@ -84,6 +86,8 @@ use waiting::{Request, RequestQueues};
 const START_WITHIN: Duration = Duration::from_secs(30);
 /// How long the supervisor waits until an event is sent.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
+/// How long a stop waits for the history file.
+const HISTORY_SAVED_WITHIN: Duration = Duration::from_millis(500);
 /// How long a flush waits for the other servers.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 /// How long to wait before connecting again.
@@ -190,6 +194,7 @@ struct SystemService {
     answered: mpsc::UnboundedSender<Answer>,
     /// Events that may go before the next changes of accounts.
     events_before_changes: u32,
+    next_digest_at: Now,
     refusals: u64,
     refusals_logged_at: Now,
 }
@@ -213,6 +218,8 @@ enum Event {
     /// A periodic event is due.
     Due,
     AccountsChanged,
+    /// The history has new events for the other servers.
+    HistoryChanged,
     /// The server has a new state.
     Outdated,
     DiskFull(Publication),
@@ -249,6 +256,7 @@ impl SystemService {
             answers,
             answered,
             events_before_changes: 0,
+            next_digest_at: now.after(history::DIGEST_EVERY),
             refusals: 0,
             refusals_logged_at: Now::ZERO,
         }
@@ -312,6 +320,7 @@ impl SystemService {
                     let changes = self.account_changes.take();
                     self.publish_changes(&changes, &mut conversation).await?;
                 }
+                Event::HistoryChanged => self.send_history(&mut conversation),
                 Event::DiskFull(advisory) => publish(Some(advisory), &mut conversation),
                 Event::Answered((asker, publication)) => {
                     self.is_busy[asker as usize] = false;
@@ -374,11 +383,24 @@ impl SystemService {
         };
         let heard = async { Event::Heard(conversation.hear().await) };
         let full = async { Event::DiskFull(storage::advisory(&self.handler).await) };
-        let urgent = or(or(departing, due), or(outdated, full));
+        let recorded = async {
+            self.handler.context.history.wait_for_unsent().await;
+            Event::HistoryChanged
+        };
+        let urgent = or(or(departing, due), or(outdated, or(full, recorded)));
         let usual = or(answered, heard);
         match changes_wait {
             true => or(urgent, or(usual, changed)).await,
             false => or(urgent, or(changed, usual)).await,
+        }
+    }
+
+    fn send_history(&self, conversation: &mut Conversation) {
+        let context = &self.handler.context;
+        let events = context.history.take_unsent();
+        // While the connection is backed up, the next exchange of digests delivers the events.
+        if conversation.unwritten() < UNWRITTEN_MAX {
+            history::send(&events, context, conversation);
         }
     }
 
@@ -447,7 +469,7 @@ impl SystemService {
         }
         let is_about_client = matches!(
             service,
-            Service::UserInfo | Service::Flush | Service::Silence
+            Service::UserInfo | Service::Flush | Service::Silence | Service::History
         );
         if is_about_client && self.handler.is_from_elsewhere(&message) {
             return;
@@ -578,6 +600,10 @@ impl SystemService {
         if announcement.departure != Departure::Shutdown {
             trouble_notes::tell_of_stop(&self.handler.context, conversation);
         }
+        let context = Rc::clone(&self.handler.context);
+        context.log_lost_work();
+        self.send_history(conversation);
+        let saving = spawn_local(async move { context.save_history().await });
         let event = match announcement.departure {
             Departure::LameDuck => Some("LAMEDUCK"),
             Departure::Planned => None,
@@ -588,6 +614,8 @@ impl SystemService {
             conversation.publish(&subject, b"", &server).await?;
         }
         self.wait_for_pong(conversation).await?;
+        // The disk may be the reason for the stop.
+        let _ = timeout(HISTORY_SAVED_WITHIN, saving).await;
         let _ = announcement.done.send(());
         Ok(())
     }
@@ -608,6 +636,19 @@ impl SystemService {
         if due.has_newcomer {
             trouble_notes::greet(&self.handler.context, conversation);
             self.token_sync.ask_soon();
+        }
+        // The statistics make this function run at least every ten seconds.
+        if now >= self.next_digest_at
+            && self
+                .handler
+                .context
+                .server_state()
+                .options
+                .cluster
+                .is_some()
+        {
+            self.next_digest_at = now.after(history::DIGEST_EVERY);
+            history::send_digest(&self.handler.context, conversation);
         }
         if self.cadence.take_due(now) || due.has_newcomer {
             self.publish_statistics(conversation).await?;

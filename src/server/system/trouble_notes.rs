@@ -1,11 +1,13 @@
-//! The message in which the servers of a cluster exchange planned restarts and silences, so that
-//! all show the same troubles. Only Trunkline has this message.
+//! The message in which the servers of a cluster exchange planned restarts, silences and the
+//! history of streams, so that all show the same alerts. Only Trunkline has this message.
 
 use super::envelope::json;
-use super::silences;
+use super::{history, silences};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::rc::Rc;
 use trunkline_monitor::MonitorContext;
+use trunkline_monitor::events::Digest;
 use trunkline_monitor::troubles::silences::Silence;
 use trunkline_net::conversation::Conversation;
 
@@ -24,12 +26,31 @@ pub(super) struct TroubleNotes {
     /// The servers that are back from a planned stop, which they cannot know themselves.
     returned: Vec<String>,
     silences: Vec<Silence>,
+    /// Each is parsed on its own, because a later release may have further kinds of events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    events: Vec<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<Digest>,
 }
 
 impl TroubleNotes {
     pub(super) fn of_silences(silences: Vec<Silence>) -> TroubleNotes {
         TroubleNotes {
             silences,
+            ..TroubleNotes::default()
+        }
+    }
+
+    pub(super) fn of_events(events: Vec<Value>) -> TroubleNotes {
+        TroubleNotes {
+            events,
+            ..TroubleNotes::default()
+        }
+    }
+
+    pub(super) fn of_digest(digest: Digest) -> TroubleNotes {
+        TroubleNotes {
+            digest: Some(digest),
             ..TroubleNotes::default()
         }
     }
@@ -61,6 +82,7 @@ pub(super) fn tell_of_stop(context: &MonitorContext, conversation: &mut Conversa
 
 /// Tells a server that has come what it has missed.
 pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
+    history::send_digest(context, conversation);
     let returned = context.trends.restarts.borrow().returned(context.clock());
     if !returned.is_empty() {
         let notes = TroubleNotes {
@@ -81,12 +103,22 @@ pub(super) fn greet(context: &MonitorContext, conversation: &mut Conversation) {
 }
 
 /// Takes in the notes of another server. Ignores a message that is not valid.
-pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>) {
+pub(super) fn hear(body: &[u8], context: &Rc<MonitorContext>, conversation: &mut Conversation) {
     let info = &context.server_state().info;
     let notes = serde_json::from_slice::<TroubleNotes>(body).ok();
     let Some(notes) = notes.filter(|it| it.cluster == info.topology.cluster) else {
         return;
     };
+
+    let events = notes.events.into_iter();
+    context.merge_events(events.filter_map(|it| serde_json::from_value(it).ok()));
+    // While the connection is backed up, the next digest gets the response instead.
+    if let Some(digest) = &notes.digest
+        && conversation.unwritten() < super::UNWRITTEN_MAX
+    {
+        let missing = context.events().missing_from(digest);
+        history::send(&missing, context, conversation);
+    }
 
     let mut restarts = context.trends.restarts.borrow_mut();
     if let Some([name, id]) = &notes.stopping {

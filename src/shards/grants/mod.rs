@@ -51,7 +51,7 @@ use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{AssetKind, Grants, Right};
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE, NOT_GRANTED};
-use trunkline_routing::account::{Account, Accounts, SILENCE};
+use trunkline_routing::account::{Account, Accounts, HISTORY, SILENCE};
 use trunkline_routing::auth::grants::is_of_jetstream;
 use trunkline_routing::auth::{Finding, Permissions, Scope, Topic};
 
@@ -159,6 +159,7 @@ impl<'a> Judge<'a> {
             Some(call) => self.request(&call, subject, attempt.body)?,
             None if subject.starts_with(b"$JS.") => self.response(subject)?,
             None if subject == SILENCE.as_bytes() => self.silence(subject, attempt.body)?,
+            None if subject == HISTORY.as_bytes() => self.history(subject, attempt.body)?,
             None => {
                 self.check_headers(subject, attempt.headers)?;
                 self.publish(subject)?

@@ -130,14 +130,8 @@ impl<'a> Judge<'a> {
     /// To silence a stream's alerts, a user must manage all of that stream. A deleted stream may
     /// have had any subjects, so a narrowed grant does not cover it.
     pub(super) fn silence(&self, subject: &[u8], body: &[u8]) -> Judged {
-        #[derive(Default, Deserialize)]
-        #[serde(default)]
-        struct Order {
-            stream: String,
-        }
-
         self.publish(subject)?;
-        let Order { stream } = options(body)?;
+        let AboutStream { stream } = options(body)?;
         // The service itself rejects an order without a stream.
         if !stream.is_empty() {
             self.check_manages_all(&stream)?;
@@ -145,6 +139,16 @@ impl<'a> Judge<'a> {
                 self.scope(&stream, &[Manage]).is_whole || self.stream(&stream)?.is_some();
             self.require(is_known, &[Manage], &stream)?;
         }
+        Ok(Ruling::Route)
+    }
+
+    /// A stream's history names all its subjects and consumers, so a narrowed grant does not cover
+    /// it. No grant covers the history of the whole account.
+    pub(super) fn history(&self, subject: &[u8], body: &[u8]) -> Judged {
+        self.publish(subject)?;
+        let AboutStream { stream } = options(body)?;
+        let is_covered = !stream.is_empty() && self.scope(&stream, &[Read, Manage]).is_whole;
+        self.require(is_covered, &[Read, Manage], &stream)?;
         Ok(Ruling::Route)
     }
 
@@ -280,4 +284,11 @@ impl<'a> Judge<'a> {
                 .map_or(is_checked_later, |it| !it.is_work_queue);
         self.require(may_copy, &[Consume], name)
     }
+}
+
+/// The part of a request to `$TRUNKLINE` that decides which grant it needs.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AboutStream {
+    stream: String,
 }

@@ -171,6 +171,7 @@ impl ClusterCoordinator {
             match output {
                 Output::Log(Level::Debug, text) => context.log.debug(|| text),
                 Output::Log(level, text) => context.log.add(level, text),
+                Output::History(event) => context.requests.history.push(event),
                 Output::Interest(change) => self.port.change_interest(&change, context),
                 Output::Command((account, shard), command) => {
                     let shard = shard.unwrap_or_else(|| {

@@ -239,6 +239,12 @@ pub struct Requests {
     pub failures: FailureTable,
     /// Accounts that have one client more or less.
     pub account_changes: Vec<Change>,
+    /// New events for the history of streams.
+    #[allow(
+        clippy::vec_box,
+        reason = "each becomes an `Effect`, which must stay small"
+    )]
+    pub history: Vec<Box<trunkline_jetstream::history::Event>>,
     /// In operator mode: accounts to load for their streams or for links, without a client.
     pub wanted_accounts: Vec<String>,
     /// Messages for a host or the coordinator on this shard, each with the account of the host.

@@ -138,6 +138,8 @@ pub enum Effect {
     Deserted,
     /// An account has one client more or less.
     AccountChanged(Change),
+    /// Pass this event to the monitor, which stores the history of streams.
+    History(Box<trunkline_jetstream::history::Event>),
     /// In operator mode: load the account with this public nkey, for its streams or for links.
     AccountWanted(String),
     /// Do this work on a file, and say [`Shard::file_done`]. Linked orders are done in this

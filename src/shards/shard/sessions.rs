@@ -555,6 +555,8 @@ impl Sessions {
         }
         let changes = self.requests.account_changes.drain(..);
         self.effects.extend(changes.map(Effect::AccountChanged));
+        let events = self.requests.history.drain(..);
+        self.effects.extend(events.map(Effect::History));
         let wanted = self.requests.wanted_accounts.drain(..);
         self.effects.extend(wanted.map(Effect::AccountWanted));
         let news = self.requests.links.drain(..);
@@ -577,6 +579,7 @@ impl Sessions {
         let Requests {
             checks,
             account_changes,
+            history,
             wanted_accounts,
             links,
             compressions,
@@ -586,7 +589,7 @@ impl Sessions {
         } = &self.requests;
         let has_requests = !checks.is_empty() || !account_changes.is_empty() || self.has_wal_work();
         let has_requests = has_requests || !wanted_accounts.is_empty() || !framings.is_empty();
-        let has_requests = has_requests || !measurements.is_empty();
+        let has_requests = has_requests || !measurements.is_empty() || !history.is_empty();
         has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()
     }
 }

@@ -141,7 +141,7 @@ fn a_consumer_that_loses_messages_has_one_advisory_for_many() {
 }
 
 #[test]
-fn overwritten_keys_old_telemetry_purges_and_meant_losses_are_no_trouble() {
+fn overwritten_keys_old_telemetry_purges_and_meant_losses_are_not_lost_work() {
     let (server, mut client) = start();
     client.add_stream("KV_a", r#""subjects":["key"],"max_msgs_per_subject":1"#);
     client.add_stream("TICKS", r#""subjects":["ticks"],"max_msgs":3"#);
@@ -165,7 +165,9 @@ fn overwritten_keys_old_telemetry_purges_and_meant_losses_are_no_trouble() {
     assert_ledger(&server, "MEANT", "/consumer_ledgers/c", &wanted);
     finish(&mut client, "KV_a", "c", 1);
     finish(&mut client, "MEANT", "c", 3);
-    assert_eq!(troubles(server.server()), [""; 0]);
+    // The history reports the purge, and the ledger reports nothing.
+    assert_trouble(server.server(), "discarded|PURGED||was purged");
+    assert_eq!(troubles(server.server()).len(), 1);
 }
 
 #[test]
@@ -325,15 +327,12 @@ fn expected_failures_are_a_trouble_only_if_nearly_all_attempts_fail() {
         }
     }
 
-    let are_shown = || troubles(server.server()).len() >= 3;
+    let are_shown = || troubles(server.server()).len() >= 2;
     wait_until(TEST_TIMEOUT, are_shown);
     let all = troubles(server.server());
-    assert_eq!(all.len(), 3, "{all:#?}");
-    for cause in [
-        "wrong last sequence: 0",
-        "no message found",
-        "consumer not found",
-    ] {
+    // The gets raise no alert: applications poll keys that are normally absent.
+    assert_eq!(all.len(), 2, "{all:#?}");
+    for cause in ["wrong last sequence: 0", "consumer not found"] {
         let names_it = |it: &String| it.starts_with("refused|BROKEN|") && it.ends_with(cause);
         assert!(all.iter().any(names_it), "{cause}: {all:#?}");
     }

@@ -7,6 +7,7 @@ mod console;
 mod dashboard;
 pub(crate) mod edges;
 mod failures;
+mod history;
 mod http2;
 mod http2_client;
 mod http2_floods;

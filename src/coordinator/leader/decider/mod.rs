@@ -27,6 +27,7 @@ use crate::hosts::free_ordinal;
 use crate::setup::Network;
 use trunkline_api::config::{self, AccountLimits, StreamConfig};
 use trunkline_api::errors::{self, ApiError};
+use trunkline_api::history::{Action, Event, changed_fields};
 use trunkline_api::json::{self, Time};
 use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
@@ -106,6 +107,7 @@ impl Decider<'_> {
                 Ok(Outcome::Removal(
                     vec![stream.number],
                     api::answer(call.answer, Ok(Success::DONE)),
+                    vec![self.deletion_event(asked, stream)],
                 ))
             }
             Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => {
@@ -120,6 +122,27 @@ impl Decider<'_> {
                 None => Err(request.without_stream(&self.round.context.setup.server, true)),
             },
             _ => self.decide_about_peers(found(), &request, draft, network),
+        }
+    }
+
+    /// The history event for a change that `request` makes to a stream.
+    fn event(&self, action: Action, request: &ClientRequest, stream: &str) -> Event {
+        Event {
+            by: request.actor.as_deref().cloned(),
+            ..Event::new(
+                action,
+                &request.account,
+                stream,
+                self.round.context.time.wall,
+            )
+        }
+    }
+
+    fn deletion_event(&self, request: &ClientRequest, stream: &Assignment) -> Event {
+        Event {
+            id: Event::deletion_id(stream.number),
+            account: stream.account.clone(),
+            ..self.event(Action::StreamDeleted, request, stream.name())
         }
     }
 
@@ -189,7 +212,7 @@ impl Decider<'_> {
                 return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
             }
             return match config::is_same(&existing.config, &config) {
-                true => Ok(Outcome::Show(existing.number, existing.revision, false)),
+                true => Ok(Outcome::Show(existing.number, existing.revision, None)),
                 false => Err(errors::STREAM_NAME_IN_USE),
             };
         }
@@ -208,6 +231,12 @@ impl Decider<'_> {
         // Half of all numbers are those of Raft logs.
         let number = (self.round.context.rng.next_u64() >> 1).max(2);
         let now = Time::since_epoch(self.round.context.time.wall);
+        let action = if is_restore {
+            Action::StreamRestored
+        } else {
+            Action::StreamCreated
+        };
+        let event = Box::new(self.event(action, asked, &config.name));
         draft.put(Assignment {
             account: asked.account.clone(),
             number,
@@ -224,9 +253,9 @@ impl Decider<'_> {
             ..Assignment::default()
         });
         Ok(if is_restore {
-            Outcome::LeftToFounder
+            Outcome::LeftToFounder(event)
         } else {
-            Outcome::Show(number, 1, true)
+            Outcome::Show(number, 1, Some(event))
         })
     }
 
@@ -269,12 +298,16 @@ impl Decider<'_> {
             return Ok(Outcome::Later);
         }
         self.check_account(&asked.account, &config, &tier, &old.subjects())?;
+        let event = Box::new(Event {
+            changes: changed_fields(&old.config, &config),
+            ..self.event(Action::StreamUpdated, asked, &config.name)
+        });
         let mut new = self.round.placer().replace(&old, &config, asked.origin)?;
         (new.previous, new.revision) = (
             Some(std::mem::replace(&mut new.config, config)),
             old.revision + 1,
         );
-        let outcome = Outcome::Show(new.number, new.revision, true);
+        let outcome = Outcome::Show(new.number, new.revision, Some(event));
         self.awaited.forget_refusal(new.number);
         draft.put(new);
         Ok(outcome)

@@ -49,7 +49,9 @@ impl Decider<'_> {
                     Level::Info,
                     format!("Purge request for account {account:?}"),
                 );
+                let mut events = Vec::new();
                 for stream in self.round.catalog.of_account(account) {
+                    events.push(self.deletion_event(asked, stream));
                     draft.put(Assignment {
                         phase: Phase::Deleted,
                         ..(**stream).clone()
@@ -59,6 +61,7 @@ impl Decider<'_> {
                 return Ok(Outcome::Removal(
                     draft.streams.keys().copied().collect(),
                     payload,
+                    events,
                 ));
             }
             OperatorRequest::Move(account, name) | OperatorRequest::CancelMove(account, name) => {

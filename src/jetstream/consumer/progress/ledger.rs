@@ -238,6 +238,10 @@ impl Ledger {
         untold.map_or(Now::NEVER, |lost| lost.tell_from)
     }
 
+    pub(in crate::consumer) fn unreported_loss(&self) -> Option<(Cause, u64)> {
+        self.lost.as_ref()?.untold
+    }
+
     /// The advisory that is due, if any.
     #[inline]
     pub(in crate::consumer) fn take_event(&mut self, now: Now) -> Option<Event> {

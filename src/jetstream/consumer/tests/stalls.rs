@@ -153,3 +153,24 @@ fn a_client_is_missed_only_after_the_ack_wait() {
     assert_eq!(silent_stall_at(&mut world, 599), None);
     assert_eq!(silent_stall_at(&mut world, 601), Some(Stall::NoClient));
 }
+
+#[test]
+fn a_batch_worker_that_left_with_nothing_pending_is_missed_after_five_minutes() {
+    let config = ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        ack_wait: Nanos::from_secs(30),
+        max_ack_pending: 100,
+        max_waiting: 10,
+        ..ConsumerConfig::default()
+    };
+    let mut world = World::new(config, &['a'; 2]);
+    let (gone, outputs) = (&mut world.gone, &mut world.outputs);
+    world
+        .consumer
+        .request(b"1", b"r1", moment(0), gone, outputs);
+    world.run();
+    ack(&mut world, 0);
+
+    assert_eq!(silent_stall_at(&mut world, 299), None);
+    assert_eq!(silent_stall_at(&mut world, 301), Some(Stall::NoClient));
+}

@@ -162,7 +162,10 @@ impl Front {
             return self.refuse_large(&call, message.reply);
         }
         let audited = self.responder.audited_client(&call, message, clients);
-        let request = Forwarded::new(message, audited);
+        let request = Forwarded {
+            actor: self.responder.actor(message, clients),
+            ..Forwarded::new(message, audited)
+        };
         let bytes = request.message.size();
         if self.waiting.is_empty() && !self.is_held_up() {
             self.handle(Waiting::New(request));

@@ -15,6 +15,7 @@ use crate::consumer::{Interest, Status};
 use crate::errors::{
     ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
 };
+use crate::history;
 use crate::host::context::HostContext;
 use crate::host::front::REQUESTS;
 use crate::host::interests::{InterestKind, Role, api_patterns};
@@ -287,18 +288,24 @@ impl Replicas {
             }
         } else if call.is_stepdown() {
             match self[key].step_down(&mut streams.view(key, context), &call, message.payload) {
-                Ok(()) => context.relay().pass_answer(
-                    &asked,
-                    &api::answer(call.answer, Ok(Success::DONE)),
-                    false,
-                ),
+                Ok(()) => {
+                    let actor = asked.actor.as_deref();
+                    streams
+                        .view(key, context)
+                        .record_now(history::Action::StepdownRequested, actor);
+                    let answer = api::answer(call.answer, Ok(Success::DONE));
+                    context.relay().pass_answer(&asked, &answer, false);
+                }
                 Err(error) => context.relay().refuse_asked(&asked, error),
             }
             return None;
         } else if is_for_stream(&call) {
-            streams
-                .view(key, context)
-                .request(&message, asked.audited.as_deref(), clients);
+            streams.view(key, context).request_by(
+                asked.actor.as_deref(),
+                &message,
+                asked.audited.as_deref(),
+                clients,
+            );
         }
         let awaits = streams[key].as_open().map(|it| (id, it.stream.log().end()));
         let now = context.responder.time.now;
@@ -335,6 +342,7 @@ impl Relay<'_> {
             headers: Base64Bytes(message.headers.to_vec()),
             body: Base64Bytes(message.payload.to_vec()),
             audited: self.responder.audited_client(&call, message, clients),
+            actor: self.responder.actor(message, clients),
             limits: limits.to_numbers(),
             counts: api::ApiCounts {
                 level: API_LEVEL,

@@ -86,6 +86,7 @@ impl Replicas {
                         context
                             .responder
                             .tell(&Advisory::Stream { name, action }, clients);
+                        streams.view(key, context).record_deletion(None);
                         streams.view(key, context).end_background(true);
                     } else if !is_deleted && self[key].member.is_some() {
                         // Another server may lead already, and have got the same messages.

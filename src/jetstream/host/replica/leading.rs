@@ -630,6 +630,7 @@ impl StreamReplica {
             return;
         }
         self.has_caught_up = true;
+        view.record_now(crate::history::Action::LeaderElected, None);
         let (cluster, name) = (
             &self.describe(
                 view.context.known_peers(),

@@ -11,8 +11,9 @@ use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::lost_work_of;
 use crate::consumer::{Consumer, ConsumerState, Event, Moment};
+use crate::history::{self, Action, changed_fields};
 use crate::json::{self, Time, UnknownFields};
-use crate::stream::core::Core;
+use crate::stream::core::{Core, backlog};
 use crate::stream::replies::{error_in_place_of, outcome_unknown};
 use crate::stream::saved::{
     Created, STREAM, config_of, consumer_of, progress, read, safe_progress,
@@ -102,6 +103,9 @@ impl Definitions<'_> {
         self.forget_offline_consumer(name);
         self.core.save(&config_of(name));
         self.note_redefined(name);
+        if let Some(event) = self.core.consumer_event(Action::ConsumerCreated, name) {
+            self.core.record(event);
+        }
     }
 
     /// Adds a consumer of another server, which goes on from `state`. Its configuration is checked
@@ -128,6 +132,14 @@ impl Definitions<'_> {
     pub(super) fn update_consumer(&mut self, name: &str, config: ConsumerConfig) {
         let time = self.core.time;
         let mut filters = None;
+        let mut event = self.core.consumer_event(Action::ConsumerUpdated, name);
+        if let Some((event, old)) = event.as_mut().zip(self.core.consumers.get(name)) {
+            event.changes = changed_fields(old.config(), &config);
+            if !old.config().filters().eq(config.filters()) {
+                event.unfinished = backlog(old);
+            }
+        }
+        let removal = event.map(|event| self.core.begin_removal(event, Cause::Abandoned));
         // It may cease to be a lasting one, or become one.
         self.note_redefined(name);
         self.core.tell_consumer(name, time, |consumer, _, outputs| {
@@ -144,6 +156,9 @@ impl Definitions<'_> {
         }
         self.core.save(&config_of(name));
         self.note_redefined(name);
+        if let Some(removal) = removal {
+            self.core.record_removal(*removal);
+        }
     }
 
     /// Removes a consumer. Returns whether it was there. If messages were kept only for it, they
@@ -171,17 +186,40 @@ impl Definitions<'_> {
         let Some(consumer) = self.core.consumers.get(name) else {
             return self.forget_offline_consumer(name);
         };
+        let action = if cause == Cause::InactiveThreshold {
+            Action::ConsumerExpired
+        } else {
+            Action::ConsumerDeleted
+        };
+        let removal = self.core.consumer_event(action, name).map(|event| {
+            let unfinished = backlog(consumer);
+            let event = history::Event {
+                unfinished,
+                ..event
+            };
+            self.core.begin_removal(event, cause)
+        });
+        let unreported = consumer.unreported_loss();
         if consumer.has_lost_work() {
             self.core
                 .ledger
                 .inherit(&consumer.ledger().lost, self.core.time.wall);
             self.core.log.remove_state(&lost_work_of(name));
         }
+        if let Some((cause, count)) = unreported
+            && removal.is_some()
+            && self.core.config.retention != Retention::WorkQueue
+        {
+            self.core.record_discard(name, cause, count);
+        }
         self.core.log.remove_state(&config_of(name));
         self.core.log.remove_state(name.as_bytes());
         let filter = self.core.consumers.remove(name, &self.core.log);
         self.core
             .interest_ended(filter.expect("the consumer was there"), cause);
+        if let Some(removal) = removal {
+            self.core.record_removal(*removal);
+        }
         true
     }
 

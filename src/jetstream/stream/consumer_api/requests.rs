@@ -340,7 +340,7 @@ impl<'a> ConsumerRequests<'a> {
     fn reset_consumer(&self, request: &Request<'_>) -> Result<Option<ConsumerJob>, ApiError> {
         let wanted: ResetRequest = request.options(&self.core.server)?;
         let from = (wanted.sequence > 0).then_some(wanted.sequence);
-        let reset = ResetConsumer::new(from, request);
+        let reset = ResetConsumer::new(from, request, self.core);
         Ok(Some(ConsumerJob::Reset(Box::new(reset))))
     }
 

@@ -9,8 +9,9 @@ use crate::config::extensions::OF_CONSUMERS;
 use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
+use crate::history::{Action, Event, FieldChange};
 use crate::stream::admission::Declined;
-use crate::stream::core::Core;
+use crate::stream::core::{Core, backlog};
 use crate::stream::sourcing::Mark;
 use crate::stream::{Request, Rest};
 use std::fmt::Debug;
@@ -115,6 +116,7 @@ impl ShowConsumer {
 pub(in crate::stream) struct ResetConsumer {
     from: Option<Sequence>,
     show: ShowConsumer,
+    event: Option<Event>,
 }
 
 impl ResetConsumer {
@@ -123,10 +125,15 @@ impl ResetConsumer {
         self.show.give_up(core);
     }
 
-    pub(super) fn new(from: Option<Sequence>, request: &Request<'_>) -> ResetConsumer {
+    pub(super) fn new(
+        from: Option<Sequence>,
+        request: &Request<'_>,
+        stream: &Core,
+    ) -> ResetConsumer {
         let name = request.call.consumer.to_owned();
         let show = ShowConsumer::new(name, Change::Nothing, request);
-        ResetConsumer { from, show }
+        let event = stream.consumer_event(Action::ConsumerReset, request.call.consumer);
+        ResetConsumer { from, show, event }
     }
 
     pub(super) fn run(&mut self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
@@ -154,12 +161,27 @@ impl ResetConsumer {
         let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
         let next = consumer.place_after_reset(self.from, &stream.log)?;
         let (next, filter) = (next.ok_or(Declined::Unread)?, consumer.filter().clone());
+        let removal = self.event.clone().map(|event| {
+            let event = Event {
+                unfinished: backlog(consumer),
+                changes: vec![FieldChange {
+                    field: "next_seq".to_owned(),
+                    old: (consumer.counts(time).ack_floor.stream_sequence + 1).into(),
+                    new: next.into(),
+                }],
+                ..event
+            };
+            stream.begin_removal(event, Cause::Abandoned)
+        });
         stream.tell_consumer(name, time, |consumer, log, outputs| {
             consumer.reset(next, time);
             // The answer rests on it.
             consumer.note(log, outputs);
         });
         stream.interest_ended(filter, Cause::Abandoned);
+        if let Some(removal) = removal {
+            stream.record_removal(*removal);
+        }
         Ok(next)
     }
 }

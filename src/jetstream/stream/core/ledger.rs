@@ -39,6 +39,8 @@ pub(in crate::stream) struct Ledger {
     /// The stream is in memory, and had nothing from before `since`.
     has_begun_again: bool,
     is_unsaved: bool,
+    /// Lost work that the stream's history does not have yet.
+    unrecorded: Vec<(Cause, u64)>,
 }
 
 impl Ledger {
@@ -103,13 +105,39 @@ impl Ledger {
             if !self.is_work_queue && lost.age(wall) < LOSS_RECENT_FOR {
                 let own = self.lost.all().iter().find(|own| own.cause == lost.cause);
                 let last_at = own.map_or(0, |own| own.last_at).max(lost.last_at);
-                self.lose(lost.cause, lost.unfinished(), last_at);
+                self.add_lost(lost.cause, lost.unfinished(), last_at);
             }
         }
     }
 
     #[cold]
     fn lose(&mut self, cause: Cause, count: u64, wall: u64) {
+        self.add_lost(cause, count, wall);
+        // The expiry of a consumer has its own event.
+        if count == 0 || cause == Cause::InactiveThreshold {
+            return;
+        }
+        match self.unrecorded.iter_mut().find(|(own, _)| *own == cause) {
+            Some((_, sum)) => *sum = sum.saturating_add(count),
+            None => self.unrecorded.push((cause, count)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_unrecorded(&self) -> bool {
+        !self.unrecorded.is_empty()
+    }
+
+    pub(super) fn take_unrecorded(&mut self) -> Vec<(Cause, u64)> {
+        std::mem::take(&mut self.unrecorded)
+    }
+
+    /// The number of messages removed for `cause` since the counts began.
+    pub(super) fn removed_for(&self, cause: Cause) -> u64 {
+        self.removed.of(cause)
+    }
+
+    fn add_lost(&mut self, cause: Cause, count: u64, wall: u64) {
         if count > 0 {
             self.lost.add(cause, count, wall);
             self.is_unsaved = true;
@@ -142,6 +170,7 @@ impl Ledger {
             skipped: _,
             attempts: _,
             is_work_queue: _,
+            unrecorded: _,
         } = self;
         assert_eq!(
             held_at_start + self.accepted(log),

@@ -7,6 +7,7 @@
 //! | `observed` | adds or removes one message, for the stream and for its service |
 //! | `removals` | removes messages, and makes room for a new one |
 //! | `ledger` | counts the messages that come and go, by cause |
+//! | `history` | produces the events of the stream's history |
 //! | `limits` | what the limits of the configuration allow |
 //! | `ceiling` | how far a run may go beyond them before room is made |
 //! | `purge` | removes many messages in slices |
@@ -29,6 +30,7 @@ mod ceiling;
 mod consuming;
 mod disk;
 mod durability;
+mod history;
 mod ledger;
 mod limits;
 mod losses;
@@ -51,6 +53,7 @@ use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
 use crate::failures;
 use crate::json::Time;
 use atomic::AtomicJobs;
+use history::PendingEvents;
 use std::fmt::Debug;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
@@ -59,6 +62,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_log::{Dropped, Log, LogState, NewMessage, Sequence};
 
 pub(super) use atomic::AtomicJob;
+pub(super) use history::{Removal as RemovalEvent, backlog};
 pub(super) use ledger::{LOST_WORK, Ledger};
 pub(super) use limits::Limits;
 pub(super) use observed::ObservedLog;
@@ -117,6 +121,7 @@ pub(super) struct Core {
     pub(super) damage: Damage,
     pub(super) log: Log,
     pub(super) ledger: Ledger,
+    pub(super) history: PendingEvents,
     pub(super) timers: Timers,
     pub(super) consumers: Consumers,
     /// It is filled from a snapshot, and not whole yet.
@@ -164,6 +169,7 @@ impl Core {
             created,
             log,
             ledger: Ledger::default(),
+            history: PendingEvents::default(),
             role: Role::Leading,
             followed: Default::default(),
             revision: 0,
@@ -229,6 +235,8 @@ impl Core {
     /// Drops the removals that are not done, and the replies that have not left.
     pub(super) fn abandon_work(&mut self) {
         (self.atomic, self.dropped, self.replies) = Default::default();
+        self.history = PendingEvents::default();
+        self.ledger.take_unrecorded();
     }
 
     #[inline]

@@ -1,9 +1,10 @@
 //! Removals of many messages that may take several slices: purges, rollups and releases.
 
-use super::Core;
+use super::{Core, RemovalEvent};
 use crate::api::{self, Purged};
 use crate::config::Retention;
 use crate::consumer::{Claim, Claims, Removal as Why};
+use crate::history::Event;
 use crate::stream::Rest;
 use crate::stream::consumers::Release;
 use crate::stream::scan::{Unread, need_entry};
@@ -24,6 +25,9 @@ pub(in crate::stream) struct Purge {
     cause: Cause,
     /// The client that waits for the answer, and its type.
     to: Option<(Box<[u8]>, &'static str)>,
+    /// For a purge by request: its history event, before and after the job has started.
+    event: Option<Box<Event>>,
+    removal: Option<Box<RemovalEvent>>,
 }
 
 impl Purge {
@@ -41,6 +45,7 @@ impl Purge {
         sequence: Sequence,
         keep: u64,
         to: (Box<[u8]>, &'static str),
+        event: Event,
     ) -> Purge {
         let LogState { first, last, .. } = log.state();
         let next = sequence.min(CHOSEN_SEQUENCE_MAX);
@@ -59,6 +64,8 @@ impl Purge {
             purged: 0,
             cause: Cause::Purged,
             to: Some(to),
+            event: Some(Box::new(event)),
+            removal: None,
             filter,
         }
     }
@@ -73,6 +80,8 @@ impl Purge {
             purged: 0,
             cause,
             to: None,
+            event: None,
+            removal: None,
         }
     }
 
@@ -102,6 +111,9 @@ impl Purge {
     }
 
     pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
+        if let Some(event) = self.event.take() {
+            self.removal = Some(stream.begin_removal(*event, self.cause));
+        }
         let log = &stream.log;
         if self.keep > 0 && !log.go_back(&mut self.end, &mut self.keep, &self.filter) {
             return Ok(Rest::of_search(log));
@@ -146,6 +158,9 @@ impl Purge {
     fn finish(&mut self, stream: &mut Core) -> Rest {
         let consumers = &mut stream.consumers;
         consumers.purged(&stream.log, &self.filter, self.end, stream.time);
+        if let Some(removal) = self.removal.take() {
+            stream.record_removed(*removal, self.purged);
+        }
         if let Some((to, answer)) = self.to.take() {
             let purged = Purged {
                 success: true,

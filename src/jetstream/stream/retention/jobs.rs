@@ -4,6 +4,7 @@ use crate::api::{self, DeletionRequest, Success};
 use crate::config::Storage;
 use crate::consumer::Removal as Why;
 use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
+use crate::history::{Action, Event};
 use crate::stream::core::{Core, Purge};
 use crate::stream::readers::filter;
 use crate::stream::scan::{SubjectWalk, Unread, Walked};
@@ -34,12 +35,14 @@ pub(in crate::stream) fn purge_for(
         Some(filter) => (filter, options.sequence),
         None => (Filter::all(), 1),
     };
+    let event = stream.event(Action::Purged);
     Ok(Purge::new(
         &mut stream.log,
         filter,
         sequence,
         options.keep,
         to,
+        event,
     ))
 }
 
@@ -51,6 +54,7 @@ pub(in crate::stream) struct Delete {
     to: Box<[u8]>,
     /// The type of the answer.
     answer: &'static str,
+    event: Event,
 }
 
 impl Delete {
@@ -77,13 +81,16 @@ impl Delete {
             how,
             to: request.reply.into(),
             answer: request.call.answer,
+            event: stream.event(Action::MessageDeleted),
         })
     }
 
     pub(in crate::stream) fn run(&self, stream: &mut Core) -> Result<Rest, Unread> {
         let why = Why::Single(Cause::Deleted);
+        let removal = stream.begin_removal(self.event.clone(), Cause::Deleted);
         let error = match stream.remove(self.sequence, self.how, why) {
             Ok(true) => {
+                stream.record_removed(*removal, 1);
                 if self.how == Removal::Erase && stream.server.limits.has_archive {
                     stream.log.note_erasure(self.sequence);
                 }

@@ -1,11 +1,11 @@
-//! Requests to the JetStream API: the account's streams learn which client asks, if another client
-//! listens to their reports. *Control path.*
+//! Requests to the JetStream API: passes the requesting client's identity to the account's streams,
+//! for their history and for audit advisories. *Control path.*
 
 use super::ConnectedUser;
 use crate::session::role::Context;
 use trunkline_base::failures::Outcome;
 use trunkline_jetstream::advisory::AUDIT_SUBJECT;
-use trunkline_jetstream::api::{Call, may_be_audited};
+use trunkline_jetstream::api::{Call, may_be_audited, may_enter_history};
 use trunkline_jetstream::errors::NOT_ENABLED_FOR_ACCOUNT;
 use trunkline_jetstream::failures;
 use trunkline_jetstream::stream::refusal;
@@ -18,7 +18,9 @@ impl ConnectedUser {
     /// Describes this client to the streams, if they will report its request to `subject`.
     pub(super) fn introduce_as_requester(&self, subject: &[u8], context: &mut Context<'_>) {
         let (account, router) = (self.member.rules.account, &mut *context.router);
-        if may_be_audited(subject) && router.is_wanted(account, AUDIT_SUBJECT.as_bytes()) {
+        if may_be_audited(subject)
+            && (may_enter_history(subject) || router.is_wanted(account, AUDIT_SUBJECT.as_bytes()))
+        {
             let requester = Requester {
                 sender: Sender::new(router.lanes.shard(), self.endpoint.id),
                 info: self.info(Detail::Full, context.settings, context.status),

@@ -6,6 +6,7 @@ use crate::session::failures;
 use crate::session::role::Context;
 use trunkline_base::budget::price;
 use trunkline_base::failures::Failure;
+use trunkline_jetstream::history::Event;
 use trunkline_jetstream::stream::{Outgoing, Outlet};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::tail::Parts;
@@ -66,6 +67,11 @@ impl Outlet for PortOutlet<'_, '_> {
         failure.whom.account = context.settings.accounts.name(self.port.account).to_owned();
         context.router.charge(price::LOOK_UP);
         context.requests.failures.add(failure, context.now);
+    }
+
+    #[cold]
+    fn record(&mut self, event: Event) {
+        self.context.requests.history.push(Box::new(event));
     }
 }
 

@@ -1,0 +1,217 @@
+//! The events in a stream's history: what changed, who asked for it, and how many unfinished
+//! messages it affected. *Control path.*
+//!
+//! Streams and the meta leader produce events. The monitor stores them and exchanges them with the
+//! other servers (docs/decisions/0066). An event's JSON is both its public and its stored form.
+
+mod changes;
+
+pub use changes::{FieldChange, changed_fields};
+
+use crate::config::extensions::{MEANT_LOSSES_KEY, is_on};
+use crate::config::{Retention, StreamConfig};
+use crate::json::{Time, is_default};
+use crate::ledger::Cause;
+use serde::{Deserialize, Serialize};
+use trunkline_base::failures::kept;
+use trunkline_protocols::events::client_info::ClientInfo;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    StreamCreated,
+    /// A restore from a backup has started.
+    StreamRestored,
+    StreamUpdated,
+    StreamDeleted,
+    Purged,
+    MessageDeleted,
+    ConsumerCreated,
+    ConsumerUpdated,
+    ConsumerReset,
+    ConsumerDeleted,
+    /// A durable consumer reached its `inactive_threshold`.
+    ConsumerExpired,
+    StepdownRequested,
+    LeaderElected,
+    /// The server dropped unfinished messages without a request. `cause` says why.
+    Discarded,
+    /// The stream recorded a loss of acknowledged messages, for example after a power cut.
+    MessagesLost,
+}
+
+/// The client whose request caused an event. For a client behind a link, only `account` is known.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Actor {
+    pub account: String,
+    pub user: String,
+    /// The connection name that the client chose.
+    pub name: String,
+    pub lang: String,
+    pub host: String,
+    pub cid: u64,
+    /// The server that the client was connected to.
+    pub server: String,
+}
+
+impl From<&ClientInfo> for Actor {
+    fn from(client: &ClientInfo) -> Actor {
+        Actor {
+            account: kept(&client.account),
+            user: kept(&client.user),
+            name: kept(&client.name),
+            lang: kept(&client.lang),
+            host: kept(&client.host),
+            cid: client.id,
+            server: kept(&client.server),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Unique within the account. Unless the producer sets it, the monitor assigns one.
+    pub id: String,
+    pub time: Time,
+    /// If the event stands for a series of similar ones, the time of the last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_time: Option<Time>,
+    /// The length of that series.
+    pub count: u64,
+    pub account: String,
+    pub stream: String,
+    pub consumer: String,
+    pub action: Action,
+    /// The server that recorded the event.
+    pub server: String,
+    /// `None` if the server acted without a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<Actor>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub changes: Vec<FieldChange>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
+    /// The number of messages removed from the stream.
+    pub messages: u64,
+    /// The number of affected messages that consumers had not finished.
+    pub unfinished: u64,
+    /// How many of the unfinished messages are gone.
+    pub discarded: u64,
+    /// Whether the stream declares such losses intended.
+    pub intended: bool,
+}
+
+impl Event {
+    /// `wall` is in nanoseconds since the Unix epoch.
+    pub fn new(action: Action, account: &str, stream: &str, wall: u64) -> Event {
+        Event {
+            id: String::new(),
+            time: Time::since_epoch(wall),
+            last_time: None,
+            count: 1,
+            account: account.to_owned(),
+            stream: stream.to_owned(),
+            consumer: String::new(),
+            action,
+            server: String::new(),
+            by: None,
+            changes: Vec::new(),
+            cause: None,
+            messages: 0,
+            unfinished: 0,
+            discarded: 0,
+            intended: false,
+        }
+    }
+
+    /// The id of a replicated stream's deletion. The meta leader knows who asked for it, and the
+    /// stream's leader knows what it discarded. Both record an event with this id.
+    pub fn deletion_id(stream_number: u64) -> String {
+        format!("deletion-{stream_number}")
+    }
+
+    /// Sets the counts for the deletion of a stream that holds `messages`. `backlogs` are those of
+    /// its durable consumers.
+    pub fn count_deletion(
+        &mut self,
+        config: &StreamConfig,
+        messages: u64,
+        backlogs: impl Iterator<Item = u64>,
+    ) {
+        self.messages = messages;
+        self.unfinished = match config.retention {
+            // The original of a live migration still has all the messages.
+            _ if config.is_filling() => 0,
+            Retention::Limits => backlogs.max().unwrap_or(0).min(messages),
+            Retention::Interest | Retention::WorkQueue => messages,
+        };
+        self.discarded = self.unfinished;
+        self.intended = is_on(&config.metadata, MEANT_LOSSES_KEY);
+    }
+
+    pub fn end_time(&self) -> Time {
+        self.last_time.unwrap_or(self.time)
+    }
+
+    /// An update that changed nothing. Many applications send one at every start.
+    pub fn is_noop(&self) -> bool {
+        matches!(self.action, Action::StreamUpdated | Action::ConsumerUpdated)
+            && self.changes.is_empty()
+    }
+
+    /// The number of unfinished messages that an operator should be told about. An expired
+    /// consumer loses its position, even if its messages stay in the stream.
+    pub fn lost_work(&self) -> u64 {
+        if self.action == Action::ConsumerExpired {
+            self.unfinished
+        } else {
+            self.discarded
+        }
+    }
+
+    /// Whether `next` repeats this event, so that one entry can stand for both.
+    pub fn is_repeated_by(&self, next: &Event) -> bool {
+        fn client(event: &Event) -> Option<[&str; 4]> {
+            let by = event.by.as_ref()?;
+            Some([&by.account, &by.user, &by.name, &by.host])
+        }
+        matches!(
+            self.action,
+            Action::Discarded | Action::Purged | Action::MessageDeleted
+        ) && self.action == next.action
+            && self.cause == next.cause
+            && self.consumer == next.consumer
+            && self.intended == next.intended
+            && (self.discarded > 0) == (next.discarded > 0)
+            && client(self) == client(next)
+    }
+
+    /// Adds a repetition to this event.
+    pub fn extend(&mut self, next: &Event) {
+        self.last_time = Some(next.end_time().max(self.end_time()));
+        self.count = self.count.saturating_add(next.count);
+        self.messages = self.messages.saturating_add(next.messages);
+        self.unfinished = self.unfinished.saturating_add(next.unfinished);
+        self.discarded = self.discarded.saturating_add(next.discarded);
+    }
+
+    /// Combines two copies of one event. The result does not depend on their order, so servers
+    /// converge however they exchange copies.
+    pub fn merge(&mut self, other: &Event) {
+        debug_assert_eq!(self.id, other.id);
+        self.time = self.time.min(other.time);
+        self.last_time = self.last_time.max(other.last_time);
+        self.count = self.count.max(other.count);
+        self.messages = self.messages.max(other.messages);
+        self.unfinished = self.unfinished.max(other.unfinished);
+        self.discarded = self.discarded.max(other.discarded);
+        self.intended |= other.intended;
+        if other.server < self.server {
+            self.server.clone_from(&other.server);
+        }
+        if self.by.is_none() {
+            self.by.clone_from(&other.by);
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The list of history events, newest first. Each server has the events of the whole cluster.
+//!
+//! `acc`, `stream` and `consumer` select rows by their exact names. `major` selects the events for
+//! the overview, and `clients` adds who requested each change.
+
+use super::listing::{Part, Wanted, largest_first};
+use super::parts::chooses;
+use trunkline_jetstream::history::Event;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::events::{is_major, public_json, summary};
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::Refusal;
+
+pub(super) fn part(
+    context: &MonitorContext,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let only_major = query.boolean("major")?;
+    let with_clients = query.boolean("clients")?;
+    let is_search = !query.text("search").is_empty();
+    let table = context.events();
+    let events = table.all().filter(|event| {
+        chooses(query, "acc", &event.account)
+            && chooses(query, "stream", &event.stream)
+            && chooses(query, "consumer", &event.consumer)
+            && (!only_major || is_major(event))
+            && (!is_search || wanted.finds(&searched_text(event, with_clients)))
+    });
+    // Events of one turn have the same time. Inverting their ids sorts the newest of them first.
+    let keyed: Vec<_> = events
+        .map(|event| {
+            (
+                event
+                    .id
+                    .bytes()
+                    .map(|it| char::from(!it))
+                    .collect::<String>(),
+                event,
+            )
+        })
+        .collect();
+    let rows = keyed.iter().map(|(key, event)| {
+        let time = event.time.nanos().try_into().unwrap_or(0);
+        (largest_first(time), &**key, *event)
+    });
+    Ok(wanted.part(rows, |event| public_json(event, with_clients)))
+}
+
+fn searched_text(event: &Event, with_clients: bool) -> String {
+    let mut words = vec![summary(event)];
+    words.extend([&event.account, &event.stream, &event.consumer].map(String::clone));
+    let changes = event.changes.iter();
+    words.extend(changes.map(|it| format!("{} {} {}", it.field, it.old, it.new)));
+    let actor = event.by.iter().filter(|_| with_clients);
+    words.extend(actor.map(|it| format!("{} {} {}", it.user, it.name, it.host)));
+    words.join(" ").to_lowercase()
+}

@@ -1,0 +1,51 @@
+//! The file in which the monitor stores the history of streams. *On threads that may block.*
+//!
+//! It holds one JSON event per line, and is replaced as a whole. In an encrypted store, it has the
+//! same header and cipher as a segment, with a new file key for each version.
+
+use super::layers::StoreKey;
+use super::server_name::replace;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// No account's directory can have this name.
+const NAME: &str = "%history";
+
+/// Whether an entry of the store's directory is this file, or its next version.
+pub(super) fn is_file(name: &str) -> bool {
+    name.strip_suffix(".new").unwrap_or(name) == NAME
+}
+
+#[derive(Clone, Debug)]
+pub struct HistoryFile {
+    pub(super) store: PathBuf,
+    pub(super) key: Option<Arc<StoreKey>>,
+}
+
+impl HistoryFile {
+    /// Returns the content, which is empty if there is no file. A plain file in an encrypted store
+    /// dates from before the first key, and is encrypted now.
+    pub fn read(&self) -> io::Result<Vec<u8>> {
+        let stored = match std::fs::read(self.store.join(NAME)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            stored => stored?,
+        };
+        let Some(key) = &self.key else {
+            return Ok(stored);
+        };
+        if let Some(content) = key.decrypt_file(&stored) {
+            return Ok(content);
+        }
+        self.write(stored.clone())?;
+        Ok(stored)
+    }
+
+    /// After a crash, the file has either the old or the new content.
+    pub fn write(&self, content: Vec<u8>) -> io::Result<()> {
+        match &self.key {
+            Some(key) => replace(&self.store, NAME, &key.encrypt_file(content)?),
+            None => replace(&self.store, NAME, &content),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Records the history events for changes that the host makes to a stream. *Control path.*
+
+use super::messages::Forwarded;
+use super::requests::call_of;
+use super::slot::Cause;
+use super::view::StreamView;
+use crate::api::Kind;
+use crate::history::{Action, Actor, Event, FieldChange};
+
+impl StreamView<'_> {
+    pub(super) fn set_requester(&mut self, actor: Option<&Actor>) {
+        if let Some(open) = self.slot.as_open_mut() {
+            open.stream.set_requester(actor);
+        }
+    }
+
+    /// Records the creation or update of a stream on a single server. In a cluster, the meta leader
+    /// records these.
+    pub(super) fn record_change(&mut self, request: &Forwarded, changes: Vec<FieldChange>) {
+        let responder = &self.context.responder;
+        let subject = responder.without_domain(request.message.get().subject.as_bytes());
+        let action = match call_of(&subject).kind {
+            Kind::StreamUpdate => Action::StreamUpdated,
+            Kind::Restore => Action::StreamRestored,
+            _ => Action::StreamCreated,
+        };
+        if let Some(open) = self.slot.as_open_mut() {
+            open.stream.record(action, responder.time, |event| {
+                event.by = request.actor.as_deref().cloned();
+                event.changes = changes;
+            });
+        }
+    }
+
+    /// Records an event that involves no change to the stream's log.
+    pub(super) fn record_now(&mut self, action: Action, actor: Option<&Actor>) {
+        let event = self.event(action, actor);
+        self.context.responder.events.push(event);
+    }
+
+    /// Records the deletion of the stream, after the events that it still holds.
+    pub(super) fn record_deletion(&mut self, actor: Option<&Actor>) {
+        let time = self.context.responder.time;
+        let mut events = match self.slot.as_open_mut() {
+            Some(open) => open.stream.take_final_events(time),
+            None => vec![self.deletion_of_closed()],
+        };
+        let deletion = events.last_mut().expect("the deletion is the last event");
+        deletion.by = actor.cloned();
+        if self.context.cluster.is_some() {
+            deletion.id = Event::deletion_id(self.slot.id.0);
+        }
+        self.context.responder.events.append(&mut events);
+    }
+
+    /// The event for deleting a stream that is not open. A stream that has not been loaded since
+    /// the start has its counts in its checkpoint.
+    fn deletion_of_closed(&self) -> Event {
+        let responder = &self.context.responder;
+        let mut event = self.event(Action::StreamDeleted, None);
+        if let Some(closed) = self.slot.closed()
+            && let Cause::Unloaded(unloaded) = &closed.cause
+        {
+            let consumers =
+                unloaded.consumers_after("", usize::MAX, &responder.server, responder.time);
+            let durables = consumers.iter().filter(|it| it.config.is_durable());
+            let backlogs = durables.map(|it| it.num_pending + it.num_ack_pending as u64);
+            event.count_deletion(&closed.entry.config, unloaded.state().messages, backlogs);
+        }
+        event
+    }
+
+    fn event(&self, action: Action, actor: Option<&Actor>) -> Event {
+        let responder = &self.context.responder;
+        let wall = responder.time.wall;
+        Event {
+            by: actor.cloned(),
+            ..Event::new(action, &responder.account, &self.slot.name, wall)
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Produces the events of a stream's history. *Control path.*
+//!
+//! An event passes through two queues. In `uncounted`, it waits for the removals that it caused and
+//! for the consumers to recount their backlogs. In `uncommitted`, it waits for the log, so that the
+//! history never shows a change that a crash or a failover has undone.
+
+use super::Core;
+use crate::config::Retention;
+use crate::config::extensions::{MEANT_LOSSES_KEY, is_on};
+use crate::consumer::Consumer;
+use crate::history::{Action, Actor, Event};
+use crate::ledger::Cause;
+use crate::stream::{Outlet, Rest};
+use std::collections::VecDeque;
+use trunkline_log::Position;
+
+/// Maximum number of events that wait for a stalled disk. Further ones are dropped.
+const UNCOMMITTED_MAX: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::stream) struct PendingEvents {
+    /// The client whose request is being handled.
+    pub(in crate::stream) requester: Option<Box<Actor>>,
+    uncounted: VecDeque<Removal>,
+    uncommitted: VecDeque<(Position, Event)>,
+}
+
+/// An event that removes messages, with the ledger counts from before it started.
+#[derive(Debug)]
+pub(in crate::stream) struct Removal {
+    event: Event,
+    cause: Cause,
+    removed_before: u64,
+    /// The same count for each durable consumer of a stream with limits retention.
+    consumers_before: Vec<(String, u64)>,
+}
+
+impl Removal {
+    /// Whether the event counts the unfinished messages itself, as that of a consumer does.
+    fn is_of_consumer(&self) -> bool {
+        !self.event.consumer.is_empty()
+    }
+}
+
+/// The messages that a consumer has yet to deliver, or to get an ack for.
+pub(in crate::stream) fn backlog(consumer: &Consumer) -> u64 {
+    let ledger = consumer.ledger();
+    ledger.pending + ledger.waiting
+}
+
+impl Core {
+    /// A new event of this stream, attributed to the current requester.
+    pub(in crate::stream) fn event(&self, action: Action) -> Event {
+        let account = &self.server.owners.account;
+        Event {
+            by: self.history.requester.as_deref().cloned(),
+            intended: is_on(&self.config.metadata, MEANT_LOSSES_KEY),
+            ..Event::new(action, account, &self.config.name, self.time.wall)
+        }
+    }
+
+    /// A new event of a consumer. `None` unless the consumer is durable: libraries create and drop
+    /// the others all the time.
+    pub(in crate::stream) fn consumer_event(&self, action: Action, name: &str) -> Option<Event> {
+        let consumer = self.consumers.get(name)?;
+        let is_recorded = consumer.config().is_durable() && !self.is_filling;
+        is_recorded.then(|| Event {
+            consumer: name.to_owned(),
+            ..self.event(action)
+        })
+    }
+
+    /// Queues an event for a change that is already in the log.
+    pub(in crate::stream) fn record(&mut self, event: Event) {
+        let queue = &mut self.history.uncommitted;
+        if let Some((position, last)) = queue.back_mut()
+            && last.is_repeated_by(&event)
+            && *position == self.log.end()
+        {
+            last.extend(&event);
+        } else if queue.len() < UNCOMMITTED_MAX && !event.is_noop() {
+            queue.push_back((self.log.end(), event));
+        }
+    }
+
+    /// Call this before `event` removes messages for `cause`, and [`Core::record_removal`] after.
+    pub(in crate::stream) fn begin_removal(&self, event: Event, cause: Cause) -> Box<Removal> {
+        let is_by_consumer =
+            self.config.retention == Retention::Limits && event.consumer.is_empty();
+        let durables = self.consumers.iter().filter(|it| it.config().is_durable());
+        let consumers_before = durables
+            .take_while(|_| is_by_consumer)
+            .map(|it| (it.name().to_owned(), it.ledger().removed.of(cause)))
+            .collect();
+        Box::new(Removal {
+            event,
+            cause,
+            removed_before: self.ledger.removed_for(cause),
+            consumers_before,
+        })
+    }
+
+    pub(in crate::stream) fn record_removal(&mut self, removal: Removal) {
+        if self.history.uncounted.len() < UNCOMMITTED_MAX {
+            self.history.uncounted.push_back(removal);
+            // `Stream::run` continues if the counts are not known yet.
+            let _ = self.count_removals();
+        }
+    }
+
+    /// Completes the events whose counts are known. Returns whether more work is left.
+    #[inline]
+    pub(in crate::stream) fn count_removals(&mut self) -> Rest {
+        if self.history.uncounted.is_empty() {
+            Rest::Idle
+        } else {
+            self.count_next_removals()
+        }
+    }
+
+    #[cold]
+    fn count_next_removals(&mut self) -> Rest {
+        while let Some(removal) = self.history.uncounted.front() {
+            if removal.is_of_consumer() && self.atomic.has_release() {
+                // The job that releases the consumer's messages keeps the stream running.
+                return Rest::Idle;
+            }
+            for (name, _) in &removal.consumers_before {
+                match self.consumers.prepare(name, &self.log) {
+                    Rest::Idle => {}
+                    Rest::Reading if self.log.files().index_has_failed() => {}
+                    rest => return rest,
+                }
+            }
+            let removal = self.history.uncounted.pop_front().expect("it is the first");
+            let event = self.with_counts(removal);
+            self.record(event);
+        }
+        Rest::Idle
+    }
+
+    fn with_counts(&self, removal: Removal) -> Event {
+        let is_of_consumer = removal.is_of_consumer();
+        let Removal {
+            mut event,
+            cause,
+            removed_before,
+            consumers_before,
+        } = removal;
+        if is_of_consumer {
+            // Other consumers may have been deleted meanwhile, for the same cause.
+            let removed = self
+                .ledger
+                .removed_for(cause)
+                .saturating_sub(removed_before);
+            event.messages = removed.min(event.unfinished);
+            event.discarded = event.messages;
+            return event;
+        }
+
+        event.unfinished = if self.config.retention == Retention::Limits {
+            let missed = consumers_before.iter().filter_map(|(name, before)| {
+                let removed = self.consumers.get(name)?.ledger().removed.of(cause);
+                Some(removed.saturating_sub(*before))
+            });
+            missed.max().unwrap_or(0).min(event.messages)
+        } else {
+            event.messages
+        };
+        event.discarded = event.unfinished;
+        event
+    }
+
+    /// Like [`Core::record_removal`], for a request that knows how many messages it has removed.
+    pub(in crate::stream) fn record_removed(&mut self, mut removal: Removal, messages: u64) {
+        removal.event.messages = messages;
+        if messages > 0 {
+            self.record_removal(removal);
+        }
+    }
+
+    /// The event for the deletion of the stream, without a requester.
+    pub(in crate::stream) fn deletion_event(&self) -> Event {
+        let mut event = self.event(Action::StreamDeleted);
+        let durables = self.consumers.iter().filter(|it| it.config().is_durable());
+        event.count_deletion(&self.config, self.state().messages, durables.map(backlog));
+        event
+    }
+
+    /// Records unfinished messages that the server dropped without a request.
+    pub(in crate::stream) fn record_discard(&mut self, consumer: &str, cause: Cause, count: u64) {
+        let is_removal = !matches!(cause, Cause::MaxDeliver | Cause::Origin);
+        self.record(Event {
+            consumer: consumer.to_owned(),
+            by: None,
+            cause: Some(cause),
+            messages: if is_removal { count } else { 0 },
+            unfinished: count,
+            discarded: count,
+            ..self.event(Action::Discarded)
+        });
+    }
+
+    /// Passes the committed events to `outlet`.
+    #[inline]
+    pub(in crate::stream) fn drain_history(&mut self, outlet: &mut impl Outlet) {
+        if self.ledger.has_unrecorded() || !self.history.uncommitted.is_empty() {
+            self.take_events(self.log.durable())
+                .into_iter()
+                .for_each(|event| outlet.record(event));
+        }
+    }
+
+    /// Takes the events that wait for `position` or an earlier one.
+    #[cold]
+    pub(in crate::stream) fn take_events(&mut self, position: Position) -> Vec<Event> {
+        for (cause, count) in self.ledger.take_unrecorded() {
+            self.record_discard("", cause, count);
+        }
+        let queue = &mut self.history.uncommitted;
+        let ready = queue.partition_point(|(at, _)| *at <= position);
+        let events = queue.drain(..ready).map(|(_, event)| event).collect();
+        if queue.is_empty() {
+            *queue = VecDeque::new();
+        }
+        events
+    }
+}

@@ -1,0 +1,299 @@
+//! The history of streams: who changed what, and which unfinished work was discarded. *Control
+//! path.*
+//!
+//! ```text
+//! shards ──channel──▶ History ──▶ EventTable ──▶ console, $TRUNKLINE.HISTORY, alerts
+//!                       │  ▲          └────────▶ the file %history
+//!                       ▼  │
+//!                  other servers (through the system services)
+//! ```
+//!
+//! Every server keeps the events of the whole cluster, so they outlive a stream and its servers
+//! (docs/decisions/0066).
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | receives events, and schedules their storage and logging |
+//! | `table` | the bounded set of events, and its digest |
+//! | `text` | describes an event in words |
+
+mod table;
+mod text;
+
+pub use table::{Digest, EventTable, is_major};
+pub use text::{public_json, summary};
+
+use crate::context::MonitorContext;
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, Notify, mpsc};
+use tokio::task::{spawn_blocking, spawn_local};
+use tokio::time::sleep;
+use trunkline_base::log::{Level, Record};
+use trunkline_disk::history_file::HistoryFile;
+use trunkline_jetstream::history::Event;
+use trunkline_protocols::events::server_hash;
+
+/// Capacity of the channel from the shards. The purge of a large account sends one event for each
+/// of its streams at once.
+pub const CHANNEL_CAPACITY: usize = 1 << 16;
+/// The channel is read at most this often, so that a stream that keeps discarding messages does
+/// not wake the monitor in every turn.
+const RECEIVE_EVERY: Duration = Duration::from_millis(100);
+/// The pause after writing the file: this, plus a microsecond per byte. That limits the write rate
+/// to 1 MB/s.
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+/// Delays a log line, so that it has the total of a burst and the client of a remote request.
+const LOG_DELAY: Duration = Duration::from_secs(1);
+const LOG_EVERY: Duration = Duration::from_secs(10);
+/// Maximum number of log lines per account within [`LOG_EVERY`].
+const LOG_LINES_MAX: usize = 10;
+
+/// Where the events of this server come from, and where they are stored.
+#[derive(Debug)]
+pub struct HistorySource {
+    pub events: mpsc::Receiver<Box<Event>>,
+    pub file: HistoryFile,
+}
+
+#[derive(Debug, Default)]
+pub struct History {
+    /// `None` without JetStream.
+    source: RefCell<Option<HistorySource>>,
+    table: RefCell<EventTable>,
+    last_number: Cell<u64>,
+    /// New and extended events for the other servers, by account and id.
+    unsent: RefCell<BTreeMap<(String, String), Arc<Event>>>,
+    has_unsent: Notify,
+    /// By account and id: the events with lost work, and how much of it has not been logged.
+    unlogged: RefCell<BTreeMap<String, BTreeMap<String, u64>>>,
+    has_unlogged: Notify,
+    is_unsaved: Cell<bool>,
+    has_unsaved: Notify,
+    /// Held while the file is written. The value says whether the last write failed.
+    writing: Mutex<bool>,
+}
+
+/// Loads the stored history, and starts the tasks that maintain it.
+pub(crate) fn start(context: &Rc<MonitorContext>, source: HistorySource) {
+    load(context, &source.file);
+    *context.history.source.borrow_mut() = Some(source);
+    spawn_local(receive_loop(Rc::clone(context)));
+    spawn_local(save_loop(Rc::clone(context)));
+    spawn_local(log_loop(Rc::clone(context)));
+}
+
+fn load(context: &MonitorContext, file: &HistoryFile) {
+    let content = file.read().unwrap_or_else(|error| {
+        let text = format!("The history of streams cannot be read: {error}");
+        context.log(Level::Warn, text);
+        Vec::new()
+    });
+    let mut table = context.history.table.borrow_mut();
+    let mut damaged = 0;
+    for line in content.split(|it| *it == b'\n').filter(|it| !it.is_empty()) {
+        match serde_json::from_slice(line) {
+            Ok(event) => _ = table.merge(event, context.wall_nanos()),
+            Err(_) => damaged += 1,
+        }
+    }
+    if damaged > 0 {
+        let text = format!(
+            "Skipped {} in the history of streams",
+            text::plural(damaged, "damaged line")
+        );
+        context.log(Level::Warn, text);
+    }
+}
+
+async fn receive_loop(context: Rc<MonitorContext>) {
+    let source = &context.history.source;
+    while let Some(event) = poll_fn(|cx| {
+        let mut source = source.borrow_mut();
+        source.as_mut().expect("it is set").events.poll_recv(cx)
+    })
+    .await
+    {
+        context.add_event(*event);
+        context.receive_events();
+        sleep(RECEIVE_EVERY).await;
+    }
+}
+
+async fn save_loop(context: Rc<MonitorContext>) {
+    loop {
+        context.history.has_unsaved.notified().await;
+        let bytes = context.save_history().await;
+        sleep(SAVE_EVERY + Duration::from_micros(bytes)).await;
+    }
+}
+
+async fn log_loop(context: Rc<MonitorContext>) {
+    loop {
+        context.history.has_unlogged.notified().await;
+        sleep(LOG_DELAY).await;
+        if context.log_lost_work() {
+            sleep(LOG_EVERY - LOG_DELAY).await;
+        }
+    }
+}
+
+impl History {
+    fn mark_unsaved(&self) {
+        self.is_unsaved.set(true);
+        self.has_unsaved.notify_one();
+    }
+
+    /// Waits until [`History::take_unsent`] may have events.
+    pub async fn wait_for_unsent(&self) {
+        self.has_unsent.notified().await;
+    }
+
+    pub fn take_unsent(&self) -> Vec<Arc<Event>> {
+        self.unsent.take().into_values().collect()
+    }
+}
+
+impl MonitorContext {
+    /// The current history, including the events that the shards have just sent.
+    pub fn events(&self) -> Ref<'_, EventTable> {
+        self.receive_events();
+        self.history.table.borrow_mut().expire(self.wall_nanos());
+        self.history.table.borrow()
+    }
+
+    /// Adds events that another server has sent.
+    pub fn merge_events(&self, events: impl Iterator<Item = Event>) {
+        for event in events {
+            if self
+                .history
+                .table
+                .borrow_mut()
+                .merge(event, self.wall_nanos())
+            {
+                self.history.mark_unsaved();
+            }
+        }
+    }
+
+    /// Writes the file if it is out of date. Returns the number of bytes written.
+    pub async fn save_history(&self) -> u64 {
+        let history = &self.history;
+        let mut has_failed = history.writing.lock().await;
+        let events: Vec<Arc<Event>> = self.events().all().cloned().collect();
+        let file = history.source.borrow().as_ref().map(|it| it.file.clone());
+        let Some(file) = file.filter(|_| history.is_unsaved.take()) else {
+            return 0;
+        };
+        let written = spawn_blocking(move || {
+            let mut content = Vec::new();
+            for event in events {
+                serde_json::to_writer(&mut content, &*event)?;
+                content.push(b'\n');
+            }
+            let bytes = content.len() as u64;
+            file.write(content).map(|()| bytes)
+        });
+        match written.await.map_err(std::io::Error::other).flatten() {
+            Ok(bytes) => {
+                *has_failed = false;
+                bytes
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut *has_failed, true) {
+                    let text = format!("The history of streams cannot be stored: {error}");
+                    self.log(Level::Warn, text);
+                }
+                history.mark_unsaved();
+                0
+            }
+        }
+    }
+
+    /// Logs the work that was discarded since the last call. Returns whether there was any.
+    pub fn log_lost_work(&self) -> bool {
+        let table = self.events();
+        let unlogged = self.history.unlogged.take();
+        for (account, counts) in &unlogged {
+            let mut events = table
+                .of_account(account)
+                .filter_map(|event| Some((event, *counts.get(&event.id)?)))
+                .filter(|(event, count)| {
+                    if event.intended {
+                        self.log(Level::Debug, text::log_line(event, *count));
+                    }
+                    !event.intended
+                });
+            for (event, count) in events.by_ref().take(LOG_LINES_MAX) {
+                self.log(Level::Warn, text::log_line(event, count));
+            }
+            let omitted = events.count();
+            if omitted > 0 {
+                let text = format!(
+                    "Account {account:?}: {omitted} more events discarded unfinished messages; \
+                     see the history of its streams"
+                );
+                self.log(Level::Warn, text);
+            }
+        }
+        !unlogged.is_empty()
+    }
+
+    fn receive_events(&self) {
+        let next = || {
+            self.history
+                .source
+                .borrow_mut()
+                .as_mut()?
+                .events
+                .try_recv()
+                .ok()
+        };
+        std::iter::from_fn(next).for_each(|event| self.add_event(*event));
+    }
+
+    /// Adds an event of this server.
+    fn add_event(&self, mut event: Event) {
+        if event.is_noop() {
+            return;
+        }
+        let history = &self.history;
+        let info = &self.server_state.info;
+        event.server.clone_from(&info.server_name);
+        if event.id.is_empty() {
+            // The server id is new after each start. The number orders events with equal times.
+            history.last_number.update(|it| it + 1);
+            let run = server_hash(&info.server_id);
+            event.id = format!("{run}-{:010}", history.last_number.get());
+        }
+
+        let lost_work = event.lost_work();
+        let event = history.table.borrow_mut().add(event, self.wall_nanos());
+        history.mark_unsaved();
+        if lost_work > 0 {
+            let mut unlogged = history.unlogged.borrow_mut();
+            let of_account = unlogged.entry(event.account.clone()).or_default();
+            let count = of_account.entry(event.id.clone()).or_default();
+            *count = count.saturating_add(lost_work);
+            history.has_unlogged.notify_one();
+        }
+        let options = &self.server_state.options;
+        if options.cluster.is_some() && !options.no_system_account {
+            let key = (event.account.clone(), event.id.clone());
+            history.unsent.borrow_mut().insert(key, event);
+            history.has_unsent.notify_one();
+        }
+    }
+
+    fn wall_nanos(&self) -> u64 {
+        u64::try_from(self.since_epoch().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    fn log(&self, level: Level, text: String) {
+        self.server_state.logger.log(Record::new(level, text));
+    }
+}

@@ -1,0 +1,77 @@
+//! Alerts for the history events that discarded unfinished work. Pure.
+//!
+//! They cover requests and the expiry of consumers. Work that a limit drops is in the ledger, which
+//! is stored in the same commit batch, so `ledger_rules` reports that.
+
+use super::rules::{Trouble, some};
+use crate::events::EventTable;
+use crate::go_json::{Time, uptime};
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+use trunkline_jetstream::history::{Action, Event};
+use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
+
+/// One alert per stream, consumer and kind, for the events of the last day.
+pub(super) fn troubles(table: &EventTable, since_epoch: Duration) -> Vec<Trouble> {
+    let age = |event: &Event| since_epoch.saturating_sub(duration(event.end_time().nanos()));
+    let mut groups: BTreeMap<[&str; 4], Vec<&Event>> = BTreeMap::new();
+    for event in table.all() {
+        if let Some(kind) = kind(event).filter(|_| age(event) < LOSS_RECENT_FOR) {
+            let key = [kind, &event.account, &event.stream, &event.consumer];
+            groups.entry(key).or_default().push(event);
+        }
+    }
+
+    let troubles = groups.values().filter_map(|events| {
+        let last = events.iter().max_by_key(|it| it.end_time())?;
+        let first = events.iter().map(|it| it.time.nanos()).min()?;
+        let lost = events
+            .iter()
+            .fold(0, |sum, it| it.lost_work().saturating_add(sum));
+        let text = format!(
+            "{} {} ago, and has {} {} in the last day",
+            cause(last.action),
+            uptime(age(last)),
+            if last.discarded > 0 {
+                "discarded"
+            } else {
+                "left"
+            },
+            some(lost, "unfinished message"),
+        );
+        let trouble = Trouble {
+            lost: Some(lost),
+            last_loss: format!("{}-{}", last.id, last.count),
+            started_at: Some(Time(SystemTime::UNIX_EPOCH + duration(first))),
+            ..Trouble::warning(kind(last)?, text)
+        };
+        Some(trouble.of(&last.account, &last.stream, &last.consumer))
+    });
+    troubles.collect()
+}
+
+fn kind(event: &Event) -> Option<&'static str> {
+    match event.action {
+        _ if event.intended || event.lost_work() == 0 => None,
+        Action::Discarded => None,
+        // The ledger of an interest stream reports the messages that went with the consumer.
+        Action::ConsumerExpired if event.discarded > 0 => None,
+        Action::ConsumerExpired => Some("consumer_expired"),
+        _ => Some("discarded"),
+    }
+}
+
+fn cause(action: Action) -> &'static str {
+    match action {
+        Action::Purged => "was purged",
+        Action::MessageDeleted => "had a message deleted",
+        Action::ConsumerUpdated => "had its filter changed",
+        Action::ConsumerReset => "was reset",
+        Action::ConsumerExpired => "reached its inactive_threshold",
+        _ => "was deleted",
+    }
+}
+
+fn duration(nanos: i64) -> Duration {
+    Duration::from_nanos(nanos.try_into().unwrap_or(0))
+}

@@ -1,0 +1,153 @@
+//! Serves the history of streams to clients, and exchanges it with the other servers.
+//!
+//! A server broadcasts each new event. To repair lost messages, it also broadcasts a digest of its
+//! events, periodically and when a server joins. Any server whose events differ responds by
+//! broadcasting those of the differing periods.
+
+use super::envelope::Content;
+use super::handler::{Publication, RequestHandler, requester};
+use super::trouble_notes::TroubleNotes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::ids::ClientNumber;
+use trunkline_jetstream::history::Event;
+use trunkline_monitor::MonitorContext;
+use trunkline_monitor::events::public_json;
+use trunkline_net::conversation::{Conversation, ReceivedMessage};
+use trunkline_routing::auth::Operation;
+use trunkline_shards::shard::command::{Command, Outcome};
+
+pub(super) const DIGEST_EVERY: Duration = Duration::from_secs(60);
+/// Maximum size of the events in one message, unless `max_payload` is lower.
+const MESSAGE_BYTES_MAX: usize = 256 << 10;
+/// Space for the fields around the events.
+const ENVELOPE_BYTES: usize = 1024;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Request {
+    /// Only the system account may name another account than its own.
+    account: String,
+    /// Empty for all streams of the account.
+    stream: String,
+    offset: usize,
+}
+
+/// Responds to `$TRUNKLINE.HISTORY`.
+pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) -> Publication {
+    let context = &handler.context;
+    let content = match page(context, message).await {
+        Ok(page) => Content::Data(page.to_string().into_bytes()),
+        Err(why) => Content::BadRequest(why),
+    };
+    Publication::plain(&message.reply, handler.envelope.answer(context, &content))
+}
+
+async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Value, String> {
+    let mut request = if message.body.trim_ascii().is_empty() {
+        Request::default()
+    } else {
+        serde_json::from_slice(&message.body).map_err(|error| format!("invalid JSON: {error}"))?
+    };
+    // The server has put the requester's account into the subject.
+    let account = message.subject.rsplit('.').next().unwrap_or_default();
+    if request.account.is_empty() {
+        account.clone_into(&mut request.account);
+    }
+    if account != context.system_account() {
+        check_permission(context, account, message, &request).await?;
+    }
+
+    let table = context.events();
+    let events = table.newest_first(&request.account, &request.stream);
+    let mut free = payload_max(context);
+    let rows = events.iter().skip(request.offset).map_while(|event| {
+        let row = fitted(public_json(event, true), payload_max(context));
+        free = free.checked_sub(row.to_string().len() + 1)?;
+        Some(row)
+    });
+    let rows: Vec<Value> = rows.collect();
+    Ok(json!({"total": events.len(), "offset": request.offset, "events": rows}))
+}
+
+/// A user needs the permission to see the stream, or to list all streams. For a user with grants,
+/// the session has also checked that they cover the whole stream (`Judge::history`).
+async fn check_permission(
+    context: &MonitorContext,
+    account: &str,
+    message: &ReceivedMessage,
+    request: &Request,
+) -> Result<(), String> {
+    let requester = requester(&message.headers).map_err(|()| "the requester is unknown")?;
+    if request.account != account || requester.account != account {
+        return Err("only a user of the system account may read another account's history".into());
+    }
+    if !context.server_state().info.auth_required {
+        return Ok(());
+    }
+    let subject = match &*request.stream {
+        "" => "$JS.API.STREAM.LIST".to_owned(),
+        stream => format!("$JS.API.STREAM.INFO.{stream}"),
+    };
+    let operation = Operation::new(&subject, "", "")?;
+    let explain = |client| Command::Explain(client, operation.clone());
+    match context.run_for(ClientNumber(requester.id), explain).await? {
+        Outcome::Explained(explanation) if explanation.allowed => Ok(()),
+        _ => Err(format!(
+            "reading this history needs the permission for {subject}"
+        )),
+    }
+}
+
+/// The space for events in one message.
+fn payload_max(context: &MonitorContext) -> usize {
+    let max_payload = context.server_state().options.max_payload;
+    let max_payload = usize::try_from(max_payload).unwrap_or(usize::MAX);
+    max_payload
+        .min(MESSAGE_BYTES_MAX)
+        .saturating_sub(ENVELOPE_BYTES)
+}
+
+/// Omits the changed fields of an event that would exceed `bytes_max`.
+fn fitted(mut event: Value, bytes_max: usize) -> Value {
+    if event.to_string().len() >= bytes_max {
+        event["changes"] = json!([]);
+    }
+    event
+}
+
+/// Broadcasts events to the other servers of the cluster.
+pub(super) fn send(
+    events: &[Arc<Event>],
+    context: &MonitorContext,
+    conversation: &mut Conversation,
+) {
+    let bytes_max = payload_max(context);
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
+    for event in events {
+        let event = fitted(json!(**event), bytes_max);
+        let bytes = event.to_string().len() + 1;
+        if batch_bytes + bytes > bytes_max && !batch.is_empty() {
+            TroubleNotes::of_events(std::mem::take(&mut batch)).send(context, conversation);
+            batch_bytes = 0;
+        }
+        if bytes <= bytes_max {
+            batch.push(event);
+            batch_bytes += bytes;
+        }
+    }
+    if !batch.is_empty() {
+        TroubleNotes::of_events(batch).send(context, conversation);
+    }
+}
+
+/// Asks the other servers for the events that this one lacks.
+pub(super) fn send_digest(context: &MonitorContext, conversation: &mut Conversation) {
+    let digest = context.events().digest();
+    if json!(digest).to_string().len() <= payload_max(context) {
+        TroubleNotes::of_digest(digest).send(context, conversation);
+    }
+}
