@@ -23,6 +23,8 @@ pub enum Action {
     /// A restore from a backup has started.
     StreamRestored,
     StreamUpdated,
+    /// The stream has removed messages to comply with its new limits or retention policy.
+    Trimmed,
     StreamDeleted,
     Purged,
     MessageDeleted,
@@ -154,10 +156,15 @@ impl Event {
         self.last_time.unwrap_or(self.time)
     }
 
-    /// An update that changed nothing. Many applications send one at every start.
+    /// Whether the event had no effect. For example, many applications send the same update at
+    /// every start.
     pub fn is_noop(&self) -> bool {
-        matches!(self.action, Action::StreamUpdated | Action::ConsumerUpdated)
-            && self.changes.is_empty()
+        match self.action {
+            Action::StreamUpdated | Action::ConsumerUpdated => self.changes.is_empty(),
+            Action::Trimmed => self.messages == 0,
+            Action::Discarded => self.discarded == 0,
+            _ => false,
+        }
     }
 
     /// The number of unfinished messages that an operator should be told about. An expired

@@ -377,6 +377,8 @@ impl Stream {
         let rest = self.run_slice(quota).or(self.core.count_removals());
         if rest == Rest::More {
             self.core.log.meter.count(price::SLICE);
+        } else if rest == Rest::Idle {
+            self.core.end_trim();
         }
         rest
     }

@@ -66,7 +66,11 @@ impl Stream {
         let limits = |of: &StreamConfig| (of.max_msgs, of.max_bytes, of.max_age, of.discard);
         let has_new_limits = limits(new) != limits(old);
         let has_new_retention = new.retention != old.retention;
-        if new.max_msgs_per_subject != old.max_msgs_per_subject {
+        let has_new_subject_limit = new.max_msgs_per_subject != old.max_msgs_per_subject;
+        if has_new_limits || has_new_retention || has_new_subject_limit {
+            self.core.begin_trim(has_new_retention);
+        }
+        if has_new_subject_limit {
             let trim = TrimSubjects::default();
             self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
         }

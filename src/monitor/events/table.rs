@@ -42,6 +42,7 @@ impl Class {
             Action::StreamCreated
             | Action::StreamRestored
             | Action::StreamUpdated
+            | Action::Trimmed
             | Action::StreamDeleted
             | Action::MessagesLost => Class::Change,
             _ if event.lost_work() > 0 => Class::Change,

@@ -15,6 +15,7 @@ pub fn summary(event: &Event) -> String {
         Action::StreamCreated => "Stream created".to_owned(),
         Action::StreamRestored => "Restore from a backup started".to_owned(),
         Action::StreamUpdated => "Stream updated".to_owned(),
+        Action::Trimmed => format!("Removed {messages} to apply the new configuration"),
         Action::StreamDeleted if event.messages > event.discarded => {
             format!("Stream deleted with {messages}")
         }
@@ -46,6 +47,8 @@ fn discard(event: &Event) -> String {
         Some(Cause::MaxDeliver) => format!("Gave up on {messages} after max_deliver attempts"),
         Some(Cause::Origin) => format!("Skipped up to {messages} that the origin no longer had"),
         Some(Cause::Ttl) => format!("Discarded {messages} whose TTL expired"),
+        Some(Cause::Rollup) => format!("Discarded {messages} in a rollup"),
+        Some(Cause::Abandoned) => format!("Discarded {messages} with an ephemeral consumer"),
         cause => {
             let limit = json!(cause);
             let limit = limit.as_str().unwrap_or("a limit");
@@ -93,8 +96,13 @@ fn describe(actor: &Actor) -> String {
     if actor.cid == 0 {
         return format!("a remote client of account {:?}", actor.account);
     }
-    format!(
-        "user {:?} (client {:?} at {:?}, connection {} on {:?})",
-        actor.user, actor.name, actor.host, actor.cid, actor.server
-    )
+    let client = format!(
+        "client {:?} at {:?}, connection {} on {:?}",
+        actor.name, actor.host, actor.cid, actor.server
+    );
+    if actor.user.is_empty() {
+        client
+    } else {
+        format!("user {:?}, {client}", actor.user)
+    }
 }

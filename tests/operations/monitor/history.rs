@@ -82,7 +82,7 @@ fn a_recreated_work_queue_shows_who_deleted_its_jobs_after_a_restart() {
     let deleted = "Stream deleted, discarding 500 unfinished messages";
     assert_logged(
         &server,
-        &format!(r#"{deleted}, requested by user "" (client "deploy" at "127.0.0.1""#),
+        &format!(r#"{deleted}, requested by client "deploy" at "127.0.0.1""#),
     );
 
     server.restart("TERM");
@@ -195,6 +195,61 @@ fn a_purge_discards_only_what_a_durable_consumer_still_needs() {
     wanted.push("Purged 35 messages, discarding 25 unfinished messages");
     assert_history(&server, &wanted);
     assert_alerts(&server, &json!([["discarded", "S", "", 25]]));
+}
+
+#[test]
+fn an_update_or_a_rollup_that_empties_a_stream_shows_the_count() {
+    let (server, mut client) = start();
+    client.add_stream("S", LIMITS);
+    store_many(&mut client, "S", 20);
+    client.must("STREAM.UPDATE.S", r#"{"name":"S","retention":"interest"}"#);
+    let trimmed = "Removed 20 messages to apply the new configuration";
+    let mut wanted = vec!["Stream created", "Stream updated", trimmed];
+    assert_history(&server, &wanted);
+
+    client.add_stream("Q", &format!(r#"{WORK_QUEUE},"allow_rollup_hdrs":true"#));
+    store_many(&mut client, "Q", 9);
+    client.request("Q", &["Nats-Rollup: all"], b"");
+    wanted.extend([
+        "Stream created",
+        "Discarded 9 unfinished messages in a rollup",
+    ]);
+    assert_history(&server, &wanted);
+}
+
+#[test]
+fn an_ephemeral_consumer_has_an_event_only_if_messages_go_with_it() {
+    let (server, mut client) = start();
+    client.add_stream("S", r#""retention":"interest""#);
+    let body = json!({"stream_name": "S", "config": {"ack_policy": "explicit"}}).to_string();
+    for name in ["first", "last"] {
+        client.must(&format!("CONSUMER.CREATE.S.{name}"), &body);
+    }
+    store_many(&mut client, "S", 35);
+    for name in ["first", "last"] {
+        client.must(&format!("CONSUMER.DELETE.S.{name}"), "");
+    }
+    let discarded = "Discarded 35 unfinished messages with an ephemeral consumer";
+    assert_history(&server, &["Stream created", discarded]);
+}
+
+#[test]
+fn deleting_a_job_that_was_given_up_discards_nothing() {
+    let (server, mut client) = start();
+    client.add_stream("JOBS", WORK_QUEUE);
+    client.add_consumer("JOBS", "c", &format!(r#"{EXPLICIT},"max_deliver":1"#));
+    store_many(&mut client, "JOBS", 2);
+    let job = client.fetch("JOBS", "c", 1, TEST_TIMEOUT).remove(0);
+    client.ack(&job, "-NAK");
+    let last = client.fetch("JOBS", "c", 1, TEST_TIMEOUT).remove(0);
+    client.ack(&last, "+ACK");
+    let given_up = "Gave up on 1 unfinished message after max_deliver attempts";
+    let mut wanted = vec!["Stream created", "Consumer created", given_up];
+    assert_history(&server, &wanted);
+
+    client.must("STREAM.MSG.DELETE.JOBS", r#"{"seq":1}"#);
+    wanted.push("Deleted 1 message");
+    assert_history(&server, &wanted);
 }
 
 #[test]

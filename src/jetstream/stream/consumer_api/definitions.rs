@@ -11,7 +11,7 @@ use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::lost_work_of;
 use crate::consumer::{Consumer, ConsumerState, Event, Moment};
-use crate::history::{self, Action, changed_fields};
+use crate::history::{Action, changed_fields};
 use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::{Core, backlog};
 use crate::stream::replies::{error_in_place_of, outcome_unknown};
@@ -186,19 +186,9 @@ impl Definitions<'_> {
         let Some(consumer) = self.core.consumers.get(name) else {
             return self.forget_offline_consumer(name);
         };
-        let action = if cause == Cause::InactiveThreshold {
-            Action::ConsumerExpired
-        } else {
-            Action::ConsumerDeleted
-        };
-        let removal = self.core.consumer_event(action, name).map(|event| {
-            let unfinished = backlog(consumer);
-            let event = history::Event {
-                unfinished,
-                ..event
-            };
-            self.core.begin_removal(event, cause)
-        });
+        let event = self.core.consumer_end_event(name, cause);
+        let removal = event.map(|event| self.core.begin_removal(event, cause));
+        let is_durable = consumer.config().is_durable();
         let unreported = consumer.unreported_loss();
         if consumer.has_lost_work() {
             self.core
@@ -207,7 +197,7 @@ impl Definitions<'_> {
             self.core.log.remove_state(&lost_work_of(name));
         }
         if let Some((cause, count)) = unreported
-            && removal.is_some()
+            && is_durable
             && self.core.config.retention != Retention::WorkQueue
         {
             self.core.record_discard(name, cause, count);

@@ -21,6 +21,8 @@ const UNCOMMITTED_MAX: usize = 1024;
 pub(in crate::stream) struct PendingEvents {
     /// The client whose request is being handled.
     pub(in crate::stream) requester: Option<Box<Actor>>,
+    /// While an update is applied: whether it changed the retention, and the ledger's count before.
+    trim: Option<(bool, u64)>,
     uncounted: VecDeque<Removal>,
     uncommitted: VecDeque<(Position, Event)>,
 }
@@ -31,14 +33,15 @@ pub(in crate::stream) struct Removal {
     event: Event,
     cause: Cause,
     removed_before: u64,
-    /// The same count for each durable consumer of a stream with limits retention.
-    consumers_before: Vec<(String, u64)>,
+    /// The same count for each durable consumer, if their backlogs decide what is unfinished.
+    /// `None` if every message is unfinished.
+    consumers_before: Option<Vec<(String, u64)>>,
 }
 
 impl Removal {
     /// Whether the event counts the unfinished messages itself, as that of a consumer does.
     fn is_of_consumer(&self) -> bool {
-        !self.event.consumer.is_empty()
+        !matches!(self.event.action, Action::Purged | Action::MessageDeleted)
     }
 }
 
@@ -70,28 +73,96 @@ impl Core {
         })
     }
 
+    /// The event for the end of a consumer. An ephemeral one has an event only if messages may go
+    /// with it, and all of them share one entry.
+    pub(in crate::stream) fn consumer_end_event(&self, name: &str, cause: Cause) -> Option<Event> {
+        let consumer = self.consumers.get(name)?;
+        let action = if cause == Cause::InactiveThreshold {
+            Action::ConsumerExpired
+        } else {
+            Action::ConsumerDeleted
+        };
+        let event = self.consumer_event(action, name).or_else(|| {
+            let has_claims = self.config.retention == Retention::Interest && !self.is_filling;
+            has_claims.then(|| Event {
+                by: None,
+                cause: Some(Cause::Abandoned),
+                ..self.event(Action::Discarded)
+            })
+        })?;
+        Some(Event {
+            unfinished: backlog(consumer),
+            ..event
+        })
+    }
+
+    /// Starts counting the messages that a new configuration removes.
+    pub(in crate::stream) fn begin_trim(&mut self, has_new_retention: bool) {
+        if self.history.trim.is_none() {
+            let removed = self.removed_by_config(has_new_retention);
+            self.history.trim = Some((has_new_retention, removed));
+        }
+    }
+
+    /// Records those messages. Call this when the stream has no work left.
+    #[inline]
+    pub(in crate::stream) fn end_trim(&mut self) {
+        if let Some((has_new_retention, before)) = self.history.trim.take() {
+            self.record_trim(has_new_retention, before);
+        }
+    }
+
+    #[cold]
+    fn record_trim(&mut self, has_new_retention: bool, before: u64) {
+        let removed = self.removed_by_config(has_new_retention);
+        self.record(Event {
+            messages: removed.saturating_sub(before),
+            ..self.event(Action::Trimmed)
+        });
+    }
+
+    fn removed_by_config(&self, with_retention: bool) -> u64 {
+        use Cause::{MaxAge, MaxBytes, MaxMsgs, MaxMsgsPerSubject, Released};
+        let limits = [MaxMsgs, MaxBytes, MaxAge, MaxMsgsPerSubject];
+        let causes = limits.into_iter().chain(with_retention.then_some(Released));
+        causes.map(|it| self.ledger.removed_for(it)).sum()
+    }
+
     /// Queues an event for a change that is already in the log.
     pub(in crate::stream) fn record(&mut self, event: Event) {
+        if event.is_noop() {
+            return;
+        }
         let queue = &mut self.history.uncommitted;
         if let Some((position, last)) = queue.back_mut()
             && last.is_repeated_by(&event)
             && *position == self.log.end()
         {
             last.extend(&event);
-        } else if queue.len() < UNCOMMITTED_MAX && !event.is_noop() {
+        } else if queue.len() < UNCOMMITTED_MAX {
             queue.push_back((self.log.end(), event));
         }
     }
 
     /// Call this before `event` removes messages for `cause`, and [`Core::record_removal`] after.
     pub(in crate::stream) fn begin_removal(&self, event: Event, cause: Cause) -> Box<Removal> {
-        let is_by_consumer =
-            self.config.retention == Retention::Limits && event.consumer.is_empty();
-        let durables = self.consumers.iter().filter(|it| it.config().is_durable());
-        let consumers_before = durables
-            .take_while(|_| is_by_consumer)
-            .map(|it| (it.name().to_owned(), it.ledger().removed.of(cause)))
-            .collect();
+        let durables = || self.consumers.iter().filter(|it| it.config().is_durable());
+        let is_by_consumer = match event.action {
+            Action::Purged => self.config.retention == Retention::Limits,
+            // A queue keeps the jobs that a consumer has given up, and deleting one loses nothing.
+            Action::MessageDeleted => {
+                self.config.retention == Retention::Limits || durables().next().is_some()
+            }
+            _ => false,
+        };
+        // Removing keys is the normal use of a bucket, whoever watches it.
+        let is_bucket = self.config.name.starts_with("KV_");
+        let consumers_before = is_by_consumer.then(|| {
+            durables()
+                .filter(|_| !is_bucket)
+                .map(|it| (it.name().to_owned(), it.ledger().removed.of(cause)))
+                .collect()
+        });
         Box::new(Removal {
             event,
             cause,
@@ -125,7 +196,7 @@ impl Core {
                 // The job that releases the consumer's messages keeps the stream running.
                 return Rest::Idle;
             }
-            for (name, _) in &removal.consumers_before {
+            for (name, _) in removal.consumers_before.iter().flatten() {
                 match self.consumers.prepare(name, &self.log) {
                     Rest::Idle => {}
                     Rest::Reading if self.log.files().index_has_failed() => {}
@@ -158,7 +229,7 @@ impl Core {
             return event;
         }
 
-        event.unfinished = if self.config.retention == Retention::Limits {
+        event.unfinished = if let Some(consumers_before) = consumers_before {
             let missed = consumers_before.iter().filter_map(|(name, before)| {
                 let removed = self.consumers.get(name)?.ledger().removed.of(cause);
                 Some(removed.saturating_sub(*before))

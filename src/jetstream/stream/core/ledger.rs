@@ -49,6 +49,9 @@ impl Ledger {
         self.removed.add(cause, count);
         if self.is_work_queue && cause.loses_work(true) || cause == Cause::InactiveThreshold {
             self.lose(cause, count, wall);
+        } else if self.is_work_queue && cause == Cause::Rollup {
+            // A publisher asked for it, so it is no lost work. The history still shows it.
+            self.add_unrecorded(cause, count);
         }
     }
 
@@ -114,9 +117,13 @@ impl Ledger {
     fn lose(&mut self, cause: Cause, count: u64, wall: u64) {
         self.add_lost(cause, count, wall);
         // The expiry of a consumer has its own event.
-        if count == 0 || cause == Cause::InactiveThreshold {
-            return;
+        if cause != Cause::InactiveThreshold {
+            self.add_unrecorded(cause, count);
         }
+    }
+
+    #[cold]
+    fn add_unrecorded(&mut self, cause: Cause, count: u64) {
         match self.unrecorded.iter_mut().find(|(own, _)| *own == cause) {
             Some((_, sum)) => *sum = sum.saturating_add(count),
             None => self.unrecorded.push((cause, count)),
