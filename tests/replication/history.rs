@@ -98,3 +98,37 @@ fn stores_with_a_history_are_read() {
     cluster.start_all();
     await_history(&cluster, 0);
 }
+
+#[test]
+fn a_stepdown_keeps_the_count_of_discarded_messages() {
+    let cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster.client();
+    client.add_stream("S", json!({"max_msgs": 5}));
+    client.add_consumer("S", "c", json!({}));
+    for count in [30, 7] {
+        for _ in 0..count {
+            client.store("S.a", &[], "");
+        }
+        cluster.hand_over("S", (cluster.leader("S") + 1) % 3);
+    }
+    eventually("all 32 are recorded", || {
+        let page = cluster[0].page("/dashboard/list?of=history");
+        let counts = list(&page["rows"]).iter().map(|it| &it["discarded"]);
+        require(counts.filter_map(Value::as_u64).sum::<u64>() == 32, page)
+    });
+}
+
+#[test]
+fn the_deletion_of_an_offline_stream_has_no_counts() {
+    let _repeats = Repeats::allow();
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster.client();
+    client.add_stream("S", json!({"num_replicas": 1}));
+    let host = cluster.leader("S");
+    cluster[host].stop("KILL");
+    cluster.client().insist("STREAM.DELETE.S", Value::Null);
+    eventually("the event says so", || {
+        let page = cluster[(host + 1) % 3].page("/dashboard/list?of=history");
+        require(page["rows"][0]["uncounted"] == true, page)
+    });
+}

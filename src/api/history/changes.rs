@@ -1,7 +1,7 @@
 //! The fields in which two configurations of a stream or consumer differ.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use trunkline_base::failures::kept;
 
@@ -32,6 +32,14 @@ pub fn changed_fields<T: Serialize>(old: &T, new: &T) -> Vec<FieldChange> {
         .chain(differences("metadata.", &old_metadata, &new_metadata))
         .take(CHANGES_MAX)
         .collect()
+}
+
+/// The settings of a new stream or consumer, without its name and those that are off or unlimited.
+pub fn initial_fields<T: Serialize>(config: &T) -> Vec<FieldChange> {
+    let mut fields = into_object(serde_json::to_value(config).ok());
+    let unset = [json!(false), json!(0), json!(-1), json!(""), json!({})];
+    fields.retain(|name, value| !name.ends_with("name") && !unset.contains(value));
+    changed_fields(&Map::new(), &fields)
 }
 
 fn into_object(value: Option<Value>) -> Map<String, Value> {
@@ -80,7 +88,6 @@ fn shortened(value: &Value, other: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn settings_and_metadata_keys_are_listed_with_both_values() {

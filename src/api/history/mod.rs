@@ -6,7 +6,7 @@
 
 mod changes;
 
-pub use changes::{FieldChange, changed_fields};
+pub use changes::{FieldChange, changed_fields, initial_fields};
 
 use crate::config::extensions::{MEANT_LOSSES_KEY, is_on};
 use crate::config::{Retention, StreamConfig};
@@ -102,6 +102,9 @@ pub struct Event {
     pub discarded: u64,
     /// Whether the stream declares such losses intended.
     pub intended: bool,
+    /// The counts are unknown, because the stream was deleted while it had no leader.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uncounted: bool,
 }
 
 impl Event {
@@ -124,6 +127,7 @@ impl Event {
             unfinished: 0,
             discarded: 0,
             intended: false,
+            uncounted: false,
         }
     }
 
@@ -141,6 +145,7 @@ impl Event {
         messages: u64,
         backlogs: impl Iterator<Item = u64>,
     ) {
+        self.uncounted = false;
         self.messages = messages;
         self.unfinished = match config.retention {
             // The original of a live migration still has all the messages.
@@ -214,6 +219,7 @@ impl Event {
         self.unfinished = self.unfinished.max(other.unfinished);
         self.discarded = self.discarded.max(other.discarded);
         self.intended |= other.intended;
+        self.uncounted &= other.uncounted;
         if other.server < self.server {
             self.server.clone_from(&other.server);
         }

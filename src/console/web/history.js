@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/views.js";
 import { change, link, Resource } from "./address.js";
-import { plain, some } from "./format.js";
+import { plain } from "./format.js";
 import { useSeesClients } from "./login.js";
 import { accountName, useList } from "./polling.js";
 import { List, Pending, Table, Timestamp, Unanswered } from "./table.js";
@@ -30,13 +30,23 @@ function resourceOf({ account, stream, consumer }) {
   return html`<${Resource} account=${account} stream=${stream} consumer=${consumer} />${inAccount}`;
 }
 
-/** @type {(event: Row) => View} */
-const summaryOf = ({ summary, count, last_time, changes = [] }) => html`
-  <p>${plain(summary)}</p>
-  ${count > 1 && html`<div class="quiet detail">${some(count, "time")}${last_time && html`, until <${Timestamp} at=${last_time} />`}</div>`}
-  ${changes.length > 0 && html`<ul class="changes">${changes.map((/** @type {Row} */ one) => html`<li>
+/** The changed settings. Those of a new stream or consumer are many, so they start collapsed. @type {(event: Row) => View} */
+function changesOf({ action, changes = [] }) {
+  if (changes.length === 0) return null;
+  if (/_(created|restored)$/.test(action)) {
+    const settings = changes.map((/** @type {Row} */ one) => html`<div><code>${plain(one.field)}</code>: ${settingOf(one.field, one.new)}</div>`);
+    return html`<details class="quiet detail"><summary>Settings</summary>${settings}</details>`;
+  }
+  return html`<ul class="changes">${changes.map((/** @type {Row} */ one) => html`<li>
     <code>${plain(one.field)}</code>: <del>${settingOf(one.field, one.old)}</del> → <ins>${settingOf(one.field, one.new)}</ins>
-  </li>`)}</ul>`}`;
+  </li>`)}</ul>`;
+}
+
+/** @type {(event: Row) => View} */
+const summaryOf = event => html`
+  <p>${plain(event.summary)}</p>
+  ${event.last_time && html`<div class="quiet detail">Until <${Timestamp} at=${event.last_time} /></div>`}
+  ${changesOf(event)}`;
 
 /** The connection is not a link, because events outlive a restart, after which the server reuses ids. @type {(event: Row) => View} */
 function actorOf({ by, account, server }) {

@@ -24,9 +24,9 @@ impl Consumer {
         self.progress.ledger().has_lost_work()
     }
 
-    /// The lost messages that no advisory has reported yet, with their latest cause.
-    pub fn unreported_loss(&self) -> Option<(Cause, u64)> {
-        self.progress.ledger().unreported_loss()
+    /// Takes the losses that the stream's history does not have yet.
+    pub fn take_unrecorded_losses(&mut self) -> Vec<(Cause, u64)> {
+        self.progress.ledger_mut().take_unrecorded()
     }
 
     /// The value of the state with its lost work, if it has lost any.

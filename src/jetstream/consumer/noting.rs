@@ -30,10 +30,15 @@ impl Consumer {
     pub fn note(&mut self, log: &mut Log, outputs: &mut Vec<Output>) {
         // Otherwise a restart ends the consumer.
         let is_stored = !self.config.mem_storage || log.is_replicated();
-        if let Some(state) = self.progress.ledger_mut().take_unsaved_state()
-            && is_stored
-        {
-            log.put_state(&lost_work_of(&self.name), &state);
+        if let Some(state) = self.progress.ledger_mut().take_unsaved_state() {
+            if is_stored {
+                log.put_state(&lost_work_of(&self.name), &state);
+            }
+            let losses = self.take_unrecorded_losses().into_iter();
+            outputs.extend(losses.map(|(cause, count)| Output {
+                waits_for: Position::default(),
+                action: Action::RecordLoss(cause, count),
+            }));
         }
 
         match self.progress.take_record(&self.cursor) {

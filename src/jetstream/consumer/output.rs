@@ -3,6 +3,7 @@
 use super::delivery::{Delivery, ReplySubject};
 use super::status::Status;
 use crate::advisory::Event;
+use crate::ledger::Cause;
 use trunkline_log::{Position, Sequence};
 
 /// One thing that a consumer wants to have done. It may leave when the log is durable up to
@@ -30,6 +31,8 @@ pub enum Action {
     DeadLetter(Box<super::DeadLetter>),
     /// For the advisories, if they have a subscriber.
     Event(Event),
+    /// For the stream's history: the consumer has just stored this much lost work.
+    RecordLoss(Cause, u64),
     /// The consumer has delivered all these messages, first to last, and needs them no longer.
     /// Streams that keep messages for their consumers can remove them, whatever its filter is now.
     Release(Sequence, Sequence),

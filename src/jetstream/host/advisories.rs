@@ -45,7 +45,6 @@ impl StreamView<'_> {
         while let Some(open) = self.slot.as_open_mut()
             && let Some((name, event)) = open.stream.next_event()
         {
-            open.stream.record_lost_work(&name, &event);
             let stream = open.stream.config().name.clone();
             let consumer = open.stream.consumers().get(&name);
             let pause_until = consumer.and_then(|consumer| consumer.config().pause_until);

@@ -5,7 +5,7 @@ use super::requests::call_of;
 use super::slot::Cause;
 use super::view::StreamView;
 use crate::api::Kind;
-use crate::history::{Action, Actor, Event, FieldChange};
+use crate::history::{Action, Actor, Event, FieldChange, initial_fields};
 
 impl StreamView<'_> {
     pub(super) fn set_requester(&mut self, actor: Option<&Actor>) {
@@ -25,6 +25,10 @@ impl StreamView<'_> {
             _ => Action::StreamCreated,
         };
         if let Some(open) = self.slot.as_open_mut() {
+            let changes = match action {
+                Action::StreamUpdated => changes,
+                _ => initial_fields(open.stream.config()),
+            };
             open.stream.record(action, responder.time, |event| {
                 event.by = request.actor.as_deref().cloned();
                 event.changes = changes;
@@ -58,6 +62,7 @@ impl StreamView<'_> {
     fn deletion_of_closed(&self) -> Event {
         let responder = &self.context.responder;
         let mut event = self.event(Action::StreamDeleted, None);
+        event.uncounted = true;
         if let Some(closed) = self.slot.closed()
             && let Cause::Unloaded(unloaded) = &closed.cause
         {

@@ -17,7 +17,7 @@ use trunkline_jetstream::history::{Action, Event};
 use trunkline_jetstream::json::Time;
 
 const STREAM_EVENTS_MAX: usize = 100;
-/// About 8,000 typical events.
+/// Several thousand typical events.
 const CLASS_BYTES_MAX: usize = 4 << 20;
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 const RETENTION: Duration = Duration::from_secs(30 * 86_400);
@@ -28,8 +28,10 @@ const DIGEST_PERIOD: Duration = Duration::from_secs(6 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// Changes to a stream, and requests or expiries that lost work.
+    /// The creation and the updates of a stream.
     Change,
+    /// The deletion of a stream, and the requests, expiries and failures that lost work.
+    Loss,
     /// Work that the server dropped without a request.
     Discard,
     Routine,
@@ -42,10 +44,9 @@ impl Class {
             Action::StreamCreated
             | Action::StreamRestored
             | Action::StreamUpdated
-            | Action::Trimmed
-            | Action::StreamDeleted
-            | Action::MessagesLost => Class::Change,
-            _ if event.lost_work() > 0 => Class::Change,
+            | Action::Trimmed => Class::Change,
+            Action::StreamDeleted | Action::MessagesLost => Class::Loss,
+            _ if event.lost_work() > 0 => Class::Loss,
             _ => Class::Routine,
         }
     }
@@ -54,7 +55,7 @@ impl Class {
 /// Whether an event belongs on the console's overview.
 pub fn is_major(event: &Event) -> bool {
     match Class::of(event) {
-        Class::Change => true,
+        Class::Change | Class::Loss => true,
         Class::Discard => !event.intended,
         // An application that deletes objects or keys purges all the time.
         Class::Routine => event.action == Action::Purged && event.count == 1,
@@ -162,8 +163,7 @@ impl EventTable {
         // A discard after a change of the stream is a new event, so the timeline stays in order.
         let changed_at = self
             .events_of(&event.account, Class::Change, &event.stream)
-            .iter()
-            .rfind(|it| !it.is_repeated_by(it))
+            .last()
             .map(|it| it.time);
         let earlier = self
             .similar(&event)
@@ -278,11 +278,12 @@ impl EventTable {
         for event in self.all() {
             // These are the fields in which copies of an event can differ.
             let version = format!(
-                "{} {} {} {} {}",
+                "{} {} {} {} {} {}",
                 event.id,
                 event.count,
                 event.messages,
                 event.time.nanos(),
+                event.uncounted,
                 event.by.is_some()
             );
             let sum = digest.entry(period(event)).or_default();
@@ -337,17 +338,18 @@ mod tests {
     }
 
     #[test]
-    fn routine_events_do_not_displace_changes() {
+    fn updates_and_routine_events_do_not_displace_a_loss() {
         let mut table = EventTable::default();
-        table.add(event(Action::StreamUpdated, "A", "S", 0), 0);
+        table.add(event(Action::StreamDeleted, "A", "S", 0), 0);
         for second in 1..1000 {
             table.add(event(Action::ConsumerCreated, "A", "S", second), 0);
+            table.add(event(Action::StreamUpdated, "A", "S", 1000 + second), 0);
         }
         table.check_invariants();
         let events = table.newest_first("A", "S");
-        assert_eq!(events.len(), STREAM_EVENTS_MAX + 1);
-        assert_eq!(events[0].id, "S-999");
-        assert_eq!(events[STREAM_EVENTS_MAX].action, Action::StreamUpdated);
+        assert_eq!(events.len(), 2 * STREAM_EVENTS_MAX + 1);
+        assert_eq!(events[0].id, "S-1999");
+        assert_eq!(events[2 * STREAM_EVENTS_MAX].action, Action::StreamDeleted);
     }
 
     #[test]

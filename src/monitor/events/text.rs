@@ -16,6 +16,9 @@ pub fn summary(event: &Event) -> String {
         Action::StreamRestored => "Restore from a backup started".to_owned(),
         Action::StreamUpdated => "Stream updated".to_owned(),
         Action::Trimmed => format!("Removed {messages} to apply the new configuration"),
+        Action::StreamDeleted if event.uncounted => {
+            "Stream deleted while offline, with an unknown number of messages".to_owned()
+        }
         Action::StreamDeleted if event.messages > event.discarded => {
             format!("Stream deleted with {messages}")
         }

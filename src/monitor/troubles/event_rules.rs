@@ -11,13 +11,17 @@ use std::time::{Duration, SystemTime};
 use trunkline_jetstream::history::{Action, Event};
 use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
 
-/// One alert per stream, consumer and kind, for the events of the last day.
+/// `nats stream view` pages through a stream with a durable consumer, and leaves it to expire.
+const PAGER_PREFIX: &str = "stream_pager_";
+
+/// One alert per stream and kind, for the events of the last day. It names a consumer if all its
+/// events are about the same one.
 pub(super) fn troubles(table: &EventTable, since_epoch: Duration) -> Vec<Trouble> {
     let age = |event: &Event| since_epoch.saturating_sub(duration(event.end_time().nanos()));
-    let mut groups: BTreeMap<[&str; 4], Vec<&Event>> = BTreeMap::new();
+    let mut groups: BTreeMap<[&str; 3], Vec<&Event>> = BTreeMap::new();
     for event in table.all() {
         if let Some(kind) = kind(event).filter(|_| age(event) < LOSS_RECENT_FOR) {
-            let key = [kind, &event.account, &event.stream, &event.consumer];
+            let key = [kind, &event.account, &event.stream];
             groups.entry(key).or_default().push(event);
         }
     }
@@ -28,9 +32,15 @@ pub(super) fn troubles(table: &EventTable, since_epoch: Duration) -> Vec<Trouble
         let lost = events
             .iter()
             .fold(0, |sum, it| it.lost_work().saturating_add(sum));
+        let is_of_one = events.iter().all(|it| it.consumer == last.consumer);
+        let consumer = if is_of_one { &*last.consumer } else { "" };
+        let what = if is_of_one || last.consumer.is_empty() {
+            cause(last.action).to_owned()
+        } else {
+            format!("had a consumer that {}", cause(last.action))
+        };
         let text = format!(
-            "{} {} ago, and has {} {} in the last day",
-            cause(last.action),
+            "{what} {} ago, and has {} {} in the last day",
             uptime(age(last)),
             if last.discarded > 0 {
                 "discarded"
@@ -45,7 +55,7 @@ pub(super) fn troubles(table: &EventTable, since_epoch: Duration) -> Vec<Trouble
             started_at: Some(Time(SystemTime::UNIX_EPOCH + duration(first))),
             ..Trouble::warning(kind(last)?, text)
         };
-        Some(trouble.of(&last.account, &last.stream, &last.consumer))
+        Some(trouble.of(&last.account, &last.stream, consumer))
     });
     troubles.collect()
 }
@@ -56,6 +66,7 @@ fn kind(event: &Event) -> Option<&'static str> {
         Action::Discarded => None,
         // The ledger of an interest stream reports the messages that went with the consumer.
         Action::ConsumerExpired if event.discarded > 0 => None,
+        Action::ConsumerExpired if event.consumer.starts_with(PAGER_PREFIX) => None,
         Action::ConsumerExpired => Some("consumer_expired"),
         _ => Some("discarded"),
     }

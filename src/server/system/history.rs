@@ -46,6 +46,10 @@ pub(super) async fn answer(handler: &RequestHandler, message: &ReceivedMessage) 
 }
 
 async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Value, String> {
+    let options = &context.server_state().options;
+    if options.jetstream.is_none() && options.cluster.is_none() {
+        return Err("this server has no JetStream, so it keeps no history".to_owned());
+    }
     let mut request = if message.body.trim_ascii().is_empty() {
         Request::default()
     } else {
@@ -69,6 +73,9 @@ async fn page(context: &MonitorContext, message: &ReceivedMessage) -> Result<Val
         Some(row)
     });
     let rows: Vec<Value> = rows.collect();
+    if rows.is_empty() && request.offset < events.len() {
+        return Err("the server's max_payload is too small for an event".to_owned());
+    }
     Ok(json!({"total": events.len(), "offset": request.offset, "events": rows}))
 }
 

@@ -147,7 +147,10 @@ impl<'a> Judge<'a> {
     pub(super) fn history(&self, subject: &[u8], body: &[u8]) -> Judged {
         self.publish(subject)?;
         let AboutStream { stream } = options(body)?;
-        let is_covered = !stream.is_empty() && self.scope(&stream, &[Read, Manage]).is_whole;
+        if stream.is_empty() {
+            return Err(super::refuse("a user with grants must name a stream"));
+        }
+        let is_covered = self.scope(&stream, &[Read, Manage]).is_whole;
         self.require(is_covered, &[Read, Manage], &stream)?;
         Ok(Ruling::Route)
     }

@@ -70,6 +70,9 @@ fn a_durable_consumer_that_expires_with_a_backlog_is_reported() {
     assert_eq!(events[2]["by"], Value::Null);
     assert_alerts(&server, &json!([["consumer_expired", "S", "c", 200]]));
     assert_logged(&server, expired);
+
+    client.add_consumer("S", "other", r#""inactive_threshold":300000000"#);
+    assert_alerts(&server, &json!([["consumer_expired", "S", "", 400]]));
 }
 
 #[test]
@@ -160,6 +163,8 @@ fn an_update_shows_the_changed_fields_and_one_without_changes_is_omitted() {
     let events = assert_history(&server, &wanted);
     let subjects = json!([{"field": "subjects", "old": ["a", "b"], "new": ["a"]}]);
     assert_eq!(events[1]["changes"], subjects);
+    let initial = json!({"field": "ack_wait", "old": null, "new": 1_000_000_000});
+    assert!(events[2]["changes"].as_array().unwrap().contains(&initial));
     assert_eq!(events[1]["by"]["name"], "deploy");
     assert_eq!(events[3]["changes"][0]["field"], "ack_wait");
     assert_eq!(listed(server.server(), "history&major=1").len(), 2);

@@ -27,7 +27,7 @@ use crate::hosts::free_ordinal;
 use crate::setup::Network;
 use trunkline_api::config::{self, AccountLimits, StreamConfig};
 use trunkline_api::errors::{self, ApiError};
-use trunkline_api::history::{Action, Event, changed_fields};
+use trunkline_api::history::{Action, Event, changed_fields, initial_fields};
 use trunkline_api::json::{self, Time};
 use trunkline_api::patterns::Comparison;
 use trunkline_base::budget::Meter;
@@ -142,6 +142,7 @@ impl Decider<'_> {
         Event {
             id: Event::deletion_id(stream.number),
             account: stream.account.clone(),
+            uncounted: true,
             ..self.event(Action::StreamDeleted, request, stream.name())
         }
     }
@@ -236,7 +237,10 @@ impl Decider<'_> {
         } else {
             Action::StreamCreated
         };
-        let event = Box::new(self.event(action, asked, &config.name));
+        let event = Box::new(Event {
+            changes: initial_fields(&config),
+            ..self.event(action, asked, &config.name)
+        });
         draft.put(Assignment {
             account: asked.account.clone(),
             number,

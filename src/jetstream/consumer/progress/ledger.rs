@@ -67,6 +67,8 @@ struct Lost {
     /// The last cause, and the messages of which no advisory has told.
     untold: Option<(Cause, u64)>,
     tell_from: Now,
+    /// The losses that the stream's history does not have yet.
+    unrecorded: Vec<(Cause, u64)>,
     /// The lost messages that a worker may still have, the oldest loss first.
     with_workers: VecDeque<(Sequence, Cause)>,
 }
@@ -172,6 +174,10 @@ impl Ledger {
         let lost = self.lost.get_or_insert_default();
         lost.work.add(cause, count, time.wall);
         lost.save_soon(time.now);
+        match lost.unrecorded.iter_mut().find(|(own, _)| *own == cause) {
+            Some((_, sum)) => *sum += count,
+            None => lost.unrecorded.push((cause, count)),
+        }
 
         // Each message that reaches `max_deliver` has an advisory of its own.
         if cause != Cause::MaxDeliver {
@@ -238,8 +244,9 @@ impl Ledger {
         untold.map_or(Now::NEVER, |lost| lost.tell_from)
     }
 
-    pub(in crate::consumer) fn unreported_loss(&self) -> Option<(Cause, u64)> {
-        self.lost.as_ref()?.untold
+    pub(in crate::consumer) fn take_unrecorded(&mut self) -> Vec<(Cause, u64)> {
+        let lost = self.lost.as_mut();
+        lost.map_or_else(Vec::new, |lost| std::mem::take(&mut lost.unrecorded))
     }
 
     /// The advisory that is due, if any.

@@ -99,6 +99,7 @@ impl Client {
                 )
             }
             Action::AnswerAck { to } => Some(format!("{} answered", text(&to))),
+            Action::RecordLoss(..) => None,
             Action::Event(event) => Some(format!("{event:?}")),
             Action::Release(..) | Action::ReleaseIfMatching(_) => None,
             Action::DeleteInactive => Some("delete".to_owned()),

@@ -11,7 +11,7 @@ use crate::config::{Retention, Storage};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::lost_work_of;
 use crate::consumer::{Consumer, ConsumerState, Event, Moment};
-use crate::history::{Action, changed_fields};
+use crate::history::{Action, changed_fields, initial_fields};
 use crate::json::{self, Time, UnknownFields};
 use crate::stream::core::{Core, backlog};
 use crate::stream::replies::{error_in_place_of, outcome_unknown};
@@ -103,7 +103,9 @@ impl Definitions<'_> {
         self.forget_offline_consumer(name);
         self.core.save(&config_of(name));
         self.note_redefined(name);
-        if let Some(event) = self.core.consumer_event(Action::ConsumerCreated, name) {
+        if let Some(mut event) = self.core.consumer_event(Action::ConsumerCreated, name) {
+            let consumer = self.core.consumers.get(name).expect("it was just added");
+            event.changes = initial_fields(consumer.config());
             self.core.record(event);
         }
     }
@@ -188,19 +190,15 @@ impl Definitions<'_> {
         };
         let event = self.core.consumer_end_event(name, cause);
         let removal = event.map(|event| self.core.begin_removal(event, cause));
-        let is_durable = consumer.config().is_durable();
-        let unreported = consumer.unreported_loss();
         if consumer.has_lost_work() {
             self.core
                 .ledger
                 .inherit(&consumer.ledger().lost, self.core.time.wall);
             self.core.log.remove_state(&lost_work_of(name));
         }
-        if let Some((cause, count)) = unreported
-            && is_durable
-            && self.core.config.retention != Retention::WorkQueue
-        {
-            self.core.record_discard(name, cause, count);
+        let consumer = self.core.consumers.get_mut(name).expect("it is there");
+        for (cause, count) in consumer.take_unrecorded_losses() {
+            self.core.record_consumer_loss(name, cause, count);
         }
         self.core.log.remove_state(&config_of(name));
         self.core.log.remove_state(name.as_bytes());

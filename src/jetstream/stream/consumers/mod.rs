@@ -66,6 +66,8 @@ pub struct Consumers {
     pub(super) outputs: Outputs,
     /// What has happened to them, with their names.
     pub(super) events: VecDeque<(Arc<str>, Event)>,
+    /// Lost work for the stream's history: the consumer, the cause and the number of messages.
+    pub(super) losses: Vec<(Arc<str>, crate::ledger::Cause, u64)>,
     /// The dead letters that they have written in the present call.
     pub(super) dead_letters: Vec<FromConsumer>,
     /// What they have released in the present call.
@@ -347,6 +349,7 @@ impl Consumers {
             deliveries_noted_at: _,
             outputs: _,
             events: _,
+            losses: _,
             dead_letters: _,
             releases: _,
             said: _,

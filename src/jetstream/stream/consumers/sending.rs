@@ -205,6 +205,7 @@ pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
         ],
         Action::Deliver(_)
         | Action::Event(_)
+        | Action::RecordLoss(..)
         | Action::Release(..)
         | Action::ReleaseIfMatching(_)
         | Action::DeleteInactive => unreachable!("it is a single message for a client"),

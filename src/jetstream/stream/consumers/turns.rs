@@ -212,6 +212,9 @@ impl Consumers {
                     log.meter.count(price::ERROR);
                     self.events.push_back((Arc::clone(&entry.name), event));
                 }
+                Action::RecordLoss(cause, count) => {
+                    self.losses.push((Arc::clone(&entry.name), cause, count));
+                }
                 Action::DeadLetter(_) => {
                     let consumer = Arc::clone(&entry.name);
                     self.dead_letters.push(FromConsumer { consumer, output });

@@ -148,6 +148,10 @@ impl Core {
     pub(in crate::stream) fn begin_removal(&self, event: Event, cause: Cause) -> Box<Removal> {
         let durables = || self.consumers.iter().filter(|it| it.config().is_durable());
         let is_by_consumer = match event.action {
+            // Purging its subject is the way to cancel a schedule, which no consumer waits for.
+            Action::Purged if self.config.allow_msg_schedules && durables().next().is_some() => {
+                true
+            }
             Action::Purged => self.config.retention == Retention::Limits,
             // A queue keeps the jobs that a consumer has given up, and deleting one loses nothing.
             Action::MessageDeleted => {
@@ -259,7 +263,7 @@ impl Core {
     }
 
     /// Records unfinished messages that the server dropped without a request.
-    pub(in crate::stream) fn record_discard(&mut self, consumer: &str, cause: Cause, count: u64) {
+    fn record_discard(&mut self, consumer: &str, cause: Cause, count: u64) {
         let is_removal = !matches!(cause, Cause::MaxDeliver | Cause::Origin);
         self.record(Event {
             consumer: consumer.to_owned(),
@@ -272,10 +276,33 @@ impl Core {
         });
     }
 
+    pub(in crate::stream) fn record_consumer_loss(&mut self, name: &str, cause: Cause, count: u64) {
+        // A work queue counts the jobs that it removes itself, with or without a consumer.
+        if self.config.retention != Retention::WorkQueue || cause == Cause::MaxDeliver {
+            // The losses of all ephemeral consumers share one entry.
+            let consumer = self.consumers.get(name);
+            let is_durable = consumer.is_some_and(|it| it.config().is_durable());
+            self.record_discard(if is_durable { name } else { "" }, cause, count);
+        }
+    }
+
+    /// The stream is no longer the leader. Drops the events whose changes may never be committed.
+    pub(super) fn abandon_events(&mut self) {
+        let committed = self.take_events(self.log.durable());
+        let committed = committed.into_iter().map(|it| (Position::default(), it));
+        self.history = PendingEvents {
+            uncommitted: committed.collect(),
+            ..PendingEvents::default()
+        };
+    }
+
     /// Passes the committed events to `outlet`.
     #[inline]
     pub(in crate::stream) fn drain_history(&mut self, outlet: &mut impl Outlet) {
-        if self.ledger.has_unrecorded() || !self.history.uncommitted.is_empty() {
+        if self.ledger.has_unrecorded()
+            || !self.consumers.losses.is_empty()
+            || !self.history.uncommitted.is_empty()
+        {
             self.take_events(self.log.durable())
                 .into_iter()
                 .for_each(|event| outlet.record(event));
@@ -287,6 +314,9 @@ impl Core {
     pub(in crate::stream) fn take_events(&mut self, position: Position) -> Vec<Event> {
         for (cause, count) in self.ledger.take_unrecorded() {
             self.record_discard("", cause, count);
+        }
+        for (name, cause, count) in std::mem::take(&mut self.consumers.losses) {
+            self.record_consumer_loss(&name, cause, count);
         }
         let queue = &mut self.history.uncommitted;
         let ready = queue.partition_point(|(at, _)| *at <= position);

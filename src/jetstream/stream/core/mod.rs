@@ -235,8 +235,7 @@ impl Core {
     /// Drops the removals that are not done, and the replies that have not left.
     pub(super) fn abandon_work(&mut self) {
         (self.atomic, self.dropped, self.replies) = Default::default();
-        self.history = PendingEvents::default();
-        self.ledger.take_unrecorded();
+        self.abandon_events();
     }
 
     #[inline]
